@@ -189,19 +189,19 @@ class Proxy:
 
 async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[str]) -> None:
     """One after the other, until cancelled. The first proxy is the publisher's."""
-    dice = Random(seed)
+    rng = Random(seed)
     mine, *theirs = proxies
     while True:
-        await asyncio.sleep(every_s * (0.8 + 0.4 * dice.random()))
-        there = dice.choice(theirs)
-        kind = dice.choice(("to", "from", "both", "one way", "refused"))
+        await asyncio.sleep(every_s * (0.8 + 0.4 * rng.random()))
+        there = rng.choice(theirs)
+        kind = rng.choice(("to", "from", "both", "one way", "refused"))
         seen[kind] += 1
         if kind in ("to", "both"):
             there.reset()
         if kind in ("from", "both"):
             mine.reset()
         if kind == "one way":
-            cut = dice.choice(proxies)
+            cut = rng.choice(proxies)
             cut.speaks.clear()
             await asyncio.sleep(1.0)
             cut.reset()

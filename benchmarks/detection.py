@@ -121,7 +121,7 @@ def _silenced(nodes: int, times: int, seed: int) -> tuple[list[float], int]:
     """One cluster; seconds until all saw each silence, and who was held down falsely."""
     took: list[float] = []
     false = 0
-    dice = Random(seed)
+    rng = Random(seed)
     with Children() as children:
         first = children.start(watcher, [])
         seeds = [first.hear()]
@@ -133,7 +133,7 @@ def _silenced(nodes: int, times: int, seed: int) -> tuple[list[float], int]:
         for _ in range(times):
             _all(watchers, "there", 1, nodes - 1)
             # Round trips are known then, and no two silences begin at one phase of the probing.
-            sleep(SETTLED_S + dice.random())
+            sleep(SETTLED_S + rng.random())
             seconds, others = _until_gone(watchers, pid, signal.SIGSTOP)
             os.kill(pid, signal.SIGCONT)
             took.append(seconds)

@@ -47,14 +47,14 @@ def _node(number: int) -> NodeId:
 
 
 async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) -> None:
-    dice, members = Random(1), MemberSet(_node(0))
+    rng, members = Random(1), MemberSet(_node(0))
     names = [f"channel:{number:07}" for number in range(channels)]
     before, each = rss_bytes(), memberships // nodes
     cpu_s = 0.0
     for number in range(1, nodes):
         entries: dict[str, dict[str, int]] = {}
         for birth in range(1, each + 1):
-            entries.setdefault(dice.choice(names), {})[f"client-{number}-{birth}"] = birth
+            entries.setdefault(rng.choice(names), {})[f"client-{number}-{birth}"] = birth
         members.hold(_node(number))
         began_s = process_time()
         members.merge(Delta(_node(number), (1, each + 1), entries))
@@ -63,10 +63,10 @@ async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) ->
 
 
 async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -> None:
-    dice, each = Random(1), memberships // nodes
+    rng, each = Random(1), memberships // nodes
     known = Interests(Config().owner_members_max, lambda _marks: None)
     packed = [
-        pack_marks({mark_of(f"channel:{dice.randrange(channels):07}") for _ in range(each)})
+        pack_marks({mark_of(f"channel:{rng.randrange(channels):07}") for _ in range(each)})
         for _ in range(min(nodes - 1, 20))  # some of them several times, which weighs the same
     ]
     before, began_s = rss_bytes(), process_time()
@@ -76,7 +76,7 @@ async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -
         while known.busy:
             known.work()
     taken_s, held_bytes = process_time() - began_s, rss_bytes() - before
-    marks = [mark_of(f"channel:{dice.randrange(channels):07}") for _ in range(LOOKED_UP)]
+    marks = [mark_of(f"channel:{rng.randrange(channels):07}") for _ in range(LOOKED_UP)]
     began_s = process_time()
     for mark in marks:
         known.owners(mark)

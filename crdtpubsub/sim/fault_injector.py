@@ -23,18 +23,18 @@ _ALWAYS: Final = (Fault.PARTITION, Fault.CUT, Fault.ONE_WAY, Fault.RESET, Fault.
 class Devil:
     """The devil's part in one world."""
 
-    def __init__(self, world: World, dice: Random, summary: Summary) -> None:
+    def __init__(self, world: World, rng: Random, summary: Summary) -> None:
         self.world = world
-        self.dice = dice
+        self.rng = rng
         self.summary = summary
-        kinds = dice.sample(ALL_FAULTS, dice.randint(3, len(ALL_FAULTS)))
+        kinds = rng.sample(ALL_FAULTS, rng.randint(3, len(ALL_FAULTS)))
         if not any(kind in _ALWAYS for kind in kinds):
             # Who can only kill has no victim left before the fifth accident (seed 30).
-            kinds.append(dice.choice(_ALWAYS))
+            kinds.append(rng.choice(_ALWAYS))
         self.kinds = [kind for kind in ALL_FAULTS if kind in kinds]
-        self.channels = [f"ch{n}" for n in range(dice.randint(2, 6))]
-        self.clients = [f"c{n}" for n in range(dice.randint(3, 12))]
-        self.side = dice.random() < 0.4 or Fault.SCOPE in kinds
+        self.channels = [f"ch{n}" for n in range(rng.randint(2, 6))]
+        self.clients = [f"c{n}" for n in range(rng.randint(3, 12))]
+        self.side = rng.random() < 0.4 or Fault.SCOPE in kinds
         self.published = 0
         self.joined = 0
         self.doers: dict[Fault, Callable[[], bool]] = {
@@ -52,7 +52,7 @@ class Devil:
             Fault.CUT: lambda: self._cut(one_way=False),
             Fault.ONE_WAY: lambda: self._cut(one_way=True),
             Fault.RESET: lambda: self._reset(late_s=0.0),
-            Fault.LATE: lambda: self._reset(late_s=dice.uniform(0.2, 3.0)),
+            Fault.LATE: lambda: self._reset(late_s=rng.uniform(0.2, 3.0)),
             Fault.LAG: self._lag,
             Fault.SCOPE: self._scope,
         }
@@ -60,7 +60,7 @@ class Devil:
     def some(self) -> int:
         """A node whose application can call it now."""
         able = [p.index for p in self.world.running() if not p.paused]
-        return self.dice.choice(able)
+        return self.rng.choice(able)
 
     def able(self) -> bool:
         """Whether any node's application can call it now."""
@@ -70,7 +70,7 @@ class Devil:
 
     def fault(self) -> None:
         """One accident, of a kind that this world knows."""
-        kind = self.dice.choice(self.kinds)
+        kind = self.rng.choice(self.kinds)
         if self.doers[kind]():
             self.summary.faults[kind.value] = self.summary.faults.get(kind.value, 0) + 1
 
@@ -80,10 +80,10 @@ class Devil:
 
     def _spare(self) -> int | None:
         able = [p.index for p in self.world.running() if not p.paused]
-        return self.dice.choice(able) if len(able) > _RUNNING_MIN else None
+        return self.rng.choice(able) if len(able) > _RUNNING_MIN else None
 
     def _open_side(self, i: int) -> None:
-        if self.side and self.dice.random() < 0.8:
+        if self.side and self.rng.random() < 0.8:
             self.world.open_scope(i, SIDE)
 
     def _crash(self) -> bool:
@@ -97,8 +97,8 @@ class Devil:
         able = [p.index for p in self.world.running() if not p.paused]
         if len(able) < _RUNNING_MIN + 2:
             return False
-        for i in self.dice.sample(able, len(able) - _RUNNING_MIN):
-            after_s = self.dice.uniform(0.0, 0.02)
+        for i in self.rng.sample(able, len(able) - _RUNNING_MIN):
+            after_s = self.rng.uniform(0.0, 0.02)
             self.world.later(after_s, self._crash_if, self.world.slots[i].node, i)
         return True
 
@@ -125,7 +125,7 @@ class Devil:
         So that a gap is left that no survivor can fill.
         """
         world, life = self.world, self.world.slots[i].node
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             return
         others = [p.index for p in world.running() if p.index != i]
         unheard = [(i, j) for j in others if world.network.passes(i, j)]
@@ -140,7 +140,7 @@ class Devil:
         for _ in range(clients):
             self.joined += 1
             if self.world.slots[i].running:
-                channel = self.dice.choice(self.channels)
+                channel = self.rng.choice(self.channels)
                 self.world.join(i, channel, f"new{self.joined}", meta=bytes(40))
             self.world.run_for(1.1 * self.world.config.push_interval_s)
 
@@ -155,15 +155,15 @@ class Devil:
         return True
 
     def _restart(self, *, new_port: bool) -> bool:
-        world, dice = self.world, self.dice
-        i = dice.randrange(len(world.slots))
+        world, rng = self.world, self.rng
+        i = rng.randrange(len(world.slots))
         process = world.slots[i]
         if process.running and (process.paused or self._spare() is None):
             return False
         if process.running:
             self._last_words(i)
-            (world.crash if dice.random() < 0.5 else world.vanish)(i)
-        world.run_for(dice.choice((0.0, 0.05, 3.0)))
+            (world.crash if rng.random() < 0.5 else world.vanish)(i)
+        world.run_for(rng.choice((0.0, 0.05, 3.0)))
         if world.slots[i].running:
             return False
         world.restart(i, new_port=new_port)
@@ -177,13 +177,13 @@ class Devil:
         return True
 
     def _lasting(self) -> float:
-        return self.dice.choice((0.3, 1.0, 3.0, 9.0)) * (0.5 + self.dice.random())
+        return self.rng.choice((0.3, 1.0, 3.0, 9.0)) * (0.5 + self.rng.random())
 
     def _pause(self, *, clock_stands: bool) -> bool:
         if (i := self._spare()) is None:
             return False
         self.world.pause(i, clock_stands=clock_stands)
-        frames_first = self.dice.random() < 0.5
+        frames_first = self.rng.random() < 0.5
         self.world.later(self._lasting(), self._resume, self.world.slots[i].node, i, frames_first)
         return True
 
@@ -193,8 +193,8 @@ class Devil:
 
     def _partition(self) -> bool:
         indexes = list(range(len(self.world.slots)))
-        side = self.dice.sample(indexes, self.dice.randint(1, len(indexes) - 1))
-        self.world.partition(side, mode=self.dice.choice(list(CutMode)))
+        side = self.rng.sample(indexes, self.rng.randint(1, len(indexes) - 1))
+        self.world.partition(side, mode=self.rng.choice(list(CutMode)))
         self.world.later(self._lasting(), self._heal)
         return True
 
@@ -203,17 +203,17 @@ class Devil:
             self.world.heal()
 
     def _pair(self) -> tuple[int, int]:
-        i, j = self.dice.sample(range(len(self.world.slots)), 2)
+        i, j = self.rng.sample(range(len(self.world.slots)), 2)
         return i, j
 
     def _cut(self, *, one_way: bool) -> bool:
         i, j = self._pair()
-        self.world.cut(i, j, one_way=one_way, mode=self.dice.choice(list(CutMode)))
+        self.world.cut(i, j, one_way=one_way, mode=self.rng.choice(list(CutMode)))
         self.world.later(self._lasting(), self._heal)
         return True
 
     def _reset(self, *, late_s: float) -> bool:
-        for _ in range(self.dice.randint(1, 6)):
+        for _ in range(self.rng.randint(1, 6)):
             self.world.reset(*self._pair(), late_s=late_s)
         return True
 
@@ -221,8 +221,8 @@ class Devil:
         if len(self.world.running()) < 2 or not self.able():
             return False
         i = self.some()
-        self.world.lag(i, self.dice.choice([p.index for p in self.world.running() if p.index != i]))
-        if self.dice.random() < 0.8:
+        self.world.lag(i, self.rng.choice([p.index for p in self.world.running() if p.index != i]))
+        if self.rng.random() < 0.8:
             self._join_anew(i, 35)  # more than the outbox holds
         self.world.later(self._lasting(), self.world.unlag)
         return True
@@ -233,7 +233,7 @@ class Devil:
         if SIDE not in self.world.checks.scopes[node]:
             self.world.open_scope(i, SIDE)
             return True
-        if self.dice.random() < 0.5:  # with its push lost
+        if self.rng.random() < 0.5:  # with its push lost
             self.world.partition(i)
             self.world.later(2.0, self._heal)
             others = [p for p in self.world.running() if p.index != i]

@@ -67,7 +67,7 @@ class Work:
     def __init__(self, world: World, seed: int) -> None:
         """In that world."""
         self._world = world
-        self._dice = Random(f"work {seed}")
+        self._rng = Random(f"work {seed}")
         self._said = 0
         self._jobs: list[_Job] = []
         self._questions: list[_Question] = []
@@ -78,23 +78,23 @@ class Work:
 
     def operate(self) -> None:
         """Somebody does something about work now and then, and the workers answer."""
-        dice = self._dice
-        if dice.random() < 0.65:
+        rng = self._rng
+        if rng.random() < 0.65:
             return
         able = [process for process in self._world.running() if not process.paused]
         if not able:
             return
-        process = dice.choice(able)
+        process = rng.choice(able)
         suspects = any(p.state is PeerState.SUSPECT for p in process.engine.peers())
-        roll = 1.0 if suspects else dice.random()  # a suspect is one for a moment only
+        roll = 1.0 if suspects else rng.random()  # a suspect is one for a moment only
         if roll < 0.35:
             self._shift(process)
         elif roll < 0.45:
             self._world.publish(process.index, _CHANNEL, self._payload())
         elif roll < 0.75:
-            self._ask_groups(process, dice.choice((0.2, 1.0, 3.0)))
+            self._ask_groups(process, rng.choice((0.2, 1.0, 3.0)))
         else:
-            self._request(process, dice.choice((0.3, 1.0, 4.0)))
+            self._request(process, rng.choice((0.3, 1.0, 4.0)))
         self._go_on(able, 0.6)
 
     def _payload(self) -> bytes:
@@ -103,9 +103,9 @@ class Work:
 
     def _shift(self, process: Process) -> None:
         """A worker comes or goes, or has no more room."""
-        world, dice, i = self._world, self._dice, process.index
-        client = dice.choice(tuple(_GROUP_OF))
-        match dice.randrange(8):
+        world, rng, i = self._world, self._rng, process.index
+        client = rng.choice(tuple(_GROUP_OF))
+        match rng.randrange(8):
             case 0 | 1 | 2 | 3:
                 world.join(i, _CHANNEL, client, group=_GROUP_OF[client])
             case 4:
@@ -113,7 +113,7 @@ class Work:
             case 5:
                 world.leave(i, _CHANNEL, client)
             case 6:
-                process.full = set(dice.sample(tuple(_GROUP_OF), dice.randint(1, 3)))
+                process.full = set(rng.sample(tuple(_GROUP_OF), rng.randint(1, 3)))
             case _:
                 process.full = set()
 
@@ -203,7 +203,7 @@ class Work:
         """Workers answer, and who waits looks at what has come."""
         for process in able:
             done = self._answered.get(process.node, 0)
-            while done < len(process.asked) and self._dice.random() < answering:
+            while done < len(process.asked) and self._rng.random() < answering:
                 asker, said = process.asked[done]
                 done += 1
                 reply = Reply(0, said.id, b"re " + said.payload)
@@ -248,10 +248,10 @@ class Work:
         for process in running:
             process.full = set()
         self._go_on(running, 1.0)
-        for process in self._dice.sample(running, min(2, len(running))):
+        for process in self._rng.sample(running, min(2, len(running))):
             self._ask_groups(process, 3.0, last=True)
             self._request(process, 3.0, last=True)
-        fair = self._publish_fairly(self._dice.choice(running))
+        fair = self._publish_fairly(self._rng.choice(running))
         world.run_for(1.0)
         self._go_on(running, 1.0)
         world.run_for(1.0)

@@ -34,8 +34,8 @@ class Medium:
     def __init__(self, seed: int, weather: Weather, *, trace: bool) -> None:
         self.seed = seed
         self.now = 0.0
-        self.dice = Random(seed)
-        self.network = Network(Random(self.dice.getrandbits(64)), weather)
+        self.rng = Random(seed)
+        self.network = Network(Random(self.rng.getrandbits(64)), weather)
         self.slots: list[Process] = []  # the newest life of each node, running or not
         self.lives: list[Process] = []
         self.listening: dict[str, Process] = {}
@@ -91,7 +91,7 @@ class Medium:
         for link in self._all_links():
             if link.owner.index == i and link.peer is not None and link.peer.index == j:
                 flights = list(link.flights.values())
-                kept = self.dice.randint(0, len(flights))
+                kept = self.rng.randint(0, len(flights))
                 for number, flight in enumerate(flights):
                     if number >= kept or late_s:
                         flight.lost = True

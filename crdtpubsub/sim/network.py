@@ -15,8 +15,8 @@ __all__ = ["Network"]
 class Network:
     """The ether between hosts, which are numbered like the nodes of the world."""
 
-    def __init__(self, dice: Random, weather: Weather) -> None:
-        self._dice = dice
+    def __init__(self, rng: Random, weather: Weather) -> None:
+        self._rng = rng
         self.weather = weather
         self.cuts: dict[tuple[int, int], CutMode] = {}  # (from, to)
 
@@ -61,14 +61,14 @@ class Network:
         """When a frame sent now arrives: never, once, or more than once."""
         if not self.passes(link.owner.index, to):
             return []
-        weather, dice = self.weather, self._dice
-        if weather.loss and dice.random() < weather.loss:
+        weather, rng = self.weather, self._rng
+        if weather.loss and rng.random() < weather.loss:
             return []
-        at = now + weather.delay_s + weather.jitter_s * dice.random()
-        if weather.shuffle and dice.random() < weather.shuffle:
-            return [at + 20 * weather.delay_s + 0.5 * dice.random()]
+        at = now + weather.delay_s + weather.jitter_s * rng.random()
+        if weather.shuffle and rng.random() < weather.shuffle:
+            return [at + 20 * weather.delay_s + 0.5 * rng.random()]
         # TCP keeps the order of a connection.
         at = link.last_arrival = max(at, link.last_arrival)
-        if weather.duplicate and dice.random() < weather.duplicate:
-            return [at, at + 0.3 * dice.random()]
+        if weather.duplicate and rng.random() < weather.duplicate:
+            return [at, at + 0.3 * rng.random()]
         return [at]

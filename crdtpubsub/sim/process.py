@@ -121,7 +121,7 @@ class Surroundings(Protocol):
     """What a process needs of the simulated world. `Medium` is one."""
 
     now: float
-    dice: Random
+    rng: Random
     encoder: Encoder
     bodies: Bodies
     slots: list[Process]
@@ -175,7 +175,7 @@ class Process:
         endpoint: str,
         seeds: tuple[str, ...],
         config: Config,
-        dice: Random,
+        rng: Random,
         name: str,
     ) -> None:
         self.world = world
@@ -184,7 +184,7 @@ class Process:
         self.endpoint = endpoint
         self.config = config
         # The monotonic clocks of two hosts have nothing in common.
-        self.clock_behind = world.now - world.dice.uniform(10.0, 1e6)
+        self.clock_behind = world.now - world.rng.uniform(10.0, 1e6)
         self.running = True
         self.paused = False
         self.resumed_at: float | None = None
@@ -218,7 +218,7 @@ class Process:
             endpoint=endpoint,
             seeds=seeds,
             config=config,
-            rng=dice,
+            rng=rng,
             now=self.clock(),
         )
         self.sender = Sender[PublishBatch](

@@ -25,17 +25,17 @@ _QUIET_MAX_S: Final = 150.0
 _WORK_IN: Final = 6  # one of so many worlds shares work too, and another has a sharded scope
 
 
-def _draw_config(dice: Random) -> Config:
-    mult = dice.choice((1.0, 2.0, 4.0))
+def _draw_config(rng: Random) -> Config:
+    mult = rng.choice((1.0, 2.0, 4.0))
     return Config(
         suspicion_mult=mult,
         suspicion_max_mult=2.0,
         # 10 s is less than the longest partition: lives are purged, and return.
-        forget_after_s=dice.choice((10.0 * mult, 10.0 * mult, 1200.0)),
-        slice_births=dice.choice((2, 16, 256)),
-        transfer_births=dice.choice((1, 4, 1500)),
-        push_interval_s=dice.choice((0.005, 0.005, 0.05)),
-        sums_births=dice.choice((8, 4096)),
+        forget_after_s=rng.choice((10.0 * mult, 10.0 * mult, 1200.0)),
+        slice_births=rng.choice((2, 16, 256)),
+        transfer_births=rng.choice((1, 4, 1500)),
+        push_interval_s=rng.choice((0.005, 0.005, 0.05)),
+        sums_births=rng.choice((8, 4096)),
         frame_bytes=128 if mult == 2.0 else 65_536,  # nearly everything is cut into chunks
     )
 
@@ -47,16 +47,16 @@ class _Script(Devil):
 
     def operate(self) -> None:
         """One operation somewhere."""
-        world, dice = self.world, self.dice
+        world, rng = self.world, self.rng
         i = self.some()
-        channel = dice.choice(self.channels)
-        client = dice.choice(self.clients)
+        channel = rng.choice(self.channels)
+        client = rng.choice(self.clients)
         scope = DEFAULT_SCOPE
-        if self.side and SIDE in world.checks.scopes[world.slots[i].node] and dice.random() < 0.3:
+        if self.side and SIDE in world.checks.scopes[world.slots[i].node] and rng.random() < 0.3:
             scope = SIDE
-        roll = dice.random()
+        roll = rng.random()
         if roll < 0.45:
-            meta = dice.randbytes(3) if dice.random() < 0.3 else None
+            meta = rng.randbytes(3) if rng.random() < 0.3 else None
             if meta is not None and meta[0] < 64:  # a quarter of these is in no list
                 meta = HIDDEN if meta[1] < 128 else PATTERN
             world.join(i, channel, client, meta=meta, scope=scope)
@@ -65,7 +65,7 @@ class _Script(Devil):
         elif roll < 0.78:
             members = world.slots[i].engine.members(scope, channel, include_down=True)
             if members:
-                owner, client, *_ = dice.choice(members)
+                owner, client, *_ = rng.choice(members)
                 world.remove(i, channel, owner, client, scope=scope)
         elif roll < 0.84:
             world.del_channel(i, channel, scope=scope)
@@ -83,14 +83,14 @@ class _Script(Devil):
 
     def act(self, ops: int, faults: int, work: Work | None, shards: Shards | None) -> None:
         """Users and the devil take turns."""
-        world, dice = self.world, self.dice
+        world, rng = self.world, self.rng
         for i in range(len(world.slots)):
             self._open_side(i)
-        pace_s = dice.choice((0.01, 0.03, 0.06))
-        when = sorted(dice.randrange(ops) for _ in range(faults))
-        world.run_for(dice.choice((0.0, 0.5, 3.0)))
+        pace_s = rng.choice((0.01, 0.03, 0.06))
+        when = sorted(rng.randrange(ops) for _ in range(faults))
+        world.run_for(rng.choice((0.0, 0.5, 3.0)))
         while self.summary.ops < ops:
-            world.run_for(dice.expovariate(1.0 / pace_s))
+            world.run_for(rng.expovariate(1.0 / pace_s))
             while when and when[0] <= self.summary.ops:
                 when.pop(0)
                 self.fault()
@@ -107,13 +107,13 @@ class _Script(Devil):
     def exile(self) -> None:
         """Now and then somebody is away for so long that he is forgotten, and returns."""
         forgotten_s = self.world.config.forget_after_s
-        if forgotten_s <= 10.0 and self.dice.random() < 0.5:
-            self.world.partition(self.some(), mode=self.dice.choice(list(CutMode)))
+        if forgotten_s <= 10.0 and self.rng.random() < 0.5:
+            self.world.partition(self.some(), mode=self.rng.choice(list(CutMode)))
             self.world.run_for(forgotten_s + 8.0)
 
     def mend(self) -> None:
         """All faults stop, but the topology may stay poor."""
-        world, dice = self.world, self.dice
+        world, rng = self.world, self.rng
         world.network.calm()
         for i in sorted(world.intruders):
             world.expel(i)
@@ -122,20 +122,20 @@ class _Script(Devil):
         world.unlag()
         indexes = [p.index for p in world.running()]
         cut: list[tuple[int, int]] = []
-        kind = self.summary.topology = dice.choice(("mesh", "mesh", "bridge", "tree"))
+        kind = self.summary.topology = rng.choice(("mesh", "mesh", "bridge", "tree"))
         if kind == "bridge":
-            i, j = dice.sample(indexes, 2)
+            i, j = rng.sample(indexes, 2)
             cut = [(i, j)]
         elif kind == "tree":
-            order = dice.sample(indexes, len(indexes))
+            order = rng.sample(indexes, len(indexes))
             edges = {
-                tuple(sorted((child, dice.choice(order[:n])))) for n, child in enumerate(order) if n
+                tuple(sorted((child, rng.choice(order[:n])))) for n, child in enumerate(order) if n
             }
             cut = [pair for pair in combinations(sorted(indexes), 2) if pair not in edges]
             self._introduce(sorted(edges))
         world.heal()
         for i, j in cut:
-            world.cut(i, j, mode=dice.choice(list(CutMode)))
+            world.cut(i, j, mode=rng.choice(list(CutMode)))
         if cut:
             # Until everybody has noticed: a probe, and the longest suspicion.
             world.run_for(3.0 + 2.0 * world.config.suspicion_max_s(len(indexes)))
@@ -176,12 +176,12 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         trace: keep a line for each event in `Summary.trace`.
         world_type: a subclass of `World` to run.
     """
-    dice = Random(seed)
-    config = _draw_config(dice)
-    weather = Weather.draw(dice, loss=loss)
-    drawn = dice.randint(4, 6)
-    ops = dice.randint(_OPS_MIN, _OPS_MIN + 40)
-    faults = dice.randint(_FAULTS_MIN, 9)
+    rng = Random(seed)
+    config = _draw_config(rng)
+    weather = Weather.draw(rng, loss=loss)
+    drawn = rng.randint(4, 6)
+    ops = rng.randint(_OPS_MIN, _OPS_MIN + 40)
+    faults = rng.randint(_FAULTS_MIN, 9)
     summary = Summary(seed, nodes or drawn)
     options = [
         f"--nodes {nodes}" if nodes else "",
@@ -195,7 +195,7 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     world: World | None = None
     try:
         world = world_type(seed, summary.nodes, weather=weather, config=config, trace=trace)
-        script = _Script(world, dice, summary)
+        script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:
             script.kinds.append(Fault.PARTITION)
         shared = Work(world, seed) if work or seed % _WORK_IN == 2 else None

@@ -92,7 +92,7 @@ class World(Medium):
         return len(self.slots) - 1
 
     def _start(self, index: int, name: str | None = None) -> Process:
-        node = NodeId(f"{self.dice.getrandbits(128):032x}")
+        node = NodeId(f"{self.rng.getrandbits(128):032x}")
         process = Process(
             self,
             index,
@@ -100,7 +100,7 @@ class World(Medium):
             endpoint=self._endpoint(index),
             seeds=self._seeds(),
             config=self.config,
-            dice=Random(self.dice.getrandbits(64)),
+            rng=Random(self.rng.getrandbits(64)),
             name=name or f"node-{index}",
         )
         self.lives.append(process)

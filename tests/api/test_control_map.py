@@ -340,7 +340,7 @@ async def test_a_node_that_leaves_takes_its_members_along() -> None:
 @story
 async def test_cached_members_are_never_stale() -> None:
     """A walk through every kind of change, both nodes checked against what was done."""
-    dice = random.Random(5)
+    rng = random.Random(5)
     rooms = [f"room-{n}" for n in range(4)]
     async with nodes(2) as both:
         clients: dict[tuple[NodeId, str], Client] = {}
@@ -349,9 +349,9 @@ async def test_cached_members_are_never_stale() -> None:
                 clients[node.id, f"c{n}"] = node.client(f"c{n}")
         model: dict[str, dict[tuple[NodeId, str], object]] = defaultdict(dict)
         for step in range(300):
-            node, room = dice.choice(both), dice.choice(rooms)
-            key = (node.id, f"c{dice.randrange(3)}")
-            match dice.randrange(5):
+            node, room = rng.choice(both), rng.choice(rooms)
+            key = (node.id, f"c{rng.randrange(3)}")
+            match rng.randrange(5):
                 case 0 | 1:
                     await clients[key].join(room, meta=step)
                     model[room][key] = step
@@ -362,7 +362,7 @@ async def test_cached_members_are_never_stale() -> None:
                     if key in model[room]:
                         await clients[key].update(room, meta=[step])
                         model[room][key] = [step]
-                case 4 if dice.random() < 0.3:
+                case 4 if rng.random() < 0.3:
                     await node.converged(timeout=WAIT_S)
                     assert await node.del_channel(room) == len(model[room])
                     model[room].clear()

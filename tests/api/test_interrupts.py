@@ -490,7 +490,7 @@ def swallows(frame: FrameType | None) -> bool:
 
 def test_interrupts_by_signals_at_random_moments() -> None:
     """The same with real signals, beside an I/O thread that wants the lock too."""
-    dice, main, done = random.Random(1), threading.get_ident(), threading.Event()
+    rng, main, done = random.Random(1), threading.get_ident(), threading.Event()
     armed = False
 
     def on_signal(number: int, frame: FrameType | None) -> None:
@@ -500,7 +500,7 @@ def test_interrupts_by_signals_at_random_moments() -> None:
             raise KeyboardInterrupt
 
     def strike() -> None:
-        while not done.wait(dice.uniform(0.0, 0.0005)):
+        while not done.wait(rng.uniform(0.0, 0.0005)):
             signal.pthread_kill(main, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, on_signal)

@@ -243,13 +243,13 @@ async def test_a_cancelled_get_loses_nothing() -> None:
     async with Node() as node:
         client = node.client()
         await client.join("room")
-        dice, got = random.Random(3), list[object]()
+        rng, got = random.Random(3), list[object]()
         for n in range(500):
             getting = asyncio.create_task(client.get())
-            for _ in range(dice.randrange(4)):
+            for _ in range(rng.randrange(4)):
                 await asyncio.sleep(0)
             await node.publish("room", n)
-            for _ in range(dice.randrange(4)):
+            for _ in range(rng.randrange(4)):
                 await asyncio.sleep(0)
             getting.cancel()
             (outcome,) = await asyncio.gather(getting, return_exceptions=True)

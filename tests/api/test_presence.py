@@ -83,15 +83,15 @@ class Home:
         self.held: dict[tuple[str, Client], Said] = {}
         self.counters: Mapping[str, int] = {}
 
-    async def act(self, dice: random.Random, turn: int) -> None:
+    async def act(self, rng: random.Random, turn: int) -> None:
         """Something that a user may do, and what must come of it."""
         self.hear()
         home, held = self.home, self.held
-        channel, client = dice.choice(CHANNELS), dice.choice(self.clients)
+        channel, client = rng.choice(CHANNELS), rng.choice(self.clients)
         meta, group = held.get((channel, client), (None, ""))
-        match dice.choice(("join", "join", *ACTS)):
+        match rng.choice(("join", "join", *ACTS)):
             case "join":
-                new, other = dice.choice((None, turn)), dice.choice((None, "g", "h"))
+                new, other = rng.choice((None, turn)), rng.choice((None, "g", "h"))
                 await client.join(channel, meta=new, queue=other)
                 held[channel, client] = (new or meta, other or group)
             case "many":
@@ -119,7 +119,7 @@ class Home:
             case "delete":
                 await home.del_channel(channel)
             case "end" if members := home.members(channel):
-                await home.leave(channel, dice.choice(members))
+                await home.leave(channel, rng.choice(members))
         self.hear(raced=True)
 
     def hear(self, *, raced: bool = False) -> None:
@@ -186,20 +186,20 @@ async def test_members_and_watches_equal_what_the_clients_did(
     monkeypatch: pytest.MonkeyPatch, scope: str, under_lock: int
 ) -> None:
     monkeypatch.setattr(views, "_BUILT_UNDER_LOCK", under_lock)
-    dice = random.Random(1)
+    rng = random.Random(1)
     async with nodes(3, config=QUICK) as made:
         homes = [Home(node.scope(scope) if scope else node) for node in made]
         mirrors: list[Mirror] = []
         for turn in range(1, 12):
-            mirrors.append(Mirror(dice.choice(homes).home, *dice.choice(WATCHED)))
+            mirrors.append(Mirror(rng.choice(homes).home, *rng.choice(WATCHED)))
             if len(mirrors) > 5:
-                mirrors.pop(dice.randrange(5)).watch.close()
+                mirrors.pop(rng.randrange(5)).watch.close()
             if turn % 3 == 0:
-                hide(*dice.sample(made, 2))
-            for step in range(dice.choice((1, 5, 20))):
-                await dice.choice(homes).act(dice, turn * 100 + step)
-                dice.choice(homes).home.members(dice.choice(CHANNELS))
-                dice.choice(mirrors).read()
+                hide(*rng.sample(made, 2))
+            for step in range(rng.choice((1, 5, 20))):
+                await rng.choice(homes).act(rng, turn * 100 + step)
+                rng.choice(homes).home.members(rng.choice(CHANNELS))
+                rng.choice(mirrors).read()
             await compare(homes, mirrors)
             if turn % 5 == 0:  # another life of the last one
                 mirrors = [mirror for mirror in mirrors if mirror.home.node is not made[2]]

@@ -37,15 +37,15 @@ async def test_a_list_that_was_read_is_mended(
     """Joins, leaves and updates here and there, many or few between two reads."""
     monkeypatch.setattr(views, "_BUILT_UNDER_LOCK", under_lock)
     monkeypatch.setattr(member_caches, "TOUCHED_MAX", 8)
-    dice = random.Random(1)
+    rng = random.Random(1)
     async with nodes(2) as (one, other):
         clients = [home.client(f"c{n:02}") for n in range(20) for home in (one, other)]
         for turn in range(60):
-            for client in dice.sample(clients, dice.choice((1, 3, 12))):
-                if "room" in client.channels and dice.random() < 0.6:
+            for client in rng.sample(clients, rng.choice((1, 3, 12))):
+                if "room" in client.channels and rng.random() < 0.6:
                     await client.leave("room")
                 else:
-                    await client.join("room", meta=dice.choice((None, turn)))
+                    await client.join("room", meta=rng.choice((None, turn)))
             for node in (one, other):  # what the other wrote may come between the two reads
                 await until(partial(as_built, node))
         await one.converged(timeout=WAIT_S)

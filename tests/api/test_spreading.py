@@ -38,22 +38,22 @@ def numbers(client: Client) -> list[object]:
 @story
 async def test_message_is_readable_when_publish_returns() -> None:
     """Compared with one list for each client, with every other use of a queue in between."""
-    dice = random.Random(5)
+    rng = random.Random(5)
     async with Node() as node:
         clients = [node.client(f"c{n}") for n in range(5)]
         expected: dict[str, list[object]] = {client.id: [] for client in clients}
         joined: dict[str, set[str]] = {"red": set(), "blue": set()}
         for number in range(1500):
-            channel, client = dice.choice(["red", "blue"]), dice.choice(clients)
+            channel, client = rng.choice(["red", "blue"]), rng.choice(clients)
             there = joined[channel]
-            match dice.randrange(10):
+            match rng.randrange(10):
                 case 0 if client.id not in there:
                     await client.join(channel)
                     there.add(client.id)
                 case 1 if client.id in there:
                     await client.leave(channel)
                     there.discard(client.id)
-                case 2 if client.id in there and dice.random() < 0.3:
+                case 2 if client.id in there and rng.random() < 0.3:
                     for member in node.members(channel):
                         if member.id == client.id:
                             await node.leave(channel, member)
@@ -72,7 +72,7 @@ async def test_message_is_readable_when_publish_returns() -> None:
                         expected[name].append(number)
                 case 6:
                     assert client.pending == len(expected[client.id])
-                case 7 if dice.random() < 0.5:
+                case 7 if rng.random() < 0.5:
                     assert numbers(client) == expected[client.id]
                     expected[client.id] = []
                 case _:

@@ -112,14 +112,14 @@ WAYS: Final = (_cancelled, _closed_elsewhere, _forgotten, _loop_closed)
 
 async def stop_at_random(seed: int, times: int) -> None:
     """Start a node and stop it in one of these ways, so often; nothing is left of it."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     before: tuple[list[str], int, int] | None = None
     for stops in (len(WAYS), times):
         async with Node(name="witness") as witness:
             await witness.client("w").join("room")
             for number in range(stops):
                 way = WAYS[number % len(WAYS)]
-                after_s = dice.choice((0.0, dice.uniform(0.0, 0.005), dice.uniform(0.0, 0.03)))
+                after_s = rng.choice((0.0, rng.uniform(0.0, 0.005), rng.uniform(0.0, 0.03)))
                 async with asyncio.timeout(WAIT_S):
                     await way(witness.endpoint, after_s)
                 await until(lambda: held()[0] == ["crdtpubsub-witness"])

@@ -98,7 +98,7 @@ class Mesh(Arena):
 
     def __init__(self, names: Iterable[str], *, seed: int = 0, flags: tuple[str, ...] = ()) -> None:
         super().__init__(tuple(names), flags=flags)
-        self._dice = Random(f"mesh {seed}")
+        self._rng = Random(f"mesh {seed}")
         self._change = asyncio.Event()
 
     def make(self, name: str) -> Process:
@@ -117,7 +117,7 @@ class Mesh(Arena):
     def delay_s(self, way: Way, size_bytes: int) -> float:
         """How long a piece of a stream takes."""
         shape = self.shape(way)
-        delay_s = shape.delay_s + self._dice.uniform(0.0, shape.jitter_s)
+        delay_s = shape.delay_s + self._rng.uniform(0.0, shape.jitter_s)
         if shape.rate_bps:
             delay_s += 8 * size_bytes / shape.rate_bps
         return delay_s

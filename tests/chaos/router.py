@@ -37,7 +37,7 @@ class Direction:
     """One way between two devices."""
 
     def __init__(self, seed: str, way: str) -> None:
-        self.dice = Random(f"{seed} {way}")
+        self.rng = Random(f"{seed} {way}")
         self.told: tuple[float, ...] = CALM
         self.free_at = 0.0  # when a narrow line has sent what it has
         self.last_due = 0.0
@@ -46,7 +46,7 @@ class Direction:
     def due(self, size_bytes: int, now: float) -> list[float]:
         """When to hand on a packet: never, once, or twice."""
         delay_s, jitter_s, loss, duplicate, reorder, rate_bps = self.told
-        if loss and self.dice.random() < loss:
+        if loss and self.rng.random() < loss:
             self.counts["lost"] += 1
             return []
         at = now
@@ -56,13 +56,13 @@ class Direction:
                 self.counts["lost"] += 1
                 return []
             at = self.free_at = at + 8 * size_bytes / rate_bps
-        at += delay_s + (self.dice.uniform(0.0, jitter_s) if jitter_s else 0.0)
+        at += delay_s + (self.rng.uniform(0.0, jitter_s) if jitter_s else 0.0)
         self.counts["sent"] += 1
-        if reorder and self.dice.random() < reorder:
+        if reorder and self.rng.random() < reorder:
             self.counts["held_back"] += 1
             return [at + HELD_BACK_S]
         at = self.last_due = max(at, self.last_due)  # jitter alone swaps nothing
-        if duplicate and self.dice.random() < duplicate:
+        if duplicate and self.rng.random() < duplicate:
             self.counts["twice"] += 1
             return [at, at]
         return [at]

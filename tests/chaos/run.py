@@ -203,18 +203,18 @@ class Run:
     # ---------------------------------------------------------------- users
 
     async def _user(self, name: str) -> None:
-        dice = Random(f"user {self.seed} {name}")
+        rng = Random(f"user {self.seed} {name}")
         while True:
             await self._work.wait()
-            await asyncio.sleep(dice.expovariate(self.rate_hz))
+            await asyncio.sleep(rng.expovariate(self.rate_hz))
             async with self._locks[name]:
                 process = self.arena.processes[name]
                 if self._work.is_set() and name not in self._away and process.running:
-                    await self._operate(process, dice)
+                    await self._operate(process, rng)
 
-    async def _operate(self, process: Process, dice: Random) -> None:
-        channel, client, pick = dice.choice(CHANNELS), dice.choice(CLIENTS), dice.getrandbits(16)
-        roll = dice.random()
+    async def _operate(self, process: Process, rng: Random) -> None:
+        channel, client, pick = rng.choice(CHANNELS), rng.choice(CLIENTS), rng.getrandbits(16)
+        roll = rng.random()
         if roll < 0.35:
             await self._join(process, channel, client)
         elif roll < 0.53:

@@ -88,24 +88,24 @@ def between(one: Sequence[str], other: Sequence[str]) -> frozenset[Way]:
 
 
 class _Devil:
-    def __init__(self, dice: Random, nodes: Sequence[str], kinds: Sequence[str]) -> None:
-        self.dice = dice
+    def __init__(self, rng: Random, nodes: Sequence[str], kinds: Sequence[str]) -> None:
+        self.rng = rng
         self.nodes = list(nodes)
         self.kinds = list(kinds)
 
     def draw(self, at_s: float, able: list[str]) -> Step | None:
         """An accident for now; `able` are the nodes that are up and not meddled with."""
-        dice = self.dice
-        kind = dice.choice(self.kinds)
-        lasting_s = dice.choice(LASTING_S) * dice.uniform(0.8, 1.2)
+        rng = self.rng
+        kind = rng.choice(self.kinds)
+        lasting_s = rng.choice(LASTING_S) * rng.uniform(0.8, 1.2)
         if kind in PROCESS_KINDS:
             if len(able) <= UP_MIN:
                 return None
-            who = (dice.choice(able),)
+            who = (rng.choice(able),)
             if kind == "pause":
-                lasting_s = dice.choice(PAUSES_S)
-            return Step(at_s, kind, who, lasting_s, new_port=dice.random() < 0.5)
-        pair = tuple(dice.sample(self.nodes, 2))
+                lasting_s = rng.choice(PAUSES_S)
+            return Step(at_s, kind, who, lasting_s, new_port=rng.random() < 0.5)
+        pair = tuple(rng.sample(self.nodes, 2))
         if kind == "reset":
             return Step(at_s, kind, pair, 0.0)
         if kind in ("cut", "one_way", "half_close", "reject"):
@@ -115,10 +115,10 @@ class _Devil:
         assert kind in SHAPES, kind
         shape = SHAPES[kind]
         ways = frozenset(permutations(self.nodes, 2))
-        if dice.random() < 0.5:  # one node's line, perhaps in one direction only
+        if rng.random() < 0.5:  # one node's line, perhaps in one direction only
             victim = pair[0]
             ways = frozenset(w for w in ways if victim in w)
-            if dice.random() < 0.5:
+            if rng.random() < 0.5:
                 ways = frozenset(w for w in ways if w[0] == victim)
         return Step(at_s, kind, pair[:1], lasting_s, Rules(shape=shape, ways=ways))
 
@@ -135,9 +135,9 @@ class _Devil:
                 return Rules()
 
     def _halves(self, at_s: float, kind: str, lasting_s: float) -> Step:
-        order = self.dice.sample(self.nodes, len(self.nodes))
+        order = self.rng.sample(self.nodes, len(self.nodes))
         bridge = [order.pop()] if kind == "bridge" else []
-        cut = self.dice.randint(1, len(order) - 1)
+        cut = self.rng.randint(1, len(order) - 1)
         ways = between(order[:cut], order[cut:])
         rules = Rules(reject=ways) if kind == "reject_halves" else Rules(drop=ways)
         return Step(at_s, kind, (*bridge, *order[:cut]), lasting_s, rules)
@@ -168,8 +168,8 @@ def schedule(
 
     At least three nodes are up and untouched at any time, and at most three accidents last.
     """
-    dice = Random(f"chaos {seed}")
-    devil = _Devil(dice, nodes, kinds)
+    rng = Random(f"chaos {seed}")
+    devil = _Devil(rng, nodes, kinds)
     steps: list[Step] = []
     at_s = 0.5
     while at_s < seconds - 1.0:
@@ -181,5 +181,5 @@ def schedule(
                 ends_s = min(at_s + step.lasting_s, seconds - 0.5)
                 short = Step(at_s, step.kind, step.who, ends_s - at_s, step.rules, step.new_port)
                 steps.append(short)
-        at_s += dice.uniform(0.4, 2.0)
+        at_s += rng.uniform(0.4, 2.0)
     return steps

@@ -30,58 +30,58 @@ WEIGHTS = {
 }
 
 
-def asked(dice: random.Random) -> Runs:
+def asked(rng: random.Random) -> Runs:
     """Everything, a prefix, one birth, a patchwork."""
-    lo = dice.randint(1, 10)
-    patchwork = flatten({dice.randint(1, 12) for _ in range(dice.randint(1, 6))})
-    return dice.choice(((1, 1 << 20), (1, lo + 1), (lo, lo + 1), patchwork))
+    lo = rng.randint(1, 10)
+    patchwork = flatten({rng.randint(1, 12) for _ in range(rng.randint(1, 6))})
+    return rng.choice(((1, 1 << 20), (1, lo + 1), (lo, lo + 1), patchwork))
 
 
 def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None:
     """One history of `steps` rules; every invariant after every step, and the end."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     machine = make()
     messages: list[Any] = []
     lives: list[Any] = []
     rules, weights = list(WEIGHTS), list(WEIGHTS.values())
     try:
         for _ in range(steps):
-            name = dice.choices(rules, weights)[0]
-            at, owner = dice.choice(REPLICAS), dice.choice(REPLICAS)
+            name = rng.choices(rules, weights)[0]
+            at, owner = rng.choice(REPLICAS), rng.choice(REPLICAS)
             whom = {"at": at, "owner": owner}
             arguments: dict[str, Any]
             match name:
                 case "join_or_update":
                     arguments = {
                         "at": at,
-                        "channel": dice.choice(CHANNELS),
-                        "client": dice.choice(CLIENTS),
-                        "group": dice.choice(("", "g")),
-                        "meta": dice.choice((None, b"1", b"2")),
+                        "channel": rng.choice(CHANNELS),
+                        "client": rng.choice(CLIENTS),
+                        "group": rng.choice(("", "g")),
+                        "meta": rng.choice((None, b"1", b"2")),
                     }
                 case "leave":
                     arguments = {
                         "at": at,
-                        "channel": dice.choice(CHANNELS),
-                        "client": dice.choice(CLIENTS),
+                        "channel": rng.choice(CHANNELS),
+                        "client": rng.choice(CLIENTS),
                     }
                 case "del_channel":
-                    arguments = {"at": at, "channel": dice.choice(CHANNELS)}
+                    arguments = {"at": at, "channel": rng.choice(CHANNELS)}
                 case "tell_in_slices":
-                    arguments = {**whom, "births_max": dice.randint(1, 3)}
+                    arguments = {**whom, "births_max": rng.randint(1, 3)}
                 case "remove" | "tell" | "assert_live":
-                    arguments = {**whom, "runs": asked(dice)}
+                    arguments = {**whom, "runs": asked(rng)}
                 case "purge" | "admit":
                     arguments = whom
                 case "sweep_a_slice":
                     arguments = {}
                 case "deliver_live" if lives:
-                    arguments = {"to": at, "live": dice.choice(lives)}
+                    arguments = {"to": at, "live": rng.choice(lives)}
                 case "deliver" if messages:  # mostly what is fresh
-                    late = dice.random() < 0.3
-                    arguments = {"to": at, "sent": dice.choice(messages if late else messages[-4:])}
+                    late = rng.random() < 0.3
+                    arguments = {"to": at, "sent": rng.choice(messages if late else messages[-4:])}
                 case "split_on_the_way" if messages:
-                    arguments = {"sent": dice.choice(messages), "runs": asked(dice)}
+                    arguments = {"sent": rng.choice(messages), "runs": asked(rng)}
                 case _:
                     continue
             result = getattr(machine, name)(**arguments)

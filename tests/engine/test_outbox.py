@@ -92,7 +92,7 @@ def test_long_round_trip_does_not_shrink_the_window() -> None:
 
 @given(st.lists(st.integers(0, 3000), max_size=12), st.randoms(use_true_random=False))
 def test_long_messages_stay_in_order_and_probes_pass_between(
-    sizes: list[int], dice: random.Random
+    sizes: list[int], rng: random.Random
 ) -> None:
     box = outbox()
     told = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
@@ -101,7 +101,7 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
     heard: list[bytes] = []
     open_id, begun = -1, b""
     while box:
-        if dice.random() < 0.5:
+        if rng.random() < 0.5:
             box.put_urgent(b"urgent")
         drawn = box.draw(200, 0.0)
         assert drawn is not None

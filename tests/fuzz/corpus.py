@@ -94,43 +94,43 @@ INTERESTING: Final = (
 Spoil = Callable[[bytearray, int, Random, list[bytes]], None]
 
 
-def _flip(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    data[at] ^= 1 << dice.getrandbits(3)
+def _flip(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    data[at] ^= 1 << rng.getrandbits(3)
 
 
-def _set(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    data[at] = dice.getrandbits(8)
+def _set(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    data[at] = rng.getrandbits(8)
 
 
-def _step(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    data[at] = (data[at] + (1 if dice.getrandbits(1) else 255)) & 255
+def _step(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    data[at] = (data[at] + (1 if rng.getrandbits(1) else 255)) & 255
 
 
-def _write(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    word = INTERESTING[dice.getrandbits(16) % len(INTERESTING)]
+def _write(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    word = INTERESTING[rng.getrandbits(16) % len(INTERESTING)]
     data[at : at + len(word)] = word
 
 
-def _insert(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    data[at:at] = INTERESTING[dice.getrandbits(16) % len(INTERESTING)]
+def _insert(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    data[at:at] = INTERESTING[rng.getrandbits(16) % len(INTERESTING)]
 
 
-def _delete(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    del data[at : at + 1 + dice.getrandbits(3)]
+def _delete(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    del data[at : at + 1 + rng.getrandbits(3)]
 
 
-def _cut(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
+def _cut(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
     del data[at:]
 
 
-def _repeat(data: bytearray, at: int, dice: Random, _all: list[bytes]) -> None:
-    part = data[at : at + 1 + dice.getrandbits(5)]
-    data[at:at] = part * (1 + dice.getrandbits(2))
+def _repeat(data: bytearray, at: int, rng: Random, _all: list[bytes]) -> None:
+    part = data[at : at + 1 + rng.getrandbits(5)]
+    data[at:at] = part * (1 + rng.getrandbits(2))
 
 
-def _splice(data: bytearray, at: int, dice: Random, every: list[bytes]) -> None:
-    other = every[dice.getrandbits(16) % len(every)]
-    start = HEADER_BYTES + dice.getrandbits(16) % max(len(other) - HEADER_BYTES, 1)
+def _splice(data: bytearray, at: int, rng: Random, every: list[bytes]) -> None:
+    other = every[rng.getrandbits(16) % len(every)]
+    start = HEADER_BYTES + rng.getrandbits(16) % max(len(other) - HEADER_BYTES, 1)
     data[at:] = other[start:]
 
 
@@ -139,15 +139,15 @@ _SPOILS: Final[tuple[Spoil, ...]] = (
 )
 
 
-def spoil(good: bytes, dice: Random, every: list[bytes]) -> bytes:
+def spoil(good: bytes, rng: Random, every: list[bytes]) -> bytes:
     """One to four changes, nearly always behind the header: else most would end there."""
     data = bytearray(good)
-    bits = dice.getrandbits(40)
+    bits = rng.getrandbits(40)
     first = 0 if bits & 31 == 0 else HEADER_BYTES
     for turn in range(1 + (bits >> 5 & 3 if bits & 512 else 0)):
         room = len(data) - first
         if room <= 0:
             break
         at = first + (bits >> 10 + 4 * turn) % room
-        _SPOILS[dice.getrandbits(16) % len(_SPOILS)](data, at, dice, every)
+        _SPOILS[rng.getrandbits(16) % len(_SPOILS)](data, at, rng, every)
     return bytes(data)

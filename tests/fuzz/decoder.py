@@ -30,13 +30,13 @@ def check(value: Any) -> None:
 
 def run(seed: int, block: int, inputs: int) -> Counter[str]:
     """One block; what became of its inputs."""
-    dice = Random(f"decoder {seed} {block}")
+    rng = Random(f"decoder {seed} {block}")
     good = seeds(seed)
     decoder = Decoder(CLUSTER)
     outcomes: Counter[str] = Counter()
     pool = list(good)
     for _ in range(inputs):
-        data = spoil(pool[dice.getrandbits(24) % len(pool)], dice, good)
+        data = spoil(pool[rng.getrandbits(24) % len(pool)], rng, good)
         try:
             frame = decoder.decode(data)
         except FrameError as error:

@@ -46,8 +46,8 @@ CHECK_EACH: Final = 250
 class Victim:
     """A node, what it was told to do, and the checks."""
 
-    def __init__(self, dice: Random) -> None:
-        self.dice = dice
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
         self.now = 100.0
         self.engine = Engine(
             ME,
@@ -55,7 +55,7 @@ class Victim:
             endpoint=MINE,
             seeds=("tcp://10.0.0.9:7400",),
             config=CONFIG,
-            rng=Random(dice.getrandbits(32)),
+            rng=Random(rng.getrandbits(32)),
             now=self.now,
         )
         self.encoder = Encoder()
@@ -88,7 +88,7 @@ class Victim:
         for outbox in list(self.links.values()):
             self.drain(outbox)
         for endpoint in dials:
-            if self.dice.getrandbits(3) and endpoint in self.links:
+            if self.rng.getrandbits(3) and endpoint in self.links:
                 self.links_made += 1
                 self.links[endpoint].connected(self.links_made)
                 self.handle(ev.LinkUp(endpoint, self.links_made))
@@ -169,11 +169,11 @@ class Victim:
 
     def live(self) -> None:
         """Time passes; its own clients come and go; links break and come back."""
-        self.now += self.dice.random() * 0.2
+        self.now += self.rng.random() * 0.2
         if self.now >= self.engine.next_deadline():
             self.handle(ev.Tick())
             self.assemblies.sweep()
-        turn = self.dice.getrandbits(6)
+        turn = self.rng.getrandbits(6)
         scope = SCOPES[turn & 1]
         key = (scope, "abc"[turn % 3], f"c{turn % 7}")
         if turn < 6:
@@ -184,15 +184,15 @@ class Victim:
             self.joined.discard(key)
             self.handle(ev.Leave(key[0], key[1], ME, key[2], by_client=True))
         elif turn == 8 and self.links:
-            endpoint = self.dice.choice(sorted(self.links))
+            endpoint = self.rng.choice(sorted(self.links))
             self.handle(ev.LinkDown(endpoint))
             if endpoint in self.links:
                 self.links_made += 1
                 self.links[endpoint].connected(self.links_made)
                 self.handle(ev.LinkUp(endpoint, self.links_made))
         elif turn == 9 and self.links:
-            event = self.dice.choice((ev.LinkRefused, ev.LinkRefused, ev.LinkFailed))
-            self.handle(event(self.dice.choice(sorted(self.links))))
+            event = self.rng.choice((ev.LinkRefused, ev.LinkRefused, ev.LinkFailed))
+            self.handle(event(self.rng.choice(sorted(self.links))))
 
     # ---------------------------------------------------------------- checks
 
@@ -249,7 +249,7 @@ class Attacker:
 
     def __init__(self, victim: Victim, corpus: dict[type[Message], list[Message]]) -> None:
         self.victim = victim
-        self.dice = victim.dice
+        self.rng = victim.rng
         self.corpus = list(corpus.values())
         self.lives = [self.life() for _ in range(4)]
         self.seqs: dict[NodeId, int] = {}
@@ -257,7 +257,7 @@ class Attacker:
 
     def life(self) -> NodeId:
         """Another life."""
-        return NodeId(f"{self.dice.getrandbits(128) | 1:032x}")
+        return NodeId(f"{self.rng.getrandbits(128) | 1:032x}")
 
     @staticmethod
     def endpoint(life: NodeId) -> str:
@@ -294,7 +294,7 @@ class Attacker:
         """Whoever was thrown out, or is down, comes back, or another one for him."""
         for at, life in enumerate(self.lives):
             cluster = cluster_of(self.victim.engine)
-            if life in cluster.left or self.dice.getrandbits(6) == 0:
+            if life in cluster.left or self.rng.getrandbits(6) == 0:
                 life = self.lives[at] = self.life()
             peer = cluster.peers.get(life)
             if peer is None or not (peer.up and peer.linked):
@@ -304,49 +304,49 @@ class Attacker:
 
     def next_input(self) -> bytes:
         """A frame: mostly well formed and wicked, at times spoiled, at times said before."""
-        dice = self.dice
-        kind = dice.getrandbits(4)
+        rng = self.rng
+        kind = rng.getrandbits(4)
         if kind == 0 and self.recent:
-            return dice.choice(self.recent)  # a replay
-        life = dice.choice(self.lives)
-        many = 1 + (dice.getrandbits(2) if dice.getrandbits(1) else 0)
-        said = tuple(self.bend(dice.choice(dice.choice(self.corpus))) for _ in range(many))
+            return rng.choice(self.recent)  # a replay
+        life = rng.choice(self.lives)
+        many = 1 + (rng.getrandbits(2) if rng.getrandbits(1) else 0)
+        said = tuple(self.bend(rng.choice(rng.choice(self.corpus))) for _ in range(many))
         header = self.header(life)
         if kind == 1:
             header = replace(
                 header,
                 sender=self.bent_life(),
-                to=dice.choice((ME, ANYBODY, self.bent_life())),
-                link=dice.choice((0, 1, 2, 2**32 - 1)),
-                seq=dice.choice((0, 1, header.seq, header.seq + 7, 2**64 - 1)),
-                published=dice.choice((0, 1, 2**64 - 1)),
+                to=rng.choice((ME, ANYBODY, self.bent_life())),
+                link=rng.choice((0, 1, 2, 2**32 - 1)),
+                seq=rng.choice((0, 1, header.seq, header.seq + 7, 2**64 - 1)),
+                published=rng.choice((0, 1, 2**64 - 1)),
             )
         elif kind == 2:
             header = replace(header, to=ANYBODY)
         data = encode(Frame(header, said))
         if kind in (3, 4):
-            data = spoil(data, dice, self.recent or [data])
+            data = spoil(data, rng, self.recent or [data])
         self.recent.append(data)
         del self.recent[:-40]
         return data
 
     def bent_life(self) -> NodeId:
         """Somebody who matters here."""
-        if self.dice.getrandbits(2) == 0:
+        if self.rng.getrandbits(2) == 0:
             return ME
-        if self.dice.getrandbits(3) == 0:
+        if self.rng.getrandbits(3) == 0:
             return self.life()
-        return self.dice.choice(self.lives)
+        return self.rng.choice(self.lives)
 
     def bent_runs(self) -> Runs:
         """Births that were minted, some beyond, and at times all there are."""
-        dice = self.dice
+        rng = self.rng
         top = max(self.victim.next_births.values())
-        low = max(dice.choice((1, 1 + dice.getrandbits(16) % top, top - dice.getrandbits(4))), 1)
+        low = max(rng.choice((1, 1 + rng.getrandbits(16) % top, top - rng.getrandbits(4))), 1)
         ends = (low + 1, low + 3, top, top + 5, top + 2**32, 2**62)
-        high = max(dice.choice(ends), low + 1)
-        if dice.getrandbits(3) == 0:
-            return tuple(range(low, low + 2 * dice.getrandbits(9) + 2))
+        high = max(rng.choice(ends), low + 1)
+        if rng.getrandbits(3) == 0:
+            return tuple(range(low, low + 2 * rng.getrandbits(9) + 2))
         return (low, min(high, 2**62))
 
     def bend(self, value: Any) -> Any:
@@ -355,7 +355,7 @@ class Attacker:
             return replace(value, owner=self.bent_life(), runs=self.bent_runs(), count=1)
         if isinstance(value, msg.Live):
             runs = self.bent_runs()
-            births = {b: self.dice.choice((0, 1, 2**32 - 1)) for b in runs[::2][:50]}
+            births = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in runs[::2][:50]}
             return replace(
                 value, scope=self.scope(), owner=self.bent_life(), runs=runs, births=births
             )
@@ -372,21 +372,21 @@ class Attacker:
 
     def bent(self, name: str, kind: str, held: Any) -> Any:
         """One field."""
-        dice = self.dice
-        if dice.getrandbits(3) == 0:
+        rng = self.rng
+        if rng.getrandbits(3) == 0:
             return held
         if isinstance(held, str) and name in ("node", "owner", "target"):
             return self.bent_life()
         if name == "scope":
             return self.scope()
         if name in ("nonce", "echo", "answers", "id", "table") and kind == "int":
-            return dice.choice((0, 1, 2, *self.victim.nonces))
+            return rng.choice((0, 1, 2, *self.victim.nonces))
         if name == "endpoint":
-            return dice.choice((held, self.endpoint(self.bent_life()), MINE, "tcp://127.0.0.1:22"))
+            return rng.choice((held, self.endpoint(self.bent_life()), MINE, "tcp://127.0.0.1:22"))
         if name == "scopes":
-            return dice.choice((held, SCOPES, (DEFAULT_SCOPE,)))
+            return rng.choice((held, SCOPES, (DEFAULT_SCOPE,)))
         if name == "channel":
-            return dice.choice("abc")
+            return rng.choice("abc")
         if kind == "Runs":
             return self.bent_runs()
         if isinstance(held, tuple):
@@ -398,16 +398,16 @@ class Attacker:
         runs = self.bent_runs()
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, tuple[int, str, bytes]] = {}
-        if self.dice.getrandbits(1):
+        if self.rng.getrandbits(1):
             for number, birth in enumerate(runs[::2][:40]):
                 entries.setdefault("abc"[number % 3], {})[f"c{number}"] = birth
-                if self.dice.getrandbits(2) == 0:
-                    extras[birth] = (self.dice.choice((1, 2, 2**32 - 1)), "", b"\xc0")
+                if self.rng.getrandbits(2) == 0:
+                    extras[birth] = (self.rng.choice((1, 2, 2**32 - 1)), "", b"\xc0")
         return replace(delta, owner=self.bent_life(), runs=runs, entries=entries, extras=extras)
 
     def scope(self) -> str:
         """Mostly an open one."""
-        return self.dice.choice((*SCOPES, *SCOPES, "other"))
+        return self.rng.choice((*SCOPES, *SCOPES, "other"))
 
 
 def run(seed: int, block: int, inputs: int) -> Counter[str]:

@@ -21,12 +21,12 @@ class Step:
 
 def steps(seed: int, clients: int, channels: int) -> Iterator[Step]:
     """For ever: a random client joins a random channel, or leaves it if it is in it."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     present: set[tuple[int, int]] = set()
     while True:
         # Half of the steps go to a few channels, so that many a client leaves and comes again.
-        channel = dice.randrange(HOT_CHANNELS if dice.random() < 0.5 else channels)
-        pair = (dice.randrange(clients), channel)
+        channel = rng.randrange(HOT_CHANNELS if rng.random() < 0.5 else channels)
+        pair = (rng.randrange(clients), channel)
         joins = pair not in present
         (present.add if joins else present.remove)(pair)
         yield Step(pair[0], f"room-{channel}", joins)

@@ -212,9 +212,9 @@ def stopped_at(after_s: float, number: signal.Signals, *, at_most_s: float = 2.0
 
 
 def test_a_process_that_is_stopped_at_any_moment() -> None:
-    dice = random.Random(8)
+    rng = random.Random(8)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGINT, signal.SIGINT):
-        stopped_at(dice.uniform(0.05, 0.5), number)
+        stopped_at(rng.uniform(0.05, 0.5), number)
 
 
 @pytest.mark.nightly
@@ -225,9 +225,9 @@ def test_a_process_that_is_stopped_at_a_thousand_moments(hundred: int) -> None:
 
     A process mostly starts: four at a time. What hangs is given more time than one alone needs.
     """
-    dice = random.Random(900 + hundred)
+    rng = random.Random(900 + hundred)
     moments = [
-        (dice.uniform(0.05, 0.6), dice.choice((signal.SIGINT, signal.SIGTERM))) for _ in range(100)
+        (rng.uniform(0.05, 0.6), rng.choice((signal.SIGINT, signal.SIGTERM))) for _ in range(100)
     ]
     with ThreadPoolExecutor(4) as pool:
         stops = [pool.submit(stopped_at, *moment, at_most_s=10.0) for moment in moments]

@@ -51,11 +51,11 @@ def _frames(node: Node) -> list[bytes]:
 
 
 def _flipped(node: Node) -> Iterator[bytes]:
-    dice = random.Random(1)
+    rng = random.Random(1)
     good = _frames(node)
     for _ in range(20_000):
-        data = bytearray(dice.choice(good))
-        data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
+        data = bytearray(rng.choice(good))
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         yield bytes(data)
 
 
@@ -212,13 +212,13 @@ async def test_oversized_and_multipart_messages_harm_nobody() -> None:
 async def _spoiling(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
-    dice: random.Random,
+    rng: random.Random,
     spoil: list[bool],
 ) -> None:
     with contextlib.suppress(ConnectionError):
         while data := bytearray(await reader.read(65536)):
-            if spoil[0] and dice.random() < 0.3:
-                data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
+            if spoil[0] and rng.random() < 0.3:
+                data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
             writer.write(data)
             await writer.drain()
     writer.close()
@@ -229,13 +229,13 @@ async def test_a_line_that_flips_bits_breaks_no_node() -> None:
     """TCP's checksum lets one in some millions pass. Links break, frames are refused, counters
     jump; when the line is good again, so is what is said from then on. What was spoiled within a
     name nobody can tell without a secret, which puts a code on every frame."""
-    dice, spoil, target = random.Random(3), [False], [0]
+    rng, spoil, target = random.Random(3), [False], [0]
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there = await asyncio.open_connection("127.0.0.1", target[0])
         try:
             await asyncio.gather(
-                _spoiling(reader, there[1], dice, spoil), _spoiling(there[0], writer, dice, spoil)
+                _spoiling(reader, there[1], rng, spoil), _spoiling(there[0], writer, rng, spoil)
             )
         finally:
             there[1].transport.abort()

@@ -83,19 +83,19 @@ def test_a_link_without_room_is_left_to_the_owner(make: Make) -> None:
 @story
 async def test_messages_keep_their_order_whichever_thread_sends_them() -> None:
     """Pauses of all lengths: alone, in pairs, in streams; with joins in between."""
-    dice = random.Random(9)
+    rng = random.Random(9)
     rounds, expected = 600, 0
     async with nodes(2) as (node, other):
         reader = await other.subscribe("room")
         other_reader = node.client("reader")
         await node.wait_for("room", 1, timeout=WAIT_S)
         for n in range(rounds):
-            for _ in range(dice.choice((1, 1, 2, 5))):
+            for _ in range(rng.choice((1, 1, 2, 5))):
                 assert (await node.publish("room", expected)).members == 1
                 expected += 1
             if n % 20 == 0:
                 await other_reader.join(f"room-{n}")
-            await asyncio.sleep(dice.choice((0, 0, 0.0002, 0.001, 0.002)))
+            await asyncio.sleep(rng.choice((0, 0, 0.0002, 0.001, 0.002)))
         heard = [(await reader.get(timeout=WAIT_S)).data for _ in range(expected)]
         assert heard == list(range(expected))
         await until(lambda: len(other.channels()) == rounds // 20 + 1)

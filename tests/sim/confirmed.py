@@ -70,27 +70,27 @@ class Confirmed:
 
 def storm(seed: int, *, messages: int = 200) -> tuple[Confirmed, Verdict]:
     """Loss, resets with late frames, cuts each way, pauses, restarts; then calm, and a verdict."""
-    dice = Random(seed)
+    rng = Random(seed)
     weather = Weather(
-        loss=dice.choice((0.0, 0.0, 0.05, 0.2)),
-        duplicate=dice.choice((0.0, 0.05)),
-        shuffle=dice.choice((0.0, 0.05)),
+        loss=rng.choice((0.0, 0.0, 0.05, 0.2)),
+        duplicate=rng.choice((0.0, 0.05)),
+        shuffle=rng.choice((0.0, 0.05)),
     )
-    nodes = dice.randint(2, 4)
+    nodes = rng.randint(2, 4)
     world = World(seed=seed, nodes=nodes, weather=weather, config=QUICK)
     confirmed = Confirmed(world)
-    confirmed.join(*range(nodes), clients=dice.randint(1, 2))
+    confirmed.join(*range(nodes), clients=rng.randint(1, 2))
     for _ in range(messages):
-        for _ in range(dice.choice((0, 1, 1, 5))):
-            confirmed.ask(dice.randrange(nodes), confirm_s=dice.choice((0.05, 0.5, 3.0, 20.0)))
-        world.run_for(dice.choice((0.0, 0.0002, 0.003, 0.05)))
-        if dice.random() < 0.02:
-            world.run_for(dice.choice((1.0, 5.0, 15.0)))
-        if dice.random() < 0.12:
-            _accident(world, dice, nodes)
-        if dice.random() < 0.05:
-            process = dice.choice(world.slots)
-            process.full = set(dice.sample(("c0", "c1"), dice.randint(0, 2)))
+        for _ in range(rng.choice((0, 1, 1, 5))):
+            confirmed.ask(rng.randrange(nodes), confirm_s=rng.choice((0.05, 0.5, 3.0, 20.0)))
+        world.run_for(rng.choice((0.0, 0.0002, 0.003, 0.05)))
+        if rng.random() < 0.02:
+            world.run_for(rng.choice((1.0, 5.0, 15.0)))
+        if rng.random() < 0.12:
+            _accident(world, rng, nodes)
+        if rng.random() < 0.05:
+            process = rng.choice(world.slots)
+            process.full = set(rng.sample(("c0", "c1"), rng.randint(0, 2)))
     world.heal()
     world.unlag()
     world.network.calm()
@@ -101,33 +101,33 @@ def storm(seed: int, *, messages: int = 200) -> tuple[Confirmed, Verdict]:
     return confirmed, confirmed.verdict()
 
 
-def _accident(world: World, dice: Random, nodes: int) -> None:
-    i, j = dice.sample(range(nodes), 2)
-    match dice.choice(("reset", "reset", "late", "cut", "cut", "sleep", "pause", "restart", "lag")):
+def _accident(world: World, rng: Random, nodes: int) -> None:
+    i, j = rng.sample(range(nodes), 2)
+    match rng.choice(("reset", "reset", "late", "cut", "cut", "sleep", "pause", "restart", "lag")):
         case "reset":
             world.reset(i, j)
             world.reset(j, i)
         case "late":
-            world.reset(i, j, late_s=dice.choice((0.01, 0.3, 2.0, 12.0)))
+            world.reset(i, j, late_s=rng.choice((0.01, 0.3, 2.0, 12.0)))
         case "cut":
-            one_way = dice.random() < 0.6
-            world.cut(i, j, one_way=one_way, mode=dice.choice(list(CutMode)))
-            world.later(dice.choice((0.1, 1.0, 5.0, 15.0)), world.heal)
+            one_way = rng.random() < 0.6
+            world.cut(i, j, one_way=one_way, mode=rng.choice(list(CutMode)))
+            world.later(rng.choice((0.1, 1.0, 5.0, 15.0)), world.heal)
         case "lag":
             world.lag(i, j)
-            world.later(dice.choice((0.2, 2.0)), world.unlag)
+            world.later(rng.choice((0.2, 2.0)), world.unlag)
         case "restart":
-            if dice.random() < 0.3 and world.slots[i].running and not world.slots[i].paused:
-                world.restart(i, new_port=dice.random() < 0.3)
+            if rng.random() < 0.3 and world.slots[i].running and not world.slots[i].paused:
+                world.restart(i, new_port=rng.random() < 0.3)
                 for client in ("c0", "c1"):
                     world.join(i, "room", client)
         case how if world.slots[i].running and not world.slots[i].paused:
             world.pause(i, clock_stands=how == "sleep")
-            seconds = dice.choice((0.1, 1.0, 5.0, 20.0))
+            seconds = rng.choice((0.1, 1.0, 5.0, 20.0))
             node = world.slots[i].node
 
             def wake(i: int = i) -> None:
                 if world.slots[i].node == node:
-                    world.resume(i, frames_first=dice.random() < 0.5)
+                    world.resume(i, frames_first=rng.random() < 0.5)
 
             world.later(seconds, wake)

@@ -16,15 +16,15 @@ def test_sent_is_received_and_reported(seed: int) -> None:
     world = World(seed=seed, nodes=3, weather=weather)
     world.join(1, "room", "ann")
     world.run_until(lambda: world.members(0, "room") == {"ann@1"}, within=60.0)
-    dice = world.dice
+    rng = world.rng
     for number in range(600):
         world.publish(0, "room", str(number).encode())
         if number % 5:
-            world.run_for(dice.choice((0.0, 0.0002, 0.02, 0.1)))
+            world.run_for(rng.choice((0.0, 0.0002, 0.02, 0.1)))
         if number % 25 == 20:
-            world.reset(0, 1, late_s=dice.choice((0.0, 0.3, 2.0)))
+            world.reset(0, 1, late_s=rng.choice((0.0, 0.3, 2.0)))
         if number % 150 == 70:
-            world.cut(*dice.sample((0, 1), 2), one_way=True)
+            world.cut(*rng.sample((0, 1), 2), one_way=True)
             world.later(1.0, world.heal)
         if number % 200 == 110:
             world.lag(0, 1)

@@ -58,16 +58,16 @@ def test_ten_percent_of_loss_causes_no_failure(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
-    dice = Random(seed)
+    rng = Random(seed)
     world = World(seed, nodes=8, settle=True)
     while world.now < 90.0:
-        some = dice.sample(range(8), 2)
+        some = rng.sample(range(8), 2)
         for i in some:
             world.pause(i)
         world.run_for(2.0)
         for i in some:
-            world.resume(i, frames_first=dice.random() < 0.5)
-        world.run_for(dice.uniform(0.0, 3.0))
+            world.resume(i, frames_first=rng.random() < 0.5)
+        world.run_for(rng.uniform(0.0, 3.0))
     assert _ever_down(world) == 0
 
 

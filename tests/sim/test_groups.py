@@ -60,33 +60,31 @@ def back(world: World, i: int) -> None:
 
 def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
     """Everybody asks, confirmed, while links break, nodes pause, restart and workers leave."""
-    dice = Random(seed)
-    nodes = dice.randint(2, 4)
-    loss, repeated = dice.choice((0.0, 0.05, 0.2)), dice.choice((0.0, 0.05))
+    rng = Random(seed)
+    nodes = rng.randint(2, 4)
+    loss, repeated = rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.05))
     weather = Weather(loss=loss, duplicate=repeated)
-    world = crew(nodes, seed, each=dice.randint(1, 2), weather=weather)
+    world = crew(nodes, seed, each=rng.randint(1, 2), weather=weather)
     asked: PendingRequest = {}
     for number in range(jobs):
-        i = dice.randrange(nodes)
+        i = rng.randrange(nodes)
         if world.slots[i].running and not world.slots[i].paused:
             job = f"job-{number}"
-            asked[job] = ask(world, i, job, dice.choice((0.05, 0.5, 3.0, 20.0)))
-        world.run_for(dice.choice((0.0, 0.0002, 0.003, 0.05)))
-        j, k = dice.sample(range(nodes), 2)
-        match dice.choice(
-            (*[""] * 12, "reset", "late", "cut", "pause", "restart", "leave", "full")
-        ):
+            asked[job] = ask(world, i, job, rng.choice((0.05, 0.5, 3.0, 20.0)))
+        world.run_for(rng.choice((0.0, 0.0002, 0.003, 0.05)))
+        j, k = rng.sample(range(nodes), 2)
+        match rng.choice((*[""] * 12, "reset", "late", "cut", "pause", "restart", "leave", "full")):
             case "reset":
                 world.reset(j, k)
             case "late":
-                world.reset(j, k, late_s=dice.choice((0.01, 0.3, 2.0)))
+                world.reset(j, k, late_s=rng.choice((0.01, 0.3, 2.0)))
             case "cut":
-                how = dice.choice(list(CutMode))
-                world.cut(j, k, one_way=dice.random() < 0.6, mode=how)
-                world.later(dice.choice((0.1, 1.0, 5.0)), world.heal)
+                how = rng.choice(list(CutMode))
+                world.cut(j, k, one_way=rng.random() < 0.6, mode=how)
+                world.later(rng.choice((0.1, 1.0, 5.0)), world.heal)
             case "pause" if world.slots[j].running and not world.slots[j].paused:
                 world.pause(j)
-                world.later(dice.choice((0.1, 1.0, 5.0)), wake, world, j, world.slots[j].node)
+                world.later(rng.choice((0.1, 1.0, 5.0)), wake, world, j, world.slots[j].node)
             case "restart" if world.slots[j].running and not world.slots[j].paused:
                 world.restart(j)
                 world.join(j, "jobs", "w0", group=GROUP)
@@ -94,7 +92,7 @@ def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
                 world.leave(j, "jobs", "w0")
                 world.later(0.5, back, world, j)
             case "full":
-                world.slots[j].full = set(dice.sample(("w0", "w1"), dice.randint(0, 2)))
+                world.slots[j].full = set(rng.sample(("w0", "w1"), rng.randint(0, 2)))
             case _:
                 pass
     world.heal()

@@ -48,19 +48,19 @@ class Script:
 
     def __init__(self, world: World, seed: int) -> None:
         self.world = world
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.removed: dict[NodeId, list[tuple[NodeId, int]]] = {}
 
     def step(self, i: int) -> None:
-        world, dice = self.world, self.dice
+        world, rng = self.world, self.rng
         process = world.slots[i]
-        channel = dice.choice(CHANNELS)
-        client = f"c{dice.randrange(4)}"
+        channel = rng.choice(CHANNELS)
+        client = f"c{rng.randrange(4)}"
         members = process.engine.set_of(DEFAULT_SCOPE)
         note = self.removed.setdefault(process.node, [])
-        match dice.randrange(6):
+        match rng.randrange(6):
             case 0 | 1 | 2:
-                world.join(i, channel, client, meta=bytes([dice.randrange(256)]))
+                world.join(i, channel, client, meta=bytes([rng.randrange(256)]))
             case 3:
                 if (birth := members.clients(process.node, channel).get(client)) is not None:
                     note.append((process.node, birth))
@@ -68,8 +68,8 @@ class Script:
             case 4:
                 others = [o for o in members.by_owner(channel) if members.clients(o, channel)]
                 if others:
-                    owner = dice.choice(sorted(others))
-                    client, birth = dice.choice(sorted(members.clients(owner, channel).items()))
+                    owner = rng.choice(sorted(others))
+                    client, birth = rng.choice(sorted(members.clients(owner, channel).items()))
                     note.append((owner, birth))
                     world.remove(i, channel, owner, client)
             case _:
@@ -105,7 +105,7 @@ class Script:
             else:
                 question.process.feed(AskSeen(question.token, question.number))
                 if busy:
-                    self.step(self.dice.choice([p.index for p in self.world.running()]))
+                    self.step(self.rng.choice([p.index for p in self.world.running()]))
 
     def check(self, question: Question) -> None:
         """Every live peer lists what nobody has removed since, and nothing that was removed."""
@@ -128,22 +128,22 @@ def in_bad_weather(seed: int, *, questions: int = 6) -> None:
     """Writes, loss, cuts, restarts; in between somebody asks, and what it hears must be so."""
     world = World(seed, nodes=5, loss=0.1, settle=True, config=Config(forget_after_s=600.0))
     script = Script(world, seed)
-    dice = script.dice
+    rng = script.rng
     for number in range(questions):
-        fault = dice.randrange(4)
-        i, j = dice.sample(range(5), 2)
+        fault = rng.randrange(4)
+        i, j = rng.sample(range(5), 2)
         if fault == 0:
             world.partition({i}, {j}, mode=CutMode.DROP)
         elif fault == 1:
             world.partition({i})
         elif fault == 2:
             world.restart(j)
-        for _ in range(dice.randrange(4, 15)):
-            script.step(dice.choice([i, dice.randrange(5)]))
-            if dice.random() < 0.3:
-                world.run_for(dice.uniform(0.0, 0.5))
+        for _ in range(rng.randrange(4, 15)):
+            script.step(rng.choice([i, rng.randrange(5)]))
+            if rng.random() < 0.3:
+                world.run_for(rng.uniform(0.0, 0.5))
         question = script.ask(i)
-        world.run_for(dice.choice([0.0, dice.uniform(0.0, 6.0)]))
+        world.run_for(rng.choice([0.0, rng.uniform(0.0, 6.0)]))
         world.heal()
         script.wait(question, busy=number % 2 == 0)
         script.check(question)
@@ -285,7 +285,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
         route = process.engine.route(DEFAULT_SCOPE, "ears")
         payload = len(known).to_bytes(2)
         process.publish(route, Publication(DEFAULT_SCOPE, "ears", payload, after=ahead))
-        if script.dice.random() < 0.2:
+        if script.rng.random() < 0.2:
             world.reset(1, 2)
     world.run_for(5.0)
     return delivered

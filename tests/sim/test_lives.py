@@ -44,7 +44,7 @@ def _moved(world: World) -> int:
 
 def test_thousand_restarts_leave_nothing_behind() -> None:
     """No old members and no growth, on whichever port and however the nodes ended."""
-    dice = Random(24)
+    rng = Random(24)
     world = World(24, nodes=NODES, config=QUICK, settle=True)
     for i in range(NODES):
         world.join(i, "room")
@@ -52,11 +52,11 @@ def test_thousand_restarts_leave_nothing_behind() -> None:
     world.run_for(30.0)
     before = [_tables(world, i) for i in range(NODES)]
     for _ in range(1000):
-        i = dice.randrange(1, NODES)  # the first one sees them all
-        end = dice.choice((world.crash, world.goodbye))
+        i = rng.randrange(1, NODES)  # the first one sees them all
+        end = rng.choice((world.crash, world.goodbye))
         end(i)
-        world.run_for(dice.choice((0.0, 0.05, 0.3)))
-        world.restart(i, new_port=dice.random() < 0.3)
+        world.run_for(rng.choice((0.0, 0.05, 0.3)))
+        world.restart(i, new_port=rng.random() < 0.3)
         world.join(i, "room")
     world.run_until_quiet()
     assert world.views("room") == {frozenset(f"client-{i}@{i}" for i in range(NODES))}

@@ -225,7 +225,7 @@ def test_interrupted_transfer_in_batches_of_any_size(births: int) -> None:
     late = world.add_node()
     for _ in range(20):
         world.run_for(0.05)
-        world.reset(world.dice.randrange(3), late)
+        world.reset(world.rng.randrange(3), late)
     world.crash(1)
     world.run_until_quiet()
     assert all(world.members(late, f"room{n}") == {"ann@0"} for n in range(60))

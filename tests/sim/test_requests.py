@@ -34,15 +34,15 @@ def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
             process.ask(Reply(0, said.id, b"re " + said.payload), (asker,), 5.0)
 
 
-def accident(world: World, dice: Random) -> None:
-    match dice.randrange(40):
+def accident(world: World, rng: Random) -> None:
+    match rng.randrange(40):
         case 0:
             world.reset(0, 1)
             world.reset(1, 0)
         case 1:
             world.reset(2, 0, late_s=0.3)
         case 2:
-            world.cut(0, 2, one_way=True, mode=dice.choice(list(CutMode)))
+            world.cut(0, 2, one_way=True, mode=rng.choice(list(CutMode)))
             world.later(1.0, world.heal)
         case 3:
             world.restart(1)
@@ -52,8 +52,8 @@ def accident(world: World, dice: Random) -> None:
 @pytest.mark.parametrize("seed", range(6))
 def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
     """Node 0 asks the others while links break, frames are lost, and owners are killed."""
-    dice = Random(seed)
-    weather = Weather(loss=dice.choice((0.0, 0.05, 0.2)), duplicate=0.05, shuffle=0.05)
+    rng = Random(seed)
+    weather = Weather(loss=rng.choice((0.0, 0.05, 0.2)), duplicate=0.05, shuffle=0.05)
     world = World(seed=seed, nodes=3, weather=weather, config=QUICK)
     for i in (1, 2):
         world.join(i, "work", "ann")
@@ -62,15 +62,15 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
     asked: dict[int, tuple[int, int, NodeId]] = {}  # id -> counter, life asked
     done: Counter[tuple[int, int]] = Counter()
     for number in range(1, 101):
-        owner = world.slots[dice.choice((1, 2))]
+        owner = world.slots[rng.choice((1, 2))]
         if owner.running and asker.engine.link_of(owner.node) is not None:
             counter = asker.ask(request(number, 4.0), (owner.node,), 4.0)
             asked[number] = counter, world.lives.index(owner), owner.node
-        world.run_for(dice.choice((0.0, 0.001, 0.05)))
+        world.run_for(rng.choice((0.0, 0.001, 0.05)))
         for i in (1, 2):
-            if dice.random() < 0.7:
+            if rng.random() < 0.7:
                 answer_all(world, i, done)
-        accident(world, dice)
+        accident(world, rng)
     world.heal()
     world.network.calm()
     for _ in range(100):

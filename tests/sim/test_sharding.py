@@ -151,8 +151,8 @@ def test_marks_are_right_soon_after_links_were_reset_under_churn() -> None:
     world = sharded_world(5, nodes=5)
     for second in range(20):
         for number in range(40):
-            i, channel = number % 5, f"channel {world.dice.randrange(50)}"
-            (join if world.dice.random() < 0.6 else leave)(world, i, channel, "ann")
+            i, channel = number % 5, f"channel {world.rng.randrange(50)}"
+            (join if world.rng.random() < 0.6 else leave)(world, i, channel, "ann")
             world.run_for(0.05)
         if second % 2:
             for process in world.slots:
@@ -224,10 +224,10 @@ def test_followers_see_the_truth_under_churn_crashes_and_a_cut() -> None:
     views: dict[int, set[str]] = {0: set(), 1: set()}
     for second in range(40):
         for _ in range(20):
-            i = world.dice.randrange(5)
+            i = world.rng.randrange(5)
             if world.slots[i].running:
-                client = f"client {world.dice.randrange(30)}"
-                (join if world.dice.random() < 0.6 else leave)(world, i, "room", client)
+                client = f"client {world.rng.randrange(30)}"
+                (join if world.rng.random() < 0.6 else leave)(world, i, "room", client)
             world.run_for(0.05)
         if second == 5:
             world.crash(4)
@@ -274,10 +274,10 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
     count = 10_000 if NIGHTLY else 1_000
     for number in range(count):
         if number % 5 == 0:
-            i = world.dice.randrange(6)
+            i = world.rng.randrange(6)
             if world.slots[i].running:
-                client = f"client {world.dice.randrange(5)}"
-                (join if world.dice.random() < 0.7 else leave)(world, i, "room", client)
+                client = f"client {world.rng.randrange(5)}"
+                (join if world.rng.random() < 0.7 else leave)(world, i, "room", client)
         match number * 10 / count:
             case 1:
                 world.crash(5)
@@ -288,7 +288,7 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
                 world.partition([1, 2], [0, 3, 4, 5])
             case 7:
                 world.heal()
-        sender = world.slots[world.dice.randrange(5)]
+        sender = world.slots[world.rng.randrange(5)]
         payload = b"%d" % number
         counter, owners = world.ask(sender.index, "room", payload, confirm_s=20.0, scope=CHAT)
         if owners:
