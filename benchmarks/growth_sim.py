@@ -139,4 +139,4 @@ def cut(name: str, memberships: int) -> tuple[str, dict[str, Any]]:
 
 def _moved(world: World) -> int:
     """Memberships that came in deltas, as the receivers count them."""
-    return sum(process.entries_in for process in world.lives)
+    return sum(process.entries_in for process in world.processes)

@@ -21,6 +21,7 @@ __all__ = [
     "is_host",
     "is_life",
     "is_name",
+    "is_node_id",
     "quote",
     "unquote",
 ]
@@ -44,7 +45,7 @@ DEFAULT_SCOPE: Final = "default"
 # C0, DEL and C1 controls: they would let a peer write to the terminal of whoever prints a name.
 _CONTROLS: Final = frozenset(map(chr, (*range(0x20), 0x7F, *range(0x80, 0xA0))))
 
-_LIFE: Final = re.compile("[0-9a-f]{32}")
+_NODE_ID: Final = re.compile("[0-9a-f]{32}")
 
 
 _HOST: Final = re.compile(r"[0-9A-Za-z_-]{1,63}(\.[0-9A-Za-z_-]{1,63})*\.?")
@@ -60,9 +61,13 @@ def is_host(text: str) -> bool:
     return _HOST.fullmatch(text) is not None
 
 
-def is_life(text: object) -> bool:
+def is_node_id(text: object) -> bool:
     """Return whether `text` can be a `NodeId`."""
-    return isinstance(text, str) and _LIFE.fullmatch(text) is not None
+    return isinstance(text, str) and _NODE_ID.fullmatch(text) is not None
+
+
+is_life = is_node_id
+"""Alias of `is_node_id`."""
 
 
 def is_name(text: object) -> bool:

@@ -56,10 +56,10 @@ __all__ = [
     "facts",
     "frames",
     "headers",
-    "lives",
     "messages",
     "messages_by_kind",
     "names",
+    "node_ids",
     "plain_data",
     "runs",
     "texts",
@@ -72,7 +72,7 @@ BIRTH_MAX = 2**62
 u32s = st.integers(0, 2**32 - 1)
 u64s = st.integers(0, 2**64 - 1)
 rising = st.integers(1, 2**64 - 1)
-lives = st.binary(min_size=16, max_size=16).filter(any).map(lambda raw: NodeId(raw.hex()))
+node_ids = st.binary(min_size=16, max_size=16).filter(any).map(lambda raw: NodeId(raw.hex()))
 """Every `NodeId` there can be."""
 
 names = st.one_of(
@@ -116,12 +116,12 @@ def deltas(draw: st.DrawFn) -> Delta:
         entries.setdefault(draw(names), {})[draw(clients)] = birth
     live = [birth for held in entries.values() for birth in held.values()]
     told = draw(st.dictionaries(st.sampled_from(live), extras, max_size=3)) if live else {}
-    return Delta(draw(lives), said, entries, told)
+    return Delta(draw(node_ids), said, entries, told)
 
 
 facts = st.builds(
     Fact,
-    node=lives,
+    node=node_ids,
     name=names,
     endpoint=st.one_of(
         st.just("tcp://127.0.0.1:5555"),
@@ -136,25 +136,25 @@ _facts = st.lists(facts, max_size=3).map(tuple)
 @st.composite
 def _rows(draw: st.DrawFn) -> Row:
     said = draw(runs())
-    return Row(draw(lives), said, draw(st.integers(0, count(said))), draw(u64s))
+    return Row(draw(node_ids), said, draw(st.integers(0, count(said))), draw(u64s))
 
 
 @st.composite
 def _writes(draw: st.DrawFn) -> Writes:
     updates = draw(st.dictionaries(st.integers(1, BIRTH_MAX), st.integers(1, 9), max_size=3))
     top = draw(st.integers(1, BIRTH_MAX))
-    return Writes(draw(lives), top, draw(runs()), draw(runs()), tuple(sorted(updates.items())))
+    return Writes(draw(node_ids), top, draw(runs()), draw(runs()), tuple(sorted(updates.items())))
 
 
 tokens = st.builds(Token, names, st.lists(_writes(), max_size=3).map(tuple))
 
 
 @st.composite
-def _lives(draw: st.DrawFn) -> Live:
+def _node_ids(draw: st.DrawFn) -> Live:
     said = draw(runs())
     versions = st.one_of(st.just(0), u32s)
     held = {birth: draw(versions) for birth in draw(_inside(said))}
-    return Live(draw(names), draw(lives), said, held)
+    return Live(draw(names), draw(node_ids), said, held)
 
 
 @st.composite
@@ -182,12 +182,14 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     Goodbye: st.builds(Goodbye),
     Probe: st.builds(Probe, u64s, _facts),
     Ack: st.builds(Ack, u64s, facts),
-    ProbeFor: st.builds(ProbeFor, u64s, lives, st.lists(lives, max_size=RELAYS_MAX).map(tuple)),
-    RelayedAck: st.builds(RelayedAck, u64s, lives, st.none() | facts, st.booleans()),
+    ProbeFor: st.builds(
+        ProbeFor, u64s, node_ids, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)
+    ),
+    RelayedAck: st.builds(RelayedAck, u64s, node_ids, st.none() | facts, st.booleans()),
     Facts: st.builds(Facts, _facts),
     Taken: st.builds(Taken, u32s, u64s),
-    Accuse: st.builds(Accuse, lives, u32s, st.sampled_from(Opinion)),
-    Departed: st.builds(Departed, st.lists(lives, max_size=RELAYS_MAX).map(tuple)),
+    Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
+    Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Deltas: st.builds(
         Deltas, names, st.lists(deltas(), max_size=3).map(tuple), u64s, st.booleans()
     ),
@@ -199,9 +201,9 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
         st.booleans(),
         u32s,
     ),
-    Pull: st.builds(Pull, names, lives, runs(), u64s),
-    Sums: st.builds(Sums, names, lives, runs(), st.lists(u64s, max_size=4).map(tuple)),
-    Live: _lives(),
+    Pull: st.builds(Pull, names, node_ids, runs(), u64s),
+    Sums: st.builds(Sums, names, node_ids, runs(), st.lists(u64s, max_size=4).map(tuple)),
+    Live: _node_ids(),
     Marks: _marks(),
     Follow: st.builds(Follow, names, names, _rows(), st.booleans()),
     Members: _members(),
@@ -212,7 +214,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
         st.binary(max_size=60),
         clients,
         st.dictionaries(texts, texts, max_size=3),
-        st.none() | st.tuples(lives, names),
+        st.none() | st.tuples(node_ids, names),
         st.lists(deltas(), max_size=2).map(tuple),
     ),
     Publications: st.builds(
@@ -229,7 +231,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
         clients,
         st.binary(max_size=60),
         st.dictionaries(texts, texts, max_size=3),
-        st.none() | st.tuples(lives, names),
+        st.none() | st.tuples(node_ids, names),
     )
     | st.builds(
         Addressed,
@@ -239,7 +241,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
         names,
         st.binary(max_size=60),
         st.dictionaries(texts, texts, max_size=3),
-        st.none() | st.tuples(lives, names),
+        st.none() | st.tuples(node_ids, names),
         names,
         st.lists(deltas(), max_size=2).map(tuple),
     ),
@@ -292,8 +294,8 @@ messages: st.SearchStrategy[Message] = st.one_of(list(messages_by_kind.values())
 headers = st.builds(
     Header,
     st.binary(min_size=8, max_size=8),
-    lives,
-    st.one_of(st.just(ANYBODY), lives),
+    node_ids,
+    st.one_of(st.just(ANYBODY), node_ids),
     u32s,
     u64s,
     u64s,

@@ -197,14 +197,21 @@ class Presence:
         def skipped() -> tuple[Peer, ...]:
             with runtime.core.lock:
                 scopes = {p.node: p.fact.scopes for p in engine.peers() if p.up and not p.linked}
-            shared = [life for life, some in scopes.items() if not stamps.keys().isdisjoint(some)]
+            shared = [
+                node_id for node_id, some in scopes.items() if not stamps.keys().isdisjoint(some)
+            ]
             return tuple(peer for peer in self._views.peers() if peer.node in shared)
 
         def overfull() -> set[NodeId]:
             bound = runtime.config.owner_members_max
             with runtime.core.lock:
                 sets = [engine.set_of(scope) for scope in stamps if scope in engine.scopes()]
-                return {life for held in sets for life in held.owners() if held.size(life) >= bound}
+                return {
+                    node_id
+                    for held in sets
+                    for node_id in held.owners()
+                    if held.size(node_id) >= bound
+                }
 
         def complaint() -> str:
             who = unequal()

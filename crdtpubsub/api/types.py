@@ -15,7 +15,7 @@ from crdtpubsub.codec import Codec
 from crdtpubsub.crdt.delta import UNLISTED
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.errors import ConfigError, shown
-from crdtpubsub.names import NodeId, check_channel, is_life, is_name
+from crdtpubsub.names import NodeId, check_channel, is_name, is_node_id
 from crdtpubsub.runtime import Runtime
 from crdtpubsub.runtime.member_cache import CachedMembers, MemberCache
 from crdtpubsub.wire.payload import ObjectHook, unpack
@@ -126,7 +126,7 @@ class Address:
         """
         unchecked: object = text
         client, at, node = text.rpartition("@") if isinstance(unchecked, str) else ("", "", "")
-        if not at or not is_name(client) or not is_life(node):
+        if not at or not is_name(client) or not is_node_id(node):
             raise ConfigError(f"text must be from str(client.address), got {shown(text)}")
         return cls(NodeId(node), client)
 
@@ -134,7 +134,7 @@ class Address:
 def check_who(who: Member | Address) -> None:
     """Raise `ConfigError` if the names in `who` are not valid, as in a dataclass made by hand."""
     names = (who.channel, who.id) if isinstance(who, Member) else (who.client,)
-    if not is_life(who.node) or not all(map(is_name, names)):
+    if not is_node_id(who.node) or not all(map(is_name, names)):
         raise ConfigError(
             f"invalid member or address {shown(who)}; use an item of members() or a client.address"
         )

@@ -177,8 +177,8 @@ async def wait_until_seen(
         if enough is not None and len(said_yes) >= enough and here:
             return {}
         lacking = {
-            str(life): (names.get(life, ""), reason)
-            for life, reason in why.items()
+            str(node_id): (names.get(node_id, ""), reason)
+            for node_id, reason in why.items()
             if not (linked_only and reason == NO_LINK)
         }
         if not here:

@@ -49,6 +49,6 @@ def _show(notice: Notice, *, as_json: bool) -> None:
     if as_json:
         objects({"event": event, **said})
         return
-    if life := said.get("node"):
-        said["node"] = life[:8]
+    if node_id := said.get("node"):
+        said["node"] = node_id[:8]
     print(event, " ".join(f"{key}={shown(value)}" for key, value in said.items()), flush=True)

@@ -111,15 +111,15 @@ def _report(node: Node, args: argparse.Namespace, receipt: Receipt) -> int:
     failed = {n: o for n, o in receipt.owners.items() if o.refused or o == "unknown"}
     missed = {g: o for g, o in receipt.groups.items() if o.refused or o == "unknown"}
     if args.json:
-        owners = {life: str(outcome) for life, outcome in sorted(receipt.owners.items())}
+        owners = {node_id: str(outcome) for node_id, outcome in sorted(receipt.owners.items())}
         groups = {group: str(outcome) for group, outcome in sorted(receipt.groups.items())}
         said = {"channel": args.channel, "members": receipt.members, "owners": owners}
         objects({**said, "groups": groups})
     else:
         plural = "" if receipt.members == 1 else "s"
         print(f"{args.channel}: delivered to {receipt.members} client{plural}")
-    for life, outcome in sorted(failed.items()):
-        told(f"pub: node {names.get(life, life[:8])}: {outcome}")
+    for node_id, outcome in sorted(failed.items()):
+        told(f"pub: node {names.get(node_id, node_id[:8])}: {outcome}")
     for group, outcome in sorted(missed.items()):
         told(f"pub: queue group {group}: {outcome}")
     return 1 if failed or missed or not receipt.members else 0

@@ -222,14 +222,14 @@ def _living(directory: Path, but: Path | None = None) -> list[Path]:
     for name in names:
         path = directory / name
         if name.endswith(".sock") and path != but:
-            if _lives(path):
+            if _node_ids(path):
                 found.append(path)
         elif name.endswith(LOCK_SUFFIX) and name.removesuffix(LOCK_SUFFIX) not in there:
             _remove_orphan(path)
     return found
 
 
-def _lives(path: Path) -> bool:
+def _node_ids(path: Path) -> bool:
     """Whether the node that listens there lives; if not, nothing of it is left behind."""
     lock = Path(f"{path}{LOCK_SUFFIX}")
     try:

@@ -91,13 +91,13 @@ class Greet:
 
 @light
 class Bind:
-    """From now on frames on the link to `endpoint` are for `life`.
+    """From now on frames on the link to `endpoint` are for `node_id`.
 
     If that is another life than before, what was queued is dropped.
     """
 
     endpoint: str
-    life: NodeId
+    node_id: NodeId
 
 
 @light

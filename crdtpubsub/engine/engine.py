@@ -233,13 +233,13 @@ class Engine:
         self._wake_up(now)
         return self._asking.ask(message, owners, deadline, now)
 
-    def terms(self, life: NodeId) -> msg.Terms | None:
-        """What every frame to `life` with questions in it begins with; None: ask nothing now."""
-        return self._asking.terms(life)
+    def terms(self, node_id: NodeId) -> msg.Terms | None:
+        """What every frame to `node_id` with questions in it begins with; None: ask nothing now."""
+        return self._asking.terms(node_id)
 
-    def knows_age(self, life: NodeId) -> bool:
+    def knows_age(self, node_id: NodeId) -> bool:
         """Whether that life understands `Age`."""
-        return bool(self._introduction.capabilities(life) & msg.KNOWS_AGE)
+        return bool(self._introduction.capabilities(node_id) & msg.KNOWS_AGE)
 
     def unanswered(self) -> dict[NodeId, int]:
         """How many confirmed messages and replies each owner has not answered."""
@@ -498,8 +498,8 @@ class Engine:
             self._gone = True
             return
         self._cluster.send(to, Goodbye())
-        for life in to:
-            if (peer := self._cluster.peers.get(life)) is not None:
+        for node_id in to:
+            if (peer := self._cluster.peers.get(node_id)) is not None:
                 self._cluster.unlink(peer, now)
 
     def _tick(self, now: float) -> None:
@@ -553,13 +553,13 @@ class Engine:
         """Whether that scope is open, and sharded."""
         return any(state.scope == scope for state in self._replication.sharded.values())
 
-    def link_of(self, life: NodeId) -> str | None:
+    def link_of(self, node_id: NodeId) -> str | None:
         """The endpoint of my working link to that life, if there is one."""
-        return self._cluster.link_of(life)
+        return self._cluster.link_of(node_id)
 
-    def listed(self, life: NodeId) -> bool:
+    def listed(self, node_id: NodeId) -> bool:
         """Whether the members of that life are shown."""
-        return self._cluster.listed(life)
+        return self._cluster.listed(node_id)
 
     def awaited(self) -> frozenset[str]:
         """Return the endpoints that are dialled, and where nobody has answered or refused yet."""

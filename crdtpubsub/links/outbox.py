@@ -97,8 +97,8 @@ class Outbox:
         "in_flight_bytes",
         "in_flight_publications",
         "lagging",
-        "life",
         "link",
+        "node_id",
         "queued_bytes",
         "sent",
         "seq",
@@ -113,9 +113,11 @@ class Outbox:
         cut: Cut,
         sent: Sent | None = None,
         budget: Budget | None = None,
-        terms: Callable[[NodeId], bytes | None] = lambda _life: None,
+        terms: Callable[[NodeId], bytes | None] = lambda _node_id: None,
         *,
-        age: Callable[[NodeId, int, int], bytes | None] = lambda _life, _waited_ms, _max_ms: None,
+        age: Callable[[NodeId, int, int], bytes | None] = lambda _node_id, _waited_ms, _max_ms: (
+            None
+        ),
     ) -> None:
         """A queue of so many bytes, of which so many may be under way.
 
@@ -143,7 +145,7 @@ class Outbox:
         self.in_flight_bytes = 0
         self.link = 0
         self.seq = 0
-        self.life: NodeId | None = None
+        self.node_id: NodeId | None = None
         self.lagging = False
         self.queued_bytes = 0
         self.dropped_gossip = 0
@@ -165,7 +167,7 @@ class Outbox:
         """Whether a frame may be drawn now."""
         if self._greetings:
             return True
-        return self.life is not None and bool(self._urgent or (self._records and self._credit))
+        return self.node_id is not None and bool(self._urgent or (self._records and self._credit))
 
     @property
     def _credit(self) -> bool:
@@ -179,12 +181,12 @@ class Outbox:
         self._best_s = inf
         self.clear()
 
-    def bind(self, life: NodeId) -> None:
-        """Address the frames to `life`; what was queued for another one is dropped."""
-        if life != self.life:
+    def bind(self, node_id: NodeId) -> None:
+        """Address the frames to `node_id`; what was queued for another one is dropped."""
+        if node_id != self.node_id:
             self._drop_records()
             self._unacked = deque((s, size, 0, at) for s, size, _, at in self._unacked)
-            self.life = life
+            self.node_id = node_id
 
     def clear(self) -> None:
         """The link broke: what is queued or unacknowledged is lost, or may be, and counted."""
@@ -192,7 +194,7 @@ class Outbox:
         self._drop_records()
         self._unacked.clear()
         self.in_flight_bytes = 0
-        self.life = None
+        self.node_id = None
         self.lagging = False
 
     def greet(self, to: NodeId, record: bytes) -> None:
@@ -201,7 +203,7 @@ class Outbox:
 
     def put_urgent(self, record: bytes) -> None:
         """Queue a record ahead of all others: what says that this node lives waits for nothing."""
-        if self.life is None:
+        if self.node_id is None:
             return
         self._urgent.append(record)
         long = len(record) > URGENT_BYTES_MAX // URGENT_MAX  # else nobody need add them up
@@ -210,7 +212,7 @@ class Outbox:
         ):
             self._urgent.popleft()
             self.dropped_urgent += 1
-            self.sent.on_limit("dropped_urgent", self.life, 1)
+            self.sent.on_limit("dropped_urgent", self.node_id, 1)
 
     def _stamp(self, since: float, max_age_ms: int) -> None:
         """Note that what is queued behind this was published at `since`, and when it expires."""
@@ -232,7 +234,7 @@ class Outbox:
         `since` is when a publication was made. It is dropped when it is older than `max_age_ms`,
         if that is not 0.
         """
-        if self.life is None:
+        if self.node_id is None:
             return False
         if not self._fits(record):
             if publication:
@@ -244,7 +246,7 @@ class Outbox:
                     self._drop_gossip()
                 self.lagging = True
                 dropped = self.dropped_gossip - dropped_before
-                self.sent.on_limit("dropped_gossip", self.life, dropped)
+                self.sent.on_limit("dropped_gossip", self.node_id, dropped)
             return False
         if since is not None:
             self._stamp(since, max_age_ms)
@@ -258,8 +260,8 @@ class Outbox:
             return False
         if self.budget.fits(record, queued_bytes):
             return True
-        if self.life is not None:
-            self.sent.on_limit("outboxes_full", self.life, 1)
+        if self.node_id is not None:
+            self.sent.on_limit("outboxes_full", self.node_id, 1)
         return False
 
     def _append(self, record: bytes, kind: int) -> None:
@@ -269,7 +271,7 @@ class Outbox:
 
     def room_bytes(self, frame_bytes: int, high_water_bytes: int) -> int:
         """How much `add` takes: what leaves in one frame, and stays below the mark."""
-        if self.life is None:
+        if self.node_id is None:
             return 0
         below_mark = self.mark_bytes(high_water_bytes) - self.queued_bytes
         return min(max(min(frame_bytes, self.window_bytes // 2), self._wide), below_mark)
@@ -287,7 +289,7 @@ class Outbox:
 
     def put_confirmed(self, record: bytes, since: float | None = None, max_age_ms: int = 0) -> bool:
         """Queue a record that is said again if it is lost. False: it was not taken."""
-        if self.life is None or not self._fits(record):
+        if self.node_id is None or not self._fits(record):
             return False
         if since is not None:
             self._stamp(since, max_age_ms)
@@ -311,7 +313,7 @@ class Outbox:
         if self._greetings:
             to, record = self._greetings.popleft()
             return to, [record], self.sent.to(to)
-        if self.life is None or not (self._urgent or self._records):
+        if self.node_id is None or not (self._urgent or self._records):
             return None
         limit = min(frame_bytes, self.window_bytes // 2)
         records: list[bytes] = []
@@ -338,7 +340,7 @@ class Outbox:
                     records.append(self._chunk(record, limit))
                 break
             if kind and age != told:
-                told = self._tell_age(self.life, age, records)
+                told = self._tell_age(self.node_id, age, records)
             if self._cut_at:
                 records.append(self._chunk(record, left))
                 self._whole()
@@ -356,17 +358,17 @@ class Outbox:
                 confirmed = True
         if not records:
             return None
-        if confirmed and (terms := self._terms(self.life)) is not None:
+        if confirmed and (terms := self._terms(self.node_id)) is not None:
             records.insert(0, terms)
-        before = self.sent.to(self.life)
+        before = self.sent.to(self.node_id)
         self.queued_bytes -= size
         if size:  # its number is the one `number()` gives next
             self._unacked.append((self.seq, size, publications, now))
             self.in_flight_bytes += size
         if publications:
             self.in_flight_publications += publications
-            self.sent.add(self.life, publications)
-        return self.life, records, before
+            self.sent.add(self.node_id, publications)
+        return self.node_id, records, before
 
     def _age_at(self, now: float) -> tuple[int, int]:
         """How old the next publication is, in ms, and how old it may get; 0: as good as new."""
@@ -390,9 +392,9 @@ class Outbox:
         return self._age_at(now)
 
     def _tell_age(
-        self, life: NodeId, age: tuple[int, int], records: list[bytes]
+        self, node_id: NodeId, age: tuple[int, int], records: list[bytes]
     ) -> tuple[int, int]:
-        if (said := self._say_age(life, *age)) is not None:
+        if (said := self._say_age(node_id, *age)) is not None:
             records.append(said)
         return age
 
@@ -400,17 +402,17 @@ class Outbox:
     def idle(self) -> bool:
         """Whether nothing waits here, and more may be under way."""
         waits = self._records or self._urgent or self._greetings
-        return not waits and self.life is not None and self._credit
+        return not waits and self.node_id is not None and self._credit
 
     def pass_alone(self, size_bytes: int, now: float) -> tuple[NodeId, int, int]:
         """One publication leaves without having waited: as `put`, `draw` and `number` if `idle`."""
-        assert self.life is not None
+        assert self.node_id is not None
         seq = self.seq
         self._unacked.append((seq, size_bytes, 1, now))
         self.in_flight_bytes += size_bytes
         self.in_flight_publications += 1
         self.seq = seq + 1
-        return self.life, seq, self.sent.add(self.life, 1)
+        return self.node_id, seq, self.sent.add(self.node_id, 1)
 
     def _chunk(self, record: bytes, size: int) -> bytes:
         at = self._cut_at
@@ -511,5 +513,5 @@ class Outbox:
         self.queued_bytes = 0
         unknown, self.in_flight_publications = self.in_flight_publications, 0
         self.settled += unsent + unknown
-        if self.life is not None and (unsent or unknown):
-            self.sent.lose(self.life, unsent=unsent, unknown=unknown)
+        if self.node_id is not None and (unsent or unknown):
+            self.sent.lose(self.node_id, unsent=unsent, unknown=unknown)

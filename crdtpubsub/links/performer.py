@@ -98,7 +98,7 @@ class Performer:
                 case ef.Greet():
                     sender.greet(effect.endpoint, effect.to, sender.encoder.message(effect.message))
                 case ef.Bind():
-                    sender.bind(effect.endpoint, effect.life)
+                    sender.bind(effect.endpoint, effect.node_id)
                     driver.on_progress(effect)
                 case ef.Connect() | ef.Redial():
                     driver.dial(effect)
@@ -138,12 +138,12 @@ class Performer:
             for endpoint in effect.endpoints:
                 sender.put_gossip(endpoint, record)
 
-    def _terms(self, life: NodeId) -> bytes | None:
-        terms = self._engine.terms(life)
+    def _terms(self, node_id: NodeId) -> bytes | None:
+        terms = self._engine.terms(node_id)
         return None if terms is None else self._sender.encoder.message(terms)
 
-    def _age(self, life: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
-        if not self._engine.knows_age(life):
+    def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
+        if not self._engine.knows_age(node_id):
             return None
         waited_ms, max_ms = min(waited_ms, U32_MAX), min(max_ms, U32_MAX)
         return self._sender.encoder.message(Age(waited_ms, max_ms))

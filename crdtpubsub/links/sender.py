@@ -74,8 +74,8 @@ class Sender(Generic[Batch]):
     sent: Sent = field(default_factory=Sent)
     budget: Budget = field(init=False)
     outbox_bytes_max: int = field(init=False)
-    terms: Callable[[NodeId], bytes | None] = lambda _life: None
-    age: Callable[[NodeId, int, int], bytes | None] = lambda _life, _waited_ms, _max_ms: None
+    terms: Callable[[NodeId], bytes | None] = lambda _node_id: None
+    age: Callable[[NodeId, int, int], bytes | None] = lambda _node_id, _waited_ms, _max_ms: None
     drained_records: int = 0  # in the last drain
     lagging: list[str] = field(default_factory=list)  # links that dropped gossip: tell the engine
     open: Batch | None = None  # what is gathered now: behind all that is in the outboxes
@@ -134,11 +134,11 @@ class Sender(Generic[Batch]):
             line.outbox.connected(link)
             line.parked, line.blocked, line.stalled = None, False, False
 
-    def bind(self, endpoint: str, life: NodeId) -> None:
+    def bind(self, endpoint: str, node_id: NodeId) -> None:
         """That life is behind the link."""
         self.seal()
         if (line := self._lines.get(endpoint)) is not None:
-            line.outbox.bind(life)
+            line.outbox.bind(node_id)
 
     def disconnected(self, endpoint: str) -> None:
         """The connection broke."""
@@ -188,11 +188,11 @@ class Sender(Generic[Batch]):
                 line.outbox.put_behind(probe)
                 self._ready.add(endpoint)
 
-    def give_up(self, lives: Container[NodeId]) -> None:
+    def give_up(self, node_ids: Container[NodeId]) -> None:
         """Drop what is queued for them, or not acknowledged, and count it as lost."""
         self.seal()
         for line in self._lines.values():
-            if line.outbox.life in lives:
+            if line.outbox.node_id in node_ids:
                 line.outbox.clear()
 
     def release(self, endpoint: str, link: int, seq: int) -> None:
@@ -324,16 +324,16 @@ class Sender(Generic[Batch]):
         gathered = set() if self.open is None else {endpoint for _, endpoint in self.open.links}
         for endpoint, line in self._lines.items():
             count = line.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
-            if line.outbox.life is not None and (count or line.outbox.queued_bytes):
-                yield line.outbox.life, count
+            if line.outbox.node_id is not None and (count or line.outbox.queued_bytes):
+                yield line.outbox.node_id, count
 
     def accounts(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
         """Life and outbox of each link with publications on it, and its `settled` after them."""
         self.seal()
         for line in self._lines.values():
             box = line.outbox
-            if box.life is not None and (count := box.unacknowledged):
-                yield (box.life, box), box.settled + count
+            if box.node_id is not None and (count := box.unacknowledged):
+                yield (box.node_id, box), box.settled + count
 
     def queued_bytes(self) -> int:
         """What waits, in all outboxes."""
@@ -437,8 +437,8 @@ class Sender(Generic[Batch]):
         with self.lock:
             self.seal()
             for endpoint, line in self._lines.items():
-                if line.outbox.queued_bytes and line.outbox.life is not None:
-                    line.outbox.greet(line.outbox.life, record)
+                if line.outbox.queued_bytes and line.outbox.node_id is not None:
+                    line.outbox.greet(line.outbox.node_id, record)
                     self._ready.add(endpoint)
         self.drain()
 

@@ -17,7 +17,7 @@ class Sent:
     lives the one that was sent nothing for longest is forgotten, and counted anew if it returns.
     """
 
-    LIVES_MAX: Final = 1024
+    NODE_IDS_MAX: Final = 1024
 
     __slots__ = (
         "_to",
@@ -31,8 +31,10 @@ class Sent:
     )
 
     def __init__(self) -> None:
-        self.on_loss: Callable[[NodeId, int, int], object] = lambda _life, _unsent, _unknown: None
-        self.on_limit: Callable[[str, NodeId, int], object] = lambda _limit, _life, _times: None
+        self.on_loss: Callable[[NodeId, int, int], object] = lambda _node_id, _unsent, _unknown: (
+            None
+        )
+        self.on_limit: Callable[[str, NodeId, int], object] = lambda _limit, _node_id, _times: None
         self.publications = 0
         self.expired = 0  # they were too old before they could be sent
         self.acknowledged = 0
@@ -40,21 +42,21 @@ class Sent:
         self.unsent = 0  # still queued when the link broke
         self._to: dict[NodeId, int] = {}
 
-    def to(self, life: NodeId) -> int:
-        """How many went out to `life`."""
-        return self._to.get(life, 0)
+    def to(self, node_id: NodeId) -> int:
+        """How many went out to `node_id`."""
+        return self._to.get(node_id, 0)
 
-    def add(self, life: NodeId, publications: int) -> int:
+    def add(self, node_id: NodeId, publications: int) -> int:
         """More go out to it now, after so many."""
         self.publications += publications
-        before = self._to.pop(life, 0)
-        self._to[life] = before + publications  # in order of use
-        if len(self._to) > self.LIVES_MAX:
+        before = self._to.pop(node_id, 0)
+        self._to[node_id] = before + publications  # in order of use
+        if len(self._to) > self.NODE_IDS_MAX:
             del self._to[next(iter(self._to))]
         return before
 
-    def lose(self, life: NodeId, *, unsent: int, unknown: int) -> None:
+    def lose(self, node_id: NodeId, *, unsent: int, unknown: int) -> None:
         """A link to it broke."""
         self.unsent += unsent
         self.unknown += unknown
-        self.on_loss(life, unsent, unknown)
+        self.on_loss(node_id, unsent, unknown)

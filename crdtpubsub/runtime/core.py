@@ -49,7 +49,7 @@ Less than the 10 s that `docker stop` and supervisord give a process.
 class LossObserver(Protocol):
     """Somebody who waits until messages are acknowledged."""
 
-    def on_loss(self, life: NodeId, publications: int) -> None:
+    def on_loss(self, node_id: NodeId, publications: int) -> None:
         """Take note that these messages to a node are lost."""
         ...
 
@@ -187,15 +187,15 @@ class Core:
         """Something reached its limit; it is counted elsewhere. Under the lock."""
         self.tallies.add(LIMIT_TOLD[what], whom, times)
 
-    def _lost(self, life: NodeId, unsent: int, unknown: int) -> None:
+    def _lost(self, node_id: NodeId, unsent: int, unknown: int) -> None:
         if self.lost_in_drain is not None:
-            self.lost_in_drain[life] = self.lost_in_drain.get(life, 0) + unsent + unknown
+            self.lost_in_drain[node_id] = self.lost_in_drain.get(node_id, 0) + unsent + unknown
         for backlog in self.backlogs:
-            backlog.on_loss(life, unsent + unknown)
+            backlog.on_loss(node_id, unsent + unknown)
         if unsent:
-            self.tallies.add(notices.lost_unsent, life, unsent)
+            self.tallies.add(notices.lost_unsent, node_id, unsent)
         if unknown:
-            self.tallies.add(notices.lost_unknown, life, unknown)
+            self.tallies.add(notices.lost_unknown, node_id, unknown)
 
     def queue(self, message: Message, clients: tuple[str, ...]) -> None:
         """Queue one message for each of these clients of this node."""

@@ -40,8 +40,8 @@ def owed(core: Core) -> Counter[NodeId]:
     0 for a peer to which only gossip is queued: the end of members of others, say. Under the lock.
     """
     counts = Counter(core.engine.unanswered())
-    for life, publications in core.sender.unacknowledged():
-        counts[life] += publications
+    for node_id, publications in core.sender.unacknowledged():
+        counts[node_id] += publications
     return counts
 
 
@@ -62,19 +62,19 @@ class Backlog:
 
     def left(self) -> Counter[NodeId]:
         """How many publications each peer has not acknowledged."""
-        waiting = {life: until - box.settled for (life, box), until in self._until.items()}
-        return Counter({life: count for life, count in waiting.items() if count > 0})
+        waiting = {node_id: until - box.settled for (node_id, box), until in self._until.items()}
+        return Counter({node_id: count for node_id, count in waiting.items() if count > 0})
 
     @property
     def done(self) -> bool:
         """Whether nothing is waited for any more."""
         return not self.left() and self._tickets.isdisjoint(self._core.tickets)
 
-    def on_loss(self, life: NodeId, publications: int) -> None:
+    def on_loss(self, node_id: NodeId, publications: int) -> None:
         """So many that were on a link to that peer are lost: the latest of all that it was sent."""
         for (whose, box), until in self._until.items():
-            if whose == life:
-                self.lost[life] += max(0, until - (box.settled - publications))
+            if whose == node_id:
+                self.lost[node_id] += max(0, until - (box.settled - publications))
 
     def close(self) -> None:
         """It is over."""
@@ -104,13 +104,15 @@ class Flush:
         with core.lock:
             listed, link_of = core.engine.listed, core.engine.link_of
             counts = sorted(owed(core).items())
-            self._owed = {life: n for life, n in counts if (listed(life) if n else link_of(life))}
-            for life, count in self._owed.items():
-                line = core.sender.line(link_of(life) or "")
+            self._owed = {
+                node_id: n for node_id, n in counts if (listed(node_id) if n else link_of(node_id))
+            }
+            for node_id, count in self._owed.items():
+                line = core.sender.line(link_of(node_id) or "")
                 took_at = 0.0 if line is None else line.progress_at
-                if self._state.get(life, ())[:2] != (count, took_at):
-                    self._state[life] = count, took_at, now
-        since = [self._state[life][2] for life in self._owed]
+                if self._state.get(node_id, ())[:2] != (count, took_at):
+                    self._state[node_id] = count, took_at, now
+        since = [self._state[node_id][2] for node_id in self._owed]
         return now < self._ends_at and now - max(since, default=-inf) < self._silence_s
 
     def done(self) -> tuple[NodeId, ...]:
@@ -120,17 +122,19 @@ class Flush:
         self._told = set(self._owed)
         with self._core.lock:
             linked = [peer.node for peer in self._core.engine.peers() if peer.linked]
-        return tuple([life for life in linked if life not in self._owed])
+        return tuple([node_id for node_id in linked if node_id not in self._owed])
 
     def give_up(self) -> None:
         """Drop what slow peers have not taken; it is counted, and told in one warning."""
-        core, self._owed = self._core, {life: n for life, n in self._owed.items() if n}
+        core, self._owed = self._core, {node_id: n for node_id, n in self._owed.items() if n}
         if not self._owed:
             return
         with core.lock:
             names = {peer.node: peer.name for peer in core.engine.peers()}
             core.sender.give_up(self._owed)
         if core.close_max_s:  # else `drain` has raised an error that tells the same
-            dropped = [f"{n} for {names.get(life, life[:8])}" for life, n in self._owed.items()]
+            dropped = [
+                f"{n} for {names.get(node_id, node_id[:8])}" for node_id, n in self._owed.items()
+            ]
             text = "%s: closed, and dropped messages that peers did not accept in time: %s"
             log.warning(text, core.name, ", ".join(dropped))

@@ -261,17 +261,17 @@ class Requests:
             self._open.pop(asked.id, None)
             self._by_counter.pop(asked.counter, None)
 
-    def name_of(self, life: NodeId) -> str:
+    def name_of(self, node_id: NodeId) -> str:
         """What an error calls that node."""
-        [name] = self.names_of([life])
+        [name] = self.names_of([node_id])
         return name
 
-    def names_of(self, lives: Iterable[NodeId]) -> list[str]:
+    def names_of(self, node_ids: Iterable[NodeId]) -> list[str]:
         """The same for several."""
         with self._core.lock:
             names = {peer.node: f"node {peer.name!r}" for peer in self._core.engine.peers()}
         names[self._runtime.id] = f"{self._runtime.name!r} (this node)"
-        return [names.get(life, f"node {life[:8]!r}") for life in lives]
+        return [names.get(node_id, f"node {node_id[:8]!r}") for node_id in node_ids]
 
     def membership(self, to: To) -> tuple[int, int, str, bytes] | None:
         """Birth, version, group and metadata of a membership, as this node knows it."""

@@ -183,7 +183,9 @@ class Runtime:
         with self.core.lock:
             counts = owed(self.core) + Counter(self.core.lost_in_drain or {})
             names = {peer.node: peer.name for peer in self.core.engine.peers()}
-        return {life: (names.get(life, life[:8]), n) for life, n in sorted(counts.items())}
+        return {
+            node_id: (names.get(node_id, node_id[:8]), n) for node_id, n in sorted(counts.items())
+        }
 
     def awaited(self) -> frozenset[str]:
         """Return where this node dials, and where nobody has answered or refused yet."""
@@ -203,7 +205,9 @@ class Runtime:
             backlog.close()
             counts = backlog.left() + backlog.lost
             names = {peer.node: peer.name for peer in self.core.engine.peers()}
-        return {life: (names.get(life, life[:8]), n) for life, n in sorted(counts.items())}
+        return {
+            node_id: (names.get(node_id, node_id[:8]), n) for node_id, n in sorted(counts.items())
+        }
 
     @property
     def healthy(self) -> bool:

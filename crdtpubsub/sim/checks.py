@@ -85,7 +85,7 @@ class Checks:
 
     def _open(self, node: NodeId, scope: str) -> None:
         self.scopes[node].add(scope)
-        self.journal.life(scope, node).open = True
+        self.journal.history(scope, node).open = True
         self.listed[scope, node] = {}
         self._marks[scope, node] = {}
         self.journal.knows[scope, node] = {}
@@ -97,24 +97,24 @@ class Checks:
         self.scopes[process.node] = set()
 
     def _lost(self, node: NodeId, scope: str) -> None:
-        self.journal.life(scope, node).open = False
+        self.journal.history(scope, node).open = False
         self.journal.forgets(scope, node)
         del self.journal.knows[scope, node], self._marks[scope, node]
 
     @contextmanager
     def joining(self, process: Process, scope: str, channel: str, client: str) -> Iterator[None]:
         """Around a join: exactly one birth is minted, unless the client is a member."""
-        life = self.journal.life(scope, process.node)
+        history = self.journal.history(scope, process.node)
         members = process.engine.set_of(scope)
         before = members.next_birth
         live = self._live_at(members, process.node, channel).get(client)
-        if client != DECLARATION and live != life.mine.get((channel, client)):
+        if client != DECLARATION and live != history.mine.get((channel, client)):
             self.fail(
                 f"node {process.index} holds {client} in {channel} as {live}: no Exit, no leave"
             )
         if live is None:
             # Journalled first: the effects of the join are checked before it returns.
-            life.minted(before, (channel, client))
+            history.minted(before, (channel, client))
         yield
         minted = members.next_birth - before
         if minted != (live is None):
@@ -206,12 +206,12 @@ class Checks:
 
     def _changed(self, process: Process, effect: Changed) -> None:
         view = self.listed[effect.scope, process.node].setdefault(effect.owner, {})
-        life = self.journal.life(effect.scope, effect.owner)
+        history = self.journal.history(effect.scope, effect.owner)
         for channel, client, birth, _ in effect.left:
             if view.pop((channel, client), None) != birth:
                 self.fail(f"node {process.index} un-lists {client} in {channel}, birth {birth}")
         for channel, client, birth, _ in effect.joined:
-            if not life.added >> birth & 1 or life.keys[birth] != (channel, client):
+            if not history.added >> birth & 1 or history.keys[birth] != (channel, client):
                 self.fail(f"phantom {client} in {channel}, birth {birth}, on node {process.index}")
             if view.setdefault((channel, client), birth) != birth:
                 self.fail(f"node {process.index} lists {client} in {channel} twice")
@@ -262,12 +262,12 @@ class Checks:
             marks[owner] = tally
             seen = _mask(runs)
             live = self._live(members, owner)
-            life = self.journal.life(scope, owner)
-            if bad := (seen & ~life.added) | (live & ~seen):
+            history = self.journal.history(scope, owner)
+            if bad := (seen & ~history.added) | (live & ~seen):
                 self.fail(
                     f"node {process.index} has births {list(bits(bad))} of {owner[:6]}: invented"
                 )
-            if bad := seen & ~live & ~life.removed:
+            if bad := seen & ~live & ~history.removed:
                 self.fail(
                     f"over-claim: node {process.index} takes {list(bits(bad))} of {owner[:6]} for "
                     "removed, which nobody removed"
@@ -342,7 +342,7 @@ class Checks:
         return None
 
     def _wrong(self, process: Process, owner: Process, scope: str) -> str | None:
-        life = self.journal.life(scope, owner.node)
+        history = self.journal.history(scope, owner.node)
         members = process.engine.set_of(scope)
         who = f"node {process.index} about node {owner.index} in scope {scope}"
         if not members.holds(owner.node):
@@ -351,16 +351,16 @@ class Checks:
             return f"{who}: held down"
         theirs = owner.engine.set_of(scope)
         live = self._live(members, owner.node)
-        if lost := life.certain() & ~live:
+        if lost := history.certain() & ~live:
             return f"{who}: lost {list(bits(lost))}"
-        if extra := live & ~life.possible():
+        if extra := live & ~history.possible():
             return f"{who}: resurrected or not yet removed {list(bits(extra))}"
         if members.seen(owner.node) != theirs.seen(owner.node):
             return f"{who}: seen {members.seen(owner.node)}, there {theirs.seen(owner.node)}"
         if members.sum(owner.node) != theirs.sum(owner.node):
             return f"{who}: sums differ"
         told = set(self.listed[scope, process.node].get(owner.node, {}).values())
-        want = {b for b in bits(live) if life.keys[b][1] != DECLARATION}
+        want = {b for b in bits(live) if history.keys[b][1] != DECLARATION}
         if told != want:
             return f"{who}: lists {sorted(told)}, holds {sorted(want)}"
         if due := self.journal.exits_due(scope, owner.node):

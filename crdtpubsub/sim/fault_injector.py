@@ -124,7 +124,7 @@ class Devil:
 
         So that a gap is left that no survivor can fill.
         """
-        world, life = self.world, self.world.slots[i].node
+        world, node_id = self.world, self.world.slots[i].node
         if self.rng.random() < 0.5:
             return
         others = [p.index for p in world.running() if p.index != i]
@@ -133,7 +133,7 @@ class Devil:
         self._join_anew(i, 2)
         world.network.heal(unheard)
         self._join_anew(i, 2)
-        world.later(0.5, self._look_for_gap, life)
+        world.later(0.5, self._look_for_gap, node_id)
 
     def _join_anew(self, i: int, clients: int) -> None:
         """Clients that were never members join, one push each."""
@@ -144,8 +144,8 @@ class Devil:
                 self.world.join(i, channel, f"new{self.joined}", meta=bytes(40))
             self.world.run_for(1.1 * self.world.config.push_interval_s)
 
-    def _look_for_gap(self, life: NodeId) -> None:
-        self.world.rare["gap_shared"] += self.world.gap_shared(life)
+    def _look_for_gap(self, node_id: NodeId) -> None:
+        self.world.rare["gap_shared"] += self.world.gap_shared(node_id)
 
     def _intrude(self) -> bool:
         if (i := self._spare()) is None:

@@ -291,26 +291,26 @@ class Work:
     def _judge(self, fair: dict[str, tuple[set[bytes], int]]) -> None:
         fail = self._world.checks.fail
         took = Counter[tuple[str, bytes]]()
-        for life in self._world.lives:
-            for group, client, payload in life.worked:
+        for process in self._world.processes:
+            for group, client, payload in process.worked:
                 took[group, payload] += 1
                 if _GROUP_OF[client] != group:
-                    fail(f"{client} of node {life.index} got {payload!r}, which was for {group}")
+                    fail(f"{client} of node {process.index} got {payload!r}, which was for {group}")
         if twice := sorted(job for job, times in took.items() if times > 1):
             fail(f"a group got it twice: {twice[:3]}")
         for job in self._jobs:
             self._judge_job(job, took[job.group, job.payload])
         for question in self._questions:
             self._judge_question(question)
-        for process in self._world.lives:
+        for process in self._world.processes:
             replies = Counter(reply.id for _, reply in process.replies)
             if twice_replied := [number for number, times in replies.items() if times > 1]:
                 fail(f"node {process.index}: two answers to {twice_replied[:3]}")
         for group, (said, size) in sorted(fair.items()):
             each = Counter(
-                (life.node, client)
-                for life in self._world.lives
-                for of, client, payload in life.worked
+                (process.node, client)
+                for process in self._world.processes
+                for of, client, payload in process.worked
                 if of == group and payload in said
             )
             if sorted(each.values()) != [len(said) // size] * size and len(said) % size == 0:
@@ -340,17 +340,17 @@ class Work:
 
         It was said under a table of answers that the owner has no more (seed 847).
         """
-        lives = [life for life in self._world.lives if life.node == owner]
-        return outcome is Outcome.UNKNOWN and lives[0].engine.counters["purged"] > 0
+        processes = [process for process in self._world.processes if process.node == owner]
+        return outcome is Outcome.UNKNOWN and processes[0].engine.counters["purged"] > 0
 
     def _judge_question(self, question: _Question) -> None:
         fail, process = self._world.checks.fail, question.asker
         payload = question.said.payload
         what = f"request {payload!r} of node {process.index}"
         got = [
-            (said.client, life.node)
-            for life in self._world.lives
-            for _, said in life.asked
+            (said.client, process.node)
+            for process in self._world.processes
+            for _, said in process.asked
             if said.payload == payload
         ]
         if len(got) > 1:

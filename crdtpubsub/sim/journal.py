@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from crdtpubsub.names import DECLARATION, NodeId
 
-__all__ = ["Journal", "Life", "bits"]
+__all__ = ["Journal", "OwnerHistory", "bits"]
 
 Key = tuple[str, str]
 """`(channel, client)`."""
@@ -22,7 +22,7 @@ def bits(mask: int) -> Iterator[int]:
 
 
 @dataclass(slots=True)
-class Life:
+class OwnerHistory:
     """One life in one scope: every birth it ever minted, as masks (bit b stands for birth b).
 
     The textbook set with tombstones (Shapiro et al., 2011): too fat to ship, too plain to be
@@ -60,49 +60,49 @@ class Journal:
     """All lives in all scopes."""
 
     def __init__(self) -> None:
-        self.lives: dict[tuple[str, NodeId], Life] = {}
+        self.histories: dict[tuple[str, NodeId], OwnerHistory] = {}
         self.knows: dict[tuple[str, NodeId], dict[NodeId, int]] = {}
         """Who knows which removals: (scope, observer) -> owner -> mask."""
 
-    def life(self, scope: str, node: NodeId) -> Life:
+    def history(self, scope: str, node: NodeId) -> OwnerHistory:
         """The journal of one life; made on first use."""
-        found = self.lives.get((scope, node))
+        found = self.histories.get((scope, node))
         if found is None:
-            found = self.lives[scope, node] = Life()
+            found = self.histories[scope, node] = OwnerHistory()
         return found
 
     def removal(self, scope: str, node: NodeId, births: int) -> None:
         """Somebody who had seen them ended these births, not through the clients' handles."""
-        life = self.life(scope, node)
-        life.removed |= births
-        life.by_others |= births
+        history = self.history(scope, node)
+        history.removed |= births
+        history.by_others |= births
 
     def own_removal(self, scope: str, node: NodeId, key: Key) -> None:
         """A client left through its own handle."""
-        life = self.life(scope, node)
-        birth = life.mine.pop(key, None)
+        history = self.history(scope, node)
+        birth = history.mine.pop(key, None)
         if birth is not None:
-            life.removed |= 1 << birth
-            life.own_end |= 1 << birth
+            history.removed |= 1 << birth
+            history.own_end |= 1 << birth
 
     def closed(self, scope: str, node: NodeId) -> None:
         """A life closed a scope: all it had there is over."""
-        life = self.life(scope, node)
-        life.removed |= life.added
-        life.own_end |= life.added
-        life.mine.clear()
-        life.open = False
+        history = self.history(scope, node)
+        history.removed |= history.added
+        history.own_end |= history.added
+        history.mine.clear()
+        history.open = False
 
     def exit(self, scope: str, node: NodeId, key: Key) -> str | None:
         """A client got an Exit; what is wrong with that, if anything."""
-        life = self.life(scope, node)
-        birth = life.mine.pop(key, None)
+        history = self.history(scope, node)
+        birth = history.mine.pop(key, None)
         if birth is None:
             return f"Exit of {key}, which is no member (twice, or after its own leave)"
-        if not life.by_others >> birth & 1:
+        if not history.by_others >> birth & 1:
             return f"Exit of {key}, birth {birth}, which nobody removed"
-        life.exited |= 1 << birth
-        life.own_end |= 1 << birth
+        history.exited |= 1 << birth
+        history.own_end |= 1 << birth
         return None
 
     def forgets(self, scope: str, observer: NodeId, owner: NodeId | None = None) -> None:
@@ -113,10 +113,10 @@ class Journal:
             for (other_scope, other), theirs in self.knows.items():
                 if other_scope == scope and other != observer:
                     mine &= ~theirs.get(about, 0)
-            self.life(scope, about).doubtful |= mine
+            self.history(scope, about).doubtful |= mine
 
     def exits_due(self, scope: str, node: NodeId) -> int:
         """Births of a running life whose Exit must have come by now, all being converged."""
-        life = self.life(scope, node)
-        clients = sum(1 << b for b, (_, client) in life.keys.items() if client != DECLARATION)
-        return life.by_others & ~life.doubtful & ~life.own_end & ~life.exited & clients
+        history = self.history(scope, node)
+        clients = sum(1 << b for b, (_, client) in history.keys.items() if client != DECLARATION)
+        return history.by_others & ~history.doubtful & ~history.own_end & ~history.exited & clients

@@ -37,7 +37,8 @@ class Medium:
         self.rng = Random(seed)
         self.network = Network(Random(self.rng.getrandbits(64)), weather)
         self.slots: list[Process] = []  # the newest life of each node, running or not
-        self.lives: list[Process] = []
+        self.processes: list[Process] = []
+        self.dice, self.lives = self.rng, self.processes  # aliases: these names are public
         self.listening: dict[str, Process] = {}
         self.vanished: set[int] = set()
         self.trace: list[str] | None = [] if trace else None
@@ -168,7 +169,9 @@ class Medium:
 
     def _tell_refused(self, link: Link, target: Process | None) -> None:
         """At the first dial: the host is there, and nobody listens or a firewall rejects."""
-        there = [p for p in self.lives if p.endpoint == link.endpoint] if not link.checked else []
+        there = (
+            [p for p in self.processes if p.endpoint == link.endpoint] if not link.checked else []
+        )
         link.checked = True
         if not there:
             return

@@ -112,7 +112,7 @@ class Observer(Protocol):
         """Check a process after a step."""
         ...
 
-    def refused(self, observer: NodeId, life: NodeId) -> None:
+    def refused(self, observer: NodeId, node_id: NodeId) -> None:
         """Take note that a connection to a node was refused."""
         ...
 

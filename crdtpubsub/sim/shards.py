@@ -248,13 +248,13 @@ class Shards:
     def _judge(self) -> None:
         """No client gets a message twice, and each receipt is true."""
         got = Counter[tuple[NodeId, bytes]]()
-        for life in self._world.lives:
-            each = Counter((client, data) for client, _, data in life.delivered)
+        for process in self._world.processes:
+            each = Counter((client, data) for client, _, data in process.delivered)
             for (client, data), times in each.items():
                 if data.startswith(b"sharded"):
-                    got[life.node, data] += 1
+                    got[process.node, data] += 1
                     if times > 1:
-                        self._fail(life, f"gave {data!r} to {client} {times} times")
+                        self._fail(process, f"gave {data!r} to {client} {times} times")
         for one in self._asked:
             for owner, (outcome, clients) in one.asker.settled[one.counter].items():
                 took = got[owner, one.payload]

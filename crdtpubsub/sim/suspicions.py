@@ -27,9 +27,9 @@ class Suspicions:
         self._since: dict[tuple[NodeId, NodeId], float] = {}  # (observer, suspect)
         self._refused: dict[NodeId, set[NodeId]] = {}  # whom the ground refused, dialling whom
 
-    def refused(self, observer: NodeId, life: NodeId) -> None:
-        """The ground told `observer` that nobody listens where it was linked to `life`."""
-        self._refused.setdefault(life, set()).add(observer)
+    def refused(self, observer: NodeId, node_id: NodeId) -> None:
+        """The ground told `observer` that nobody listens where it was linked to `node_id`."""
+        self._refused.setdefault(node_id, set()).add(observer)
 
     def changed(self, process: Process, effect: PeerChanged) -> str | None:
         """What is wrong with what a node holds of a life from now on, if anything."""
@@ -47,12 +47,12 @@ class Suspicions:
             f"after a suspicion of {now - since:.3f} s"
         )
 
-    def _excused(self, process: Process, life: NodeId) -> bool:
-        accused = next((p for p in self._world.lives if p.node == life), None)
+    def _excused(self, process: Process, node_id: NodeId) -> bool:
+        accused = next((p for p in self._world.processes if p.node == node_id), None)
         if accused is None or not accused.running or process.resumed_at == self._world.now:
             return True
-        if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.lives):
+        if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.processes):
             return True
-        refused = self._refused.get(life, set())
-        asked = [p for p in process.engine.peers() if p.up and p.linked and p.node != life]
+        refused = self._refused.get(node_id, set())
+        asked = [p for p in process.engine.peers() if p.up and p.linked and p.node != node_id]
         return len(refused) > 1 or (process.node in refused and not asked)

@@ -103,7 +103,7 @@ class World(Medium):
             rng=Random(self.rng.getrandbits(64)),
             name=name or f"node-{index}",
         )
-        self.lives.append(process)
+        self.processes.append(process)
         self.listening[process.endpoint] = process
         self.vanished.discard(index)
         self.say(index, f"starts as {node[:6]}")
@@ -322,7 +322,7 @@ class World(Medium):
     def exits(self, channel: str) -> list[str]:
         """Return all exits from a channel so far, as `client@number`, sorted."""
         return sorted(
-            f"{e.client}@{p.index}" for p in self.lives for e in p.exits if e.channel == channel
+            f"{e.client}@{p.index}" for p in self.processes for e in p.exits if e.channel == channel
         )
 
     def number(self, node: NodeId) -> int:
@@ -360,7 +360,7 @@ class World(Medium):
     def counters(self) -> dict[str, int]:
         """How often rare paths fired, over all lives."""
         total: dict[str, int] = dict(self.rare)
-        for process in self.lives:
+        for process in self.processes:
             for name, count in process.engine.counters.items():
                 total[name] = total.get(name, 0) + count
         return dict(sorted(total.items()))

@@ -86,7 +86,7 @@ class Assemblies:
 
     def sweep(self) -> None:
         """Let go of what lives began that are not listed any more."""
-        for sender in [life for life in self._open if not self._held(life)]:
+        for sender in [node_id for node_id in self._open if not self._held(node_id)]:
             self.drop(sender)
 
     def drop(self, sender: NodeId) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from crdtpubsub.crdt.intervals import Runs, is_runs, pairs
 from crdtpubsub.names import NodeId, is_name
 from crdtpubsub.wire.errors import bad, refuse
-from crdtpubsub.wire.header import NOBODY, life_of
+from crdtpubsub.wire.header import NOBODY, node_id_of
 from crdtpubsub.wire.limits import BIRTH_MAX, HEADERS_MAX, PAIR, RELAYS_MAX, U64_MAX
 
 __all__ = [
@@ -21,8 +21,8 @@ __all__ = [
     "check_types",
     "flag",
     "known_name",
-    "life",
-    "lives",
+    "node_id",
+    "node_ids",
     "nonce",
     "number",
     "runs",
@@ -37,18 +37,18 @@ def known_name(text: str) -> str | None:
     return text if is_name(text) else None
 
 
-def life(value: object) -> NodeId:
+def node_id(value: object) -> NodeId:
     """A life; not nobody."""
     if type(value) is not bytes or len(value) != 16 or value == NOBODY:
-        bad("life", value)
-    return life_of(value)
+        bad("node id", value)
+    return node_id_of(value)
 
 
-def lives(packed: object) -> tuple[NodeId, ...]:
+def node_ids(packed: object) -> tuple[NodeId, ...]:
     """At most `RELAYS_MAX` lives in a bin."""
     if type(packed) is not bytes or len(packed) % 16 or len(packed) > 16 * RELAYS_MAX:
         bad("sequence of lives", packed)
-    return tuple([life(packed[at : at + 16]) for at in range(0, len(packed), 16)])
+    return tuple([node_id(packed[at : at + 16]) for at in range(0, len(packed), 16)])
 
 
 def number(what: str, value: object, most: int) -> int:

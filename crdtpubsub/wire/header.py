@@ -17,7 +17,7 @@ __all__ = [
     "NOBODY",
     "WIRE_VERSION",
     "cluster_tag",
-    "life_of",
+    "node_id_of",
     "pack_header",
     "peek",
     "unpack_header",
@@ -31,7 +31,7 @@ HEADER_BYTES: Final = _HEADER.size
 NOBODY: Final = bytes(16)
 
 
-life_of: Final[Callable[[bytes], NodeId]] = bytes.hex  # type: ignore[assignment]
+node_id_of: Final[Callable[[bytes], NodeId]] = bytes.hex  # type: ignore[assignment]
 """The life in 16 bytes. To call `NodeId` costs as much again."""
 
 
@@ -85,4 +85,4 @@ def unpack_header(data: bytes | memoryview) -> Header:
         refuse(f"unknown flags {flags:#x}", reason="header")
     if sender == NOBODY:
         refuse("the frame has no sender", reason="header")
-    return Header(cluster, life_of(sender), life_of(to), link, seq, published)
+    return Header(cluster, node_id_of(sender), node_id_of(to), link, seq, published)

@@ -26,7 +26,7 @@ def read_writes(part: object) -> Writes:
     if max(births, default=1) > BIRTH_MAX or max(flat[1::2], default=0) > U32_MAX:
         refuse("an update is out of range")
     return Writes(
-        fields.life(owner),
+        fields.node_id(owner),
         max(1, fields.number("top", top, BIRTH_MAX)),
         fields.runs(written),
         fields.runs(removed),
@@ -41,7 +41,7 @@ def read_row(row: object) -> Row:
     owner, packed_runs, live, sum_ = row
     runs = fields.runs(packed_runs)
     return Row(
-        fields.life(owner),
+        fields.node_id(owner),
         runs,
         fields.number("count of live births", live, count(runs)),
         fields.number("sum", sum_, U64_MAX),

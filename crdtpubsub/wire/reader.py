@@ -123,7 +123,7 @@ class _Reader:
         if exclude is not None:
             if type(exclude) is not tuple or len(exclude) != 2:
                 bad("member to exclude", exclude)
-            exclude = (fields.life(exclude[0]), self._name("client id", exclude[1]))
+            exclude = (fields.node_id(exclude[0]), self._name("client id", exclude[1]))
         return Publication(scope, channel, payload, sender, headers, exclude)
 
     def publications(self, record: tuple[Any, ...]) -> Publications:
@@ -156,7 +156,7 @@ class _Reader:
         if exclude is not None:
             if type(exclude) is not tuple or len(exclude) != 2:
                 bad("member to exclude", exclude)
-            exclude = (fields.life(exclude[0]), self._name("client id", exclude[1]))
+            exclude = (fields.node_id(exclude[0]), self._name("client id", exclude[1]))
         number = fields.number("counter", counter, U64_MAX)
         scope = self._name("scope", scope)
         return Addressed(number, scope, channel, client, payload, headers, exclude)
@@ -202,12 +202,12 @@ class _Reader:
 
     def probe_for(self, record: tuple[Any, ...]) -> ProbeFor:
         _, nonce, target, through = record
-        return ProbeFor(fields.nonce(nonce), fields.life(target), fields.lives(through))
+        return ProbeFor(fields.nonce(nonce), fields.node_id(target), fields.node_ids(through))
 
     def relayed_ack(self, record: tuple[Any, ...]) -> RelayedAck:
         _, nonce, target, fact, refused = record
         said = None if fact is None else self._fact(fact)
-        return RelayedAck(fields.nonce(nonce), fields.life(target), said, fields.flag(refused))
+        return RelayedAck(fields.nonce(nonce), fields.node_id(target), said, fields.flag(refused))
 
     def facts(self, record: tuple[Any, ...]) -> Facts:
         return Facts(self._facts(record[1]))
@@ -228,13 +228,13 @@ class _Reader:
     def accuse(self, record: tuple[Any, ...]) -> Accuse:
         _, target, incarnation, opinion = record
         return Accuse(
-            fields.life(target),
+            fields.node_id(target),
             fields.number("incarnation", incarnation, U32_MAX),
             Opinion(fields.number("opinion", opinion, max(Opinion))),
         )
 
     def departed(self, record: tuple[Any, ...]) -> Departed:
-        return Departed(fields.lives(record[1]))
+        return Departed(fields.node_ids(record[1]))
 
     def rows(self, record: tuple[Any, ...]) -> Rows:
         _, scope, root, rows, reply, stamp = record
@@ -303,7 +303,7 @@ class _Reader:
         _, scope, owner, runs, id_ = record
         return Pull(
             self._name("scope", scope),
-            fields.life(owner),
+            fields.node_id(owner),
             fields.runs(runs),
             fields.number("pull id", id_, U64_MAX),
         )
@@ -311,7 +311,7 @@ class _Reader:
     def sums(self, record: tuple[Any, ...]) -> Sums:
         _, scope, owner, runs, sums = record
         return Sums(
-            self._name("scope", scope), fields.life(owner), fields.runs(runs), fields.u64s(sums)
+            self._name("scope", scope), fields.node_id(owner), fields.runs(runs), fields.u64s(sums)
         )
 
     def live(self, record: tuple[Any, ...]) -> Live:
@@ -331,7 +331,7 @@ class _Reader:
             if not 0 < version <= U32_MAX:
                 bad("version to tell", version)
             live[birth] = version
-        return Live(self._name("scope", scope), fields.life(owner), runs, live)
+        return Live(self._name("scope", scope), fields.node_id(owner), runs, live)
 
     # ---------------------------------------------------------------- parts
 
@@ -365,7 +365,7 @@ class _Reader:
         if any(a >= b for a, b in pairwise(named)):
             refuse("scopes are not sorted, or not unique")
         return Fact(
-            fields.life(node),
+            fields.node_id(node),
             self._name("name of a node", name),
             endpoint,
             fields.number("incarnation", incarnation, U32_MAX),
@@ -390,7 +390,7 @@ class _Reader:
         fields.check_inside(births, runs)
         extras = fields.unchunked(packed_extras)
         return Delta(
-            fields.life(owner), runs, entries, self._extras(extras, live) if extras else {}
+            fields.node_id(owner), runs, entries, self._extras(extras, live) if extras else {}
         )
 
     def _extras(self, flat: list[Any], live: set[int]) -> dict[int, Extra]:

@@ -273,15 +273,15 @@ def test_watch_tells_who_comes_and_goes(world: str) -> None:
         with running(world, "sub", "room", "--id", "ann", "--name", "one") as sub:
             ready(sub)
             joined = watch.record()
-            life = joined["node"]
+            node_id = joined["node"]
             sub.end()
         left = watch.record()
         assert {**joined, "cause": ""} == {
-            "event": "joined", "cause": "", "channel": "room", "id": "ann", "node": life,
+            "event": "joined", "cause": "", "channel": "room", "id": "ann", "node": node_id,
             "name": "one", "group": "", "meta": None,
         }  # fmt: skip
         assert (left["event"], left["cause"], left["id"], left["node"]) == (
-            "left", "op", "ann", life,
+            "left", "op", "ann", node_id,
         )  # fmt: skip
         assert left["name"] == "one"  # its node is gone, and was known
         assert watch.end() == (130, "", "")

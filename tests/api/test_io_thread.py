@@ -35,7 +35,7 @@ def test_link_that_drains_before_its_lag_is_noted_is_not_lagging() -> None:
     class Engine:
         me = "0" * 32
 
-        def listed(self, _life: str) -> bool:
+        def listed(self, _node_id: str) -> bool:
             return True
 
         def handle(self, event: ev.Event, _now: float) -> None:

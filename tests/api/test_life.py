@@ -306,7 +306,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     @story
-    async def life() -> None:
+    async def node_id() -> None:
         async with nodes(2) as (node, hangs):
             await hangs.client("c").join("room")
             await node.wait_for("room", timeout=WAIT_S)
@@ -322,7 +322,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
             assert counters["publications_unsent"] + unsure == 100
             await until(lambda: not hangs.peers())  # it hears the goodbye when it goes on
 
-    life()
+    node_id()
     (told,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert told.startswith("n0: closed, and dropped")
     assert told.endswith(": 100 for n1")
@@ -433,7 +433,7 @@ async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
         await node.client("c").join("room")
         seed = node.endpoint
 
-        def lives() -> None:
+        def node_ids() -> None:
             async def joins() -> None:
                 async with Node(seeds=[seed]) as mine:
                     await mine.wait_for("room", timeout=WAIT_S)
@@ -442,14 +442,14 @@ async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
             thread.start()
             thread.join()
 
-        assert await asyncio.to_thread(in_a_child, [lives]) == ["None"]
+        assert await asyncio.to_thread(in_a_child, [node_ids]) == ["None"]
 
 
 @story
 async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
     """The child must not take the event loop of its parent for its own."""
 
-    def lives() -> None:
+    def node_ids() -> None:
         async def starts() -> None:
             async with Node():
                 pass
@@ -461,7 +461,7 @@ async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
 
         async def work() -> list[str]:
             await jobs.get()
-            return in_a_child([lives])
+            return in_a_child([node_ids])
 
         working = asyncio.create_task(work())
         await until(lambda: len(mailbox_of(jobs.client).bell))

@@ -33,13 +33,13 @@ SMALL: Final = Config(
 TAG: Final = cluster_tag("default")
 
 
-def life(number: int) -> NodeId:
+def node_id(number: int) -> NodeId:
     return NodeId(f"{number + 1000:032x}")
 
 
 def fact_of(number: int) -> Fact:
     """Of a process that does not exist."""
-    return Fact(life(number), "n", f"ipc:///nowhere/{number}", 0, (DEFAULT_SCOPE,))
+    return Fact(node_id(number), "n", f"ipc:///nowhere/{number}", 0, (DEFAULT_SCOPE,))
 
 
 def hears(node: Node, by: NodeId, *said: msg.Message, to: NodeId | None = None) -> None:
@@ -89,8 +89,8 @@ async def candidates_refused(here: Node, there: Node) -> str:
 
 
 async def chunks_refused(here: Node, there: Node) -> str:
-    says(here, chunk_of(here, life(1), 1))
-    return life(1)
+    says(here, chunk_of(here, node_id(1), 1))
+    return node_id(1)
 
 
 async def confirmed_beyond_limit(here: Node, there: Node) -> str:
@@ -114,7 +114,7 @@ async def confirmed_full(here: Node, there: Node) -> str:
 async def dials_refused(here: Node, there: Node) -> str:
     # Of a process; `tests/net/test_open_files.py` has one that may open few.
     setattr(transport_of(here), "links_max", 0)  # noqa: B010
-    hears(here, life(1), msg.Hello(fact_of(1), 7), to=ANYBODY)
+    hears(here, node_id(1), msg.Hello(fact_of(1), 7), to=ANYBODY)
     return fact_of(1).endpoint
 
 
@@ -192,7 +192,7 @@ async def peers_full(here: Node, there: Node) -> str:
     with core.lock:
         cluster_of(core.engine).verified(fact_of(1), monotonic())
         core.perform()
-    return life(1)
+    return node_id(1)
 
 
 async def peers_replaced(here: Node, there: Node) -> str:
@@ -215,8 +215,8 @@ async def scope_large(here: Node, there: Node) -> str:
 
 async def strangers_refused(here: Node, there: Node) -> str:
     for n in range(5):
-        hears(here, life(n), msg.Hello(fact_of(n), 7), to=ANYBODY)
-    return life(4)
+        hears(here, node_id(n), msg.Hello(fact_of(n), 7), to=ANYBODY)
+    return node_id(4)
 
 
 async def transport_connections_shut(here: Node, there: Node) -> str:

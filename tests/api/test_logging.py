@@ -34,7 +34,7 @@ def test_nothing_is_logged_without_logging_configuration() -> None:
 
 def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> None:
     @story
-    async def life() -> None:
+    async def node_id() -> None:
         async with nodes(3) as (a, b, _):
             ann = a.client("ann")
             await ann.join("room", wait="all", timeout=WAIT_S)
@@ -45,7 +45,7 @@ def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> N
             await b.del_channel("room")
 
     with caplog.at_level(logging.DEBUG, "crdtpubsub"):
-        life()
+        node_id()
     assert any("is alive" in line for line in ours(caplog, logging.DEBUG))
     # On a machine so crowded that a probe comes late a node may be suspect for a moment.
     lines = [line for line in ours(caplog, logging.INFO) if "suspect" not in line]
@@ -71,7 +71,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
     handler, logger = _ToAClosedLoop(), logging.getLogger("crdtpubsub")
 
     @story
-    async def life() -> None:
+    async def node_id() -> None:
         async with nodes(2) as (a, b):
             await a.client("ann").join("room", wait="all", timeout=WAIT_S)
             assert [member.id for member in b.members("room")] == ["ann"]
@@ -80,7 +80,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG)
     try:
-        life()
+        node_id()
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)

@@ -33,14 +33,14 @@ class Watched(Child):
         before: dict[NodeId, bool] = {}
         while True:
             shown = {p.node: p.state != "down" for p in self.node.peers()}
-            for life, up in shown.items():
-                if before.get(life, up) != up:
-                    self.moved.append((time.monotonic(), life, "shown" if up else "hidden"))
+            for node_id, up in shown.items():
+                if before.get(node_id, up) != up:
+                    self.moved.append((time.monotonic(), node_id, "shown" if up else "hidden"))
             before = shown
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def moves(self) -> list[tuple[float, str, str]]:
-        """`(when, life, shown or hidden)` since the last time that this was asked."""
+        """`(when, node_id, shown or hidden)` since the last time that this was asked."""
         moved, self.moved = self.moved, []
         return moved
 

@@ -11,7 +11,7 @@ from tests.chaos.history import Ended, Entry, Join, Removal, Taken
 __all__ = ["Exits", "check"]
 
 Key = tuple[str, str, str]
-"""`(life, client, channel)`."""
+"""`(node_id, client, channel)`."""
 
 
 @dataclass(slots=True)
@@ -36,11 +36,11 @@ def check(history: Iterable[Entry]) -> Exits:
     at least those that certainly only others ended, at most those that others may have ended.
     """
     entries = list(history)
-    ended = {entry.life for entry in entries if isinstance(entry, Ended)}
-    joins = {e.serial: e for e in entries if isinstance(e, Join) and e.life not in ended}
+    ended = {entry.node_id for entry in entries if isinstance(entry, Ended)}
+    joins = {e.serial: e for e in entries if isinstance(e, Join) and e.node_id not in ended}
     index: dict[tuple[str, str | None, str | None], list[Join]] = defaultdict(list)
     for join in joins.values():
-        index[join.channel, join.life, join.client].append(join)
+        index[join.channel, join.node_id, join.client].append(join)
         index[join.channel, None, None].append(join)
     must: set[int] = set()
     may: set[int] = set()
@@ -48,7 +48,7 @@ def check(history: Iterable[Entry]) -> Exits:
     for entry in entries:
         if isinstance(entry, Removal):
             (own if entry.own else may).update(s for s in entry.seen if s in joins)
-            if not entry.own and entry.certain and entry.life not in ended:
+            if not entry.own and entry.certain and entry.node_id not in ended:
                 must.update(s for s in entry.seen if s in joins)
             if not entry.exact:
                 own_or_may = own if entry.own else may
@@ -59,8 +59,8 @@ def check(history: Iterable[Entry]) -> Exits:
     verdict = Exits(due=len(must))
     seen: Counter[Key] = Counter()
     for entry in entries:
-        if isinstance(entry, Taken) and entry.life not in ended:
-            seen.update((entry.life, client, channel) for client, channel in entry.exits)
+        if isinstance(entry, Taken) and entry.node_id not in ended:
+            seen.update((entry.node_id, client, channel) for client, channel in entry.exits)
     verdict.seen = seen.total()
     for key in sorted({*least, *seen}):
         short, over = max(least[key] - seen[key], 0), max(seen[key] - most[key], 0)
@@ -72,7 +72,7 @@ def check(history: Iterable[Entry]) -> Exits:
 
 
 def _key(join: Join) -> Key:
-    return join.life, join.client, join.channel
+    return join.node_id, join.client, join.channel
 
 
 def _maybe(

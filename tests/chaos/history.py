@@ -34,7 +34,7 @@ class Began:
     """A life started."""
 
     at: float
-    life: str
+    node_id: str
     node: str
 
 
@@ -43,7 +43,7 @@ class Ended:
     """A life is about to end: killed, or told to say goodbye."""
 
     at: float
-    life: str
+    node_id: str
     how: str
 
 
@@ -53,7 +53,7 @@ class Join:
 
     began: float
     ended: float | None
-    life: str
+    node_id: str
     channel: str
     client: str
     serial: int
@@ -61,7 +61,7 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """Memberships ended at `life`: by the client (`own`), by anybody, or with the channel.
+    """Memberships ended at `node_id`: by the client (`own`), by anybody, or with the channel.
 
     `seen` are the serials that node listed just before. `exact`: it ended these and no others.
     Without that, a younger membership of the same client (of any, when `client` is None) may
@@ -70,7 +70,7 @@ class Removal:
 
     began: float
     ended: float
-    life: str
+    node_id: str
     channel: str
     seen: tuple[int, ...]
     owner: str | None = None
@@ -89,7 +89,7 @@ class Read:
 
     began: float
     ended: float
-    life: str
+    node_id: str
     listed: tuple[int, ...]
     hidden: tuple[int, ...] = ()
     strange: tuple[str, ...] = ()  # members that nobody ever made
@@ -101,7 +101,7 @@ class Forgot:
     """A life purged all that it held of an owner: what it holds of it later is learnt anew."""
 
     at: float
-    life: str
+    node_id: str
     owner: str
 
 
@@ -111,7 +111,7 @@ class Publication:
 
     began: float
     ended: float | None
-    life: str
+    node_id: str
     channel: str
     number: int
     confirmed: bool = False
@@ -123,7 +123,7 @@ class Taken:
     """What the clients of a life read since the last time: `(client, number)`, and their exits."""
 
     at: float
-    life: str
+    node_id: str
     messages: tuple[tuple[str, int], ...]
     exits: tuple[tuple[str, str], ...] = ()  # (client, channel)
 

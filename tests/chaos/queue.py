@@ -52,23 +52,23 @@ def check(history: Iterable[Entry]) -> Queue:
     """Judge a history."""
     entries = list(history)
     verdict = Queue()
-    ended = {e.life for e in entries if isinstance(e, Ended)}
+    ended = {e.node_id for e in entries if isinstance(e, Ended)}
     publications = {e.number: e for e in entries if isinstance(e, Publication)}  # the last one
     taken: Counter[tuple[str, str, int]] = Counter()
     for entry in entries:
         if isinstance(entry, Taken):
             for client, number in entry.messages:
-                taken[entry.life, client, number] += 1
+                taken[entry.node_id, client, number] += 1
                 publication = publications.get(number)
                 if publication is None or publication.began > entry.at:
                     verdict.unexpected += 1
-                    verdict.blame(f"unexpected: {client}@{entry.life[:6]} got {number}")
+                    verdict.blame(f"unexpected: {client}@{entry.node_id[:6]} got {number}")
     verdict.received = taken.total()
-    for (life, client, number), times in taken.items():
+    for (node_id, client, number), times in taken.items():
         if times > 1:
             verdict.duplicated += 1
-            verdict.blame(f"duplicated: {client}@{life[:6]} got {number} {times} times")
-    clients: Counter[tuple[str, int]] = Counter((life, number) for life, _, number in taken)
+            verdict.blame(f"duplicated: {client}@{node_id[:6]} got {number} {times} times")
+    clients: Counter[tuple[str, int]] = Counter((node_id, number) for node_id, _, number in taken)
     for publication in publications.values():
         _judge(verdict, publication, clients, ended)
     return verdict
@@ -84,28 +84,28 @@ def _judge(
     verdict.confirmed += publication.confirmed
     if publication.owners is None:
         return  # it died, or was not let: every outcome is possible
-    for life, outcome in publication.owners.items():
-        got = clients[life, publication.number]
+    for node_id, outcome in publication.owners.items():
+        got = clients[node_id, publication.number]
         if outcome.startswith("refused"):
             verdict.refused += 1
             if got:
                 verdict.unexpected += got
-                verdict.blame(f"unexpected: {publication.number} was {outcome} by {life[:6]}")
+                verdict.blame(f"unexpected: {publication.number} was {outcome} by {node_id[:6]}")
         elif outcome.startswith("unknown"):
             verdict.unknown += 1
         elif publication.confirmed and (match := DELIVERED.match(outcome)):
             told = int(match[1] or 0)
-            if life in ended:
+            if node_id in ended:
                 verdict.unjudged += told
                 continue
             verdict.acknowledged += told
             if got < told:
                 verdict.lost += told - got
                 verdict.blame(
-                    f"lost: {publication.number}: {life[:6]} says {told} clients, {got} got it"
+                    f"lost: {publication.number}: {node_id[:6]} says {told} clients, {got} got it"
                 )
             elif got > told:
                 verdict.unexpected += got - told
                 verdict.blame(
-                    f"unexpected: {publication.number}: {life[:6]} says {told}, {got} got it"
+                    f"unexpected: {publication.number}: {node_id[:6]} says {told}, {got} got it"
                 )

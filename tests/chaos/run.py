@@ -52,7 +52,7 @@ class Verdict:
     exits: exits.Exits
     operations: Counter[str]
     faults: Counter[str]
-    lives: int
+    processes: int
 
     @property
     def valid(self) -> bool:
@@ -67,7 +67,7 @@ class Verdict:
             "by_kind": dict(sorted(self.operations.items())),
             "faults": self.faults.total(),
             "by_fault": dict(sorted(self.faults.items())),
-            "lives": self.lives,
+            "processes": self.processes,
             "quiet_points": sets.quiet_points,
             "elements": sets.elements,
             "known": sets.known,
@@ -176,14 +176,14 @@ class Run:
         """Nothing is broken and nobody writes: all must soon say the same, for good."""
         began_s = time.monotonic()
         processes = [self.arena.processes[name] for name in self.arena.names]
-        lives = {process.id for process in processes}
+        node_ids = {process.id for process in processes}
         for process in processes:
 
             async def sees_all_and_no_ghost(process: Process = process) -> bool:
                 peers: list[tuple[str, str, str, bool]] = await process.ask("peers")
-                up = {life for life, _, state, _ in peers if state in ("alive", "suspect")}
-                linked = {life for life, _, _, linked in peers if linked}
-                return up == lives - {process.id} == linked & up
+                up = {node_id for node_id, _, state, _ in peers if state in ("alive", "suspect")}
+                linked = {node_id for node_id, _, _, linked in peers if linked}
+                return up == node_ids - {process.id} == linked & up
 
             await until(sees_all_and_no_ghost, timeout=QUIET_WITHIN_S, poll_s=0.05)
         for process in processes:
@@ -239,25 +239,25 @@ class Run:
         return answer, time.monotonic()
 
     async def _join(self, process: Process, channel: str, client: str) -> None:
-        began, life, serial = time.monotonic(), process.id, next(self._serials)
-        self._places[serial] = (channel, life, client)
+        began, node_id, serial = time.monotonic(), process.id, next(self._serials)
+        self._places[serial] = (channel, node_id, client)
         done, ended = await self._ask(
             process, "enter", channel=channel, client=client, number=serial
         )
         if done is not False:
             at = None if done is None else ended
-            self.history.add(Join(began, at, life, channel, client, serial))
+            self.history.add(Join(began, at, node_id, channel, client, serial))
 
     async def _quit(self, process: Process, channel: str, client: str) -> None:
-        began, life = time.monotonic(), process.id
+        began, node_id = time.monotonic(), process.id
         said, ended = await self._ask(process, "quit", channel=channel, client=client)
         if said is None:
             return  # its members died with it
         if said["done"]:
             self.history.add(
                 Removal(
-                    *(began, ended, life, channel, tuple(said["seen"])),
-                    owner=life,
+                    *(began, ended, node_id, channel, tuple(said["seen"])),
+                    owner=node_id,
                     client=client,
                     exact=True,
                     own=True,
@@ -265,36 +265,36 @@ class Run:
             )
 
     async def _expel(self, process: Process, channel: str, pick: int) -> None:
-        began, life = time.monotonic(), process.id
+        began, node_id = time.monotonic(), process.id
         said, ended = await self._ask(process, "expel", channel=channel, pick=pick)
         if said is not None and said["done"]:
             seen, owner, client = tuple(said["seen"]), said["owner"], said["client"]
-            self.history.add(Removal(began, ended, life, channel, seen, owner, client))
+            self.history.add(Removal(began, ended, node_id, channel, seen, owner, client))
         elif ended == float("inf"):  # it may have removed anybody
-            self.history.add(Removal(began, time.monotonic(), life, channel, (), certain=False))
+            self.history.add(Removal(began, time.monotonic(), node_id, channel, (), certain=False))
 
     async def _wipe(self, process: Process, channel: str) -> None:
-        began, life = time.monotonic(), process.id
+        began, node_id = time.monotonic(), process.id
         said, ended = await self._ask(process, "wipe", channel=channel)
         if said is None:
-            self.history.add(Removal(began, time.monotonic(), life, channel, (), certain=False))
+            self.history.add(Removal(began, time.monotonic(), node_id, channel, (), certain=False))
             return
         exact = said["count"] == len(said["seen"])
-        self.history.add(Removal(began, ended, life, channel, tuple(said["seen"]), exact=exact))
+        self.history.add(Removal(began, ended, node_id, channel, tuple(said["seen"]), exact=exact))
 
     async def _publish(self, process: Process, channel: str, *, confirm: bool) -> None:
-        began, life, number = time.monotonic(), process.id, next(self._numbers)
+        began, node_id, number = time.monotonic(), process.id, next(self._numbers)
         if self._confirms and confirm:
-            self._open[number] = (began, life, channel)
-            self.history.add(Publication(began, None, life, channel, number, confirmed=True))
+            self._open[number] = (began, node_id, channel)
+            self.history.add(Publication(began, None, node_id, channel, number, confirmed=True))
             await self._ask(process, "confirm", channel=channel, number=number, seconds=CONFIRM_S)
             return
         owners, ended = await self._ask(process, "say", channel=channel, number=number)
         at = None if owners is None else ended
-        self.history.add(Publication(began, at, life, channel, number, owners=owners))
+        self.history.add(Publication(began, at, node_id, channel, number, owners=owners))
 
     async def _read(self, process: Process, settled: int | None = None) -> None:
-        began, life = time.monotonic(), process.id
+        began, node_id = time.monotonic(), process.id
         said, ended = await self._ask(process, "look", channels=CHANNELS)
         if said is None:
             return
@@ -308,7 +308,7 @@ class Run:
                 else:
                     strange.append(f"{client}@{owner} in {channel}, said to be {serial!r}")
         self.history.add(
-            Read(began, ended, life, tuple(listed), tuple(hidden), tuple(strange), settled)
+            Read(began, ended, node_id, tuple(listed), tuple(hidden), tuple(strange), settled)
         )
         for number, owners in said["receipts"]:
             at, who, channel = self._open.pop(number)
@@ -316,7 +316,7 @@ class Run:
         messages = [(client, n) for client, ns in said["messages"].items() for n in ns]
         left = [(client, channel) for client, es in said["exits"].items() for channel, _ in es]
         if messages or left:
-            self.history.add(Taken(ended, life, tuple(messages), tuple(left)))
+            self.history.add(Taken(ended, node_id, tuple(messages), tuple(left)))
 
     # ---------------------------------------------------------------- the devil
 

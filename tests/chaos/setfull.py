@@ -79,19 +79,19 @@ class _Element:
 
     def __str__(self) -> str:
         join = self.join
-        return f"#{join.serial} {join.client}@{join.life[:6]} in {join.channel}"
+        return f"#{join.serial} {join.client}@{join.node_id[:6]} in {join.channel}"
 
 
 def check(history: Iterable[Entry]) -> SetFull:
     """Judge a history."""
     entries = list(history)
     verdict = SetFull()
-    ends = {entry.life: entry.at for entry in entries if isinstance(entry, Ended)}
+    ends = {entry.node_id: entry.at for entry in entries if isinstance(entry, Ended)}
     elements: dict[int, _Element] = {}
     for entry in entries:
         if isinstance(entry, Join):
             known = inf if entry.ended is None else entry.ended
-            elements[entry.serial] = _Element(entry, ends.get(entry.life, inf), known)
+            elements[entry.serial] = _Element(entry, ends.get(entry.node_id, inf), known)
     _remove(elements, [entry for entry in entries if isinstance(entry, Removal)])
     reads = sorted((e for e in entries if isinstance(e, Read)), key=lambda read: read.began)
     for read in reads:
@@ -115,7 +115,7 @@ def _remove(elements: dict[int, _Element], removals: Sequence[Removal]) -> None:
     for element in elements.values():
         join = element.join
         by_channel[join.channel].append(element)
-        by_client[join.channel, join.life, join.client].append(element)
+        by_client[join.channel, join.node_id, join.client].append(element)
     for removal in removals:
         for serial in removal.seen:
             if serial not in elements:
@@ -139,12 +139,12 @@ def _doubt(elements: dict[int, _Element], forgot: Sequence[Forgot]) -> None:
     """A removal is as certain as its remover's memory of the owner: the stated price."""
     last: dict[tuple[str, str], float] = {}
     for entry in forgot:
-        last[entry.life, entry.owner] = entry.at
+        last[entry.node_id, entry.owner] = entry.at
     for element in elements.values():
         element.removers = [
             removal
             for removal in element.removers
-            if last.get((removal.life, element.join.life), -inf) < removal.ended
+            if last.get((removal.node_id, element.join.node_id), -inf) < removal.ended
         ]
 
 
@@ -154,7 +154,7 @@ def _phantoms(verdict: SetFull, elements: dict[int, _Element], reads: Sequence[R
         for serial in (*read.listed, *read.hidden):
             element = elements.get(serial)
             if element is None or element.join.began > read.ended:
-                verdict.phantom.add(f"#{serial} read at {read.life[:6]}, never joined")
+                verdict.phantom.add(f"#{serial} read at {read.node_id[:6]}, never joined")
 
 
 def _by_reader(
@@ -166,17 +166,17 @@ def _by_reader(
     """What one reader sees of one element: absent, then present, then absent, and that is all."""
     by_reader: dict[str, list[Read]] = defaultdict(list)
     for read in reads:
-        by_reader[read.life].append(read)
+        by_reader[read.node_id].append(read)
     forgotten: dict[str, list[Forgot]] = defaultdict(list)
     for entry in sorted(forgot, key=lambda entry: entry.at, reverse=True):
-        forgotten[entry.life].append(entry)
+        forgotten[entry.node_id].append(entry)
     mine: dict[str, list[tuple[float, int]]] = defaultdict(list)
     removed_by: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for serial, element in elements.items():
         if element.join.ended is not None:
-            mine[element.join.life].append((element.join.ended, serial))
+            mine[element.join.node_id].append((element.join.ended, serial))
         for removal in element.removers:
-            removed_by[removal.life].append((removal.ended, serial))
+            removed_by[removal.node_id].append((removal.ended, serial))
     for who, own_reads in by_reader.items():
         _one_reader(
             *(verdict, elements, own_reads),
@@ -211,8 +211,8 @@ def _one_reader(
         while forgotten and forgotten[-1].at <= read.began:
             entry = forgotten.pop()
             dropped |= ended.until(entry.at)
-            held = {s for s in held if elements[s].join.life != entry.owner}
-            dropped = {s for s in dropped if elements[s].join.life != entry.owner}
+            held = {s for s in held if elements[s].join.node_id != entry.owner}
+            dropped = {s for s in dropped if elements[s].join.node_id != entry.owner}
         now = {*read.listed, *read.hidden} & elements.keys()
         held |= mine.until(read.began)  # my own writes are visible when the call returns
         for serial in sorted(held - now):
@@ -268,7 +268,7 @@ def _must_be_over(
     if element.owner_ends < first:
         return any(serial in one for one in listed)
     return any(
-        removal.ended < first and ends.get(removal.life, inf) > first
+        removal.ended < first and ends.get(removal.node_id, inf) > first
         for removal in element.removers
     )
 
@@ -318,4 +318,4 @@ def _stability(verdict: SetFull, elements: dict[int, _Element], reads: Sequence[
 
 
 def _at(read: Read) -> str:
-    return f"{read.life[:6]}, {read.began:.3f}"
+    return f"{read.node_id[:6]}, {read.began:.3f}"

@@ -25,21 +25,21 @@ from tests.chaos.history import (
 A, B, C = "aa" * 16, "bb" * 16, "cc" * 16
 
 
-def join(at: float, life: str, serial: int, client: str = "ann") -> Join:
-    return Join(at, at + 0.1, life, "room", client, serial)
+def join(at: float, node_id: str, serial: int, client: str = "ann") -> Join:
+    return Join(at, at + 0.1, node_id, "room", client, serial)
 
 
-def read(at: float, life: str, *serials: int, settled: int | None = None) -> Read:
-    return Read(at, at + 0.1, life, serials, settled=settled)
+def read(at: float, node_id: str, *serials: int, settled: int | None = None) -> Read:
+    return Read(at, at + 0.1, node_id, serials, settled=settled)
 
 
-def removal(at: float, life: str, *seen: int, **more: object) -> Removal:
-    plain = Removal(at, at + 0.1, life, "room", seen, exact=True)
+def removal(at: float, node_id: str, *seen: int, **more: object) -> Removal:
+    plain = Removal(at, at + 0.1, node_id, "room", seen, exact=True)
     return replace(plain, **more)  # type: ignore[arg-type]
 
 
 def quiet(at: float, point: int, *serials: int, who: tuple[str, ...] = (A, B)) -> list[Entry]:
-    return [read(at + n, life, *serials, settled=point) for n, life in enumerate(who)]
+    return [read(at + n, node_id, *serials, settled=point) for n, node_id in enumerate(who)]
 
 
 BEGIN: list[Entry] = [Began(0, A, "a"), Began(0, B, "b")]
@@ -169,13 +169,13 @@ def test_phantoms() -> None:
 
 
 def published(number: int, **owners: str) -> Publication:
-    lives = {"a": A, "b": B, "c": C}
-    said = {lives[name]: outcome for name, outcome in owners.items()}
+    node_ids = {"a": A, "b": B, "c": C}
+    said = {node_ids[name]: outcome for name, outcome in owners.items()}
     return Publication(1, 2, A, "room", number, confirmed=True, owners=said)
 
 
-def taken(life: str, *messages: tuple[str, int]) -> Taken:
-    return Taken(5, life, messages)
+def taken(node_id: str, *messages: tuple[str, int]) -> Taken:
+    return Taken(5, node_id, messages)
 
 
 def test_a_queue_in_order() -> None:

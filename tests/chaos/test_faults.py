@@ -31,9 +31,9 @@ async def all_moves(processes: Sequence[Process]) -> list[str]:
     cluster = processes[0].cluster
     names = {process.id: process.name for process in cluster.processes.values()}
     return [
-        f"{process.name} has {names.get(life, life)} {what}"
+        f"{process.name} has {names.get(node_id, node_id)} {what}"
         for process in processes
-        for _, life, what in await process.ask("moves")
+        for _, node_id, what in await process.ask("moves")
     ]
 
 

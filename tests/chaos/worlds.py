@@ -118,17 +118,17 @@ class Recorded(World):
         """What node `i` holds of a channel: of one client, or all."""
         by_owner = self.slots[i].engine.set_of(DEFAULT_SCOPE).by_owner(channel)
         return tuple(
-            self._serial(life, birth)
-            for life, clients in sorted(by_owner.items())
+            self._serial(node_id, birth)
+            for node_id, clients in sorted(by_owner.items())
             for who, birth in sorted(clients.items())
-            if who != DECLARATION and owner in (None, life) and client in (None, who)
+            if who != DECLARATION and owner in (None, node_id) and client in (None, who)
         )
 
     def _removed(
         self, began: float, i: int, channel: str, seen: tuple[int, ...], *, own: bool = False
     ) -> None:
-        life = self.slots[i].node
-        self.history.append(Removal(began, self._at(), life, channel, seen, exact=True, own=own))
+        node_id = self.slots[i].node
+        self.history.append(Removal(began, self._at(), node_id, channel, seen, exact=True, own=own))
         self._glance()
 
     # ---------------------------------------------------------------- reads

@@ -47,7 +47,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     """
 
     messages = Bundle("messages")
-    lives = Bundle("lives")
+    node_ids = Bundle("node_ids")
 
     follows_textbook = True  # a set that clips its runs lags behind the textbook
 
@@ -183,13 +183,13 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         self.watch(to, change)
         assert change.touched == (canonical(self.real[to]) != before)
 
-    @rule(target=lives, at=some.nodes, owner=some.nodes, runs=some.asked_runs)
+    @rule(target=node_ids, at=some.nodes, owner=some.nodes, runs=some.asked_runs)
     def assert_live(self, at: NodeId, owner: NodeId, runs: Runs) -> SentLive:
         said, listed = self.real[at].live(owner, runs)
         meaning = self.textbook[at].tell(owner, expand(said))
         return SentLive(at, owner, said, listed, Meaning(owner, tombs=meaning.tombs))
 
-    @rule(target=messages, to=some.nodes, live=lives)
+    @rule(target=messages, to=some.nodes, live=node_ids)
     def deliver_live(self, to: NodeId, live: SentLive) -> object:
         """Late as it may be. What comes of it, the pulled and the told, is sent, not delivered."""
         here, book = self.real[to], self.textbook[to]

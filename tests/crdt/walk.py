@@ -42,7 +42,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
     rng = random.Random(seed)
     machine = make()
     messages: list[Any] = []
-    lives: list[Any] = []
+    node_ids: list[Any] = []
     rules, weights = list(WEIGHTS), list(WEIGHTS.values())
     try:
         for _ in range(steps):
@@ -75,8 +75,8 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
                     arguments = whom
                 case "sweep_a_slice":
                     arguments = {}
-                case "deliver_live" if lives:
-                    arguments = {"to": at, "live": rng.choice(lives)}
+                case "deliver_live" if node_ids:
+                    arguments = {"to": at, "live": rng.choice(node_ids)}
                 case "deliver" if messages:  # mostly what is fresh
                     late = rng.random() < 0.3
                     arguments = {"to": at, "sent": rng.choice(messages if late else messages[-4:])}
@@ -87,7 +87,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
             result = getattr(machine, name)(**arguments)
             sent = getattr(result, "values", (result,))
             if name == "assert_live":
-                lives.extend(sent)
+                node_ids.extend(sent)
             else:
                 messages.extend(each for each in sent if each is not None)
             machine.every_replica_shows_what_the_textbook_shows()

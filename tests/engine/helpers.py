@@ -30,8 +30,8 @@ def said(
     return ev.Received(Frame(Header(b"", by, to, link, seq, published), messages), 100)
 
 
-def fact_of(life: NodeId, endpoint: str) -> Fact:
-    return Fact(life, "peer", endpoint, 0, (DEFAULT_SCOPE,))
+def fact_of(node_id: NodeId, endpoint: str) -> Fact:
+    return Fact(node_id, "peer", endpoint, 0, (DEFAULT_SCOPE,))
 
 
 def nonce_on(node: Engine, endpoint: str) -> int:

@@ -134,11 +134,11 @@ def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:
 
 def test_sender_forgets_nodes_that_are_long_gone() -> None:
     sent = Sent()
-    for n in range(3 * Sent.LIVES_MAX):
+    for n in range(3 * Sent.NODE_IDS_MAX):
         sent.add(NodeId(f"{n + 16:032x}"), 1)
         sent.add(HIM, 1)
-    assert sent.to(HIM) == 3 * Sent.LIVES_MAX
-    assert len(sent._to) == Sent.LIVES_MAX
+    assert sent.to(HIM) == 3 * Sent.NODE_IDS_MAX
+    assert len(sent._to) == Sent.NODE_IDS_MAX
 
 
 def test_publications_are_acknowledged_when_a_probe_follows() -> None:

@@ -34,7 +34,7 @@ def engine(config: Config | None = None, *seeds: str) -> Engine:
     )
 
 
-def life(number: int) -> NodeId:
+def node_id(number: int) -> NodeId:
     return NodeId(f"{number + 1000:032x}")
 
 
@@ -48,7 +48,7 @@ def said(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> 
 
 def fact_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> Fact:
     names = (DEFAULT_SCOPE, *[f"{n:02}".ljust(255, "s") for n in range(scopes - 1)])
-    return Fact(life(number), "n" * 255, endpoint or at(number), 0, tuple(sorted(names)))
+    return Fact(node_id(number), "n" * 255, endpoint or at(number), 0, tuple(sorted(names)))
 
 
 def meet(node: Engine, number: int, now: float, fact: Fact | None = None) -> bool:
@@ -86,9 +86,9 @@ def test_new_node_replaces_the_longest_dead_one_at_the_limit() -> None:
     for step in range(40):  # suspicions run out
         node.handle(ev.Tick(), 2.0 + step)
     held = {peer.node: peer.state for peer in node.peers()}
-    assert held[life(0)] == held[life(1)] == "down"
+    assert held[node_id(0)] == held[node_id(1)] == "down"
     assert meet(node, 7, now=43.0)
-    assert life(1) not in [peer.node for peer in node.peers()]
+    assert node_id(1) not in [peer.node for peer in node.peers()]
     assert node.counters["peers_replaced"] == 1
 
 
@@ -96,7 +96,7 @@ def down(node: Engine, number: int, now: float) -> None:
     """That life dies, and its host refuses."""
     node.handle(ev.LinkDown(at(number)), now)
     node.handle(ev.LinkRefused(at(number)), now)
-    while {peer.node: peer.state for peer in node.peers()}[life(number)] != "down":
+    while {peer.node: peer.state for peer in node.peers()}[node_id(number)] != "down":
         now += 1.0
         node.handle(ev.Tick(), now)
 
@@ -106,7 +106,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     assert all(meet(node, number, now=0.1) for number in range(3))
     down(node, 1, 1.0)
     down(node, 0, 20.0)
-    node.handle(said(life(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 40.0)
+    node.handle(said(node_id(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 40.0)
     assert ef.Connect(at(7)) in node.take()
     assert node.handle(ev.LinkFailed(at(7)), 40.0)  # says the driver
     assert ef.Disconnect(at(1)) in node.take()  # down the longest
@@ -118,7 +118,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
 def test_link_without_free_files_waits_for_the_next_dead_peer() -> None:
     node = engine()
     assert meet(node, 1, now=0.1)
-    node.handle(said(life(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 0.2)
+    node.handle(said(node_id(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 0.2)
     assert not node.handle(ev.LinkFailed(at(7)), 0.2)
     node.take()
     down(node, 1, 0.3)
@@ -141,7 +141,7 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
     """A peer that knows the nonce of a link can send in the name of this node."""
     node = engine()
     for number in range(MINE_MAX + 100):
-        node.handle(said(life(number), msg.Hello(fact_of(number), 7), to=ANYBODY), 0.1)
+        node.handle(said(node_id(number), msg.Hello(fact_of(number), 7), to=ANYBODY), 0.1)
         node.handle(ev.LinkUp(at(number), number + 1), 0.1)
         nonce = cluster_of(node).links[at(number)].nonce
         mine = Fact(ME, "me", at(number), 0, (DEFAULT_SCOPE,))
@@ -155,7 +155,7 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
 def test_goodbyes_of_many_nodes_are_bounded() -> None:
     node = engine()
     for number in range(9000):
-        node.handle(said(life(number), msg.Goodbye()), 0.1)
+        node.handle(said(node_id(number), msg.Goodbye()), 0.1)
     assert len(cluster_of(node).left) <= 4096
 
 
@@ -164,7 +164,7 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     node = engine()
     for number in range(60):
         assert meet(node, number, 0.1, fact_of(number, scopes=64))
-    node.handle(said(life(99), msg.Hello(fact_of(99), 7), to=ANYBODY), 0.1)
+    node.handle(said(node_id(99), msg.Hello(fact_of(99), 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(at(99), 99), 0.1)
     welcomes = [
         effect.message
@@ -179,19 +179,21 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
 def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
     node = engine(Config(owner_members_max=100))
     assert meet(node, 1, now=0.1)
-    her = MemberSet(life(1))
+    her = MemberSet(node_id(1))
     told = [her.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
     for seq, (_, births) in enumerate(told, start=2):
-        deltas = msg.Deltas(DEFAULT_SCOPE, (her.delta(life(1), births),))
-        node.handle(said(life(1), deltas, seq=seq), 0.2)
+        deltas = msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), births),))
+        node.handle(said(node_id(1), deltas, seq=seq), 0.2)
     mine = node.set_of(DEFAULT_SCOPE)
-    assert mine.size(life(1)) == 100
+    assert mine.size(node_id(1)) == 100
     assert node.counters["owner_full"] == 50
 
     # What goes makes room, and what was left out is asked for and comes.
-    _, gone = her.remove(life(1), (1, 41))
-    node.handle(said(life(1), msg.Deltas(DEFAULT_SCOPE, (her.delta(life(1), gone),)), seq=152), 0.3)
-    assert mine.size(life(1)) == 60
-    rest = her.delta(life(1), (101, 131))
-    node.handle(said(life(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
-    assert mine.size(life(1)) == 90
+    _, gone = her.remove(node_id(1), (1, 41))
+    node.handle(
+        said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), gone),)), seq=152), 0.3
+    )
+    assert mine.size(node_id(1)) == 60
+    rest = her.delta(node_id(1), (101, 131))
+    node.handle(said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
+    assert mine.size(node_id(1)) == 90

@@ -49,12 +49,12 @@ HIS = "tcp://127.0.0.1:3"
 U32 = 2**32 - 1
 
 
-def met(node: Engine, life: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
+def met(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
     """A life is admitted and linked; its next frame is number 2 of its link 1."""
-    fact = fact_of(life, endpoint)
-    node.handle(said(life, msg.Hello(fact, 7), to=ANYBODY), now)
+    fact = fact_of(node_id, endpoint)
+    node.handle(said(node_id, msg.Hello(fact, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(endpoint, link), now)
-    node.handle(said(life, msg.Welcome(nonce_on(node, endpoint), 8, fact, ()), seq=1), now)
+    node.handle(said(node_id, msg.Welcome(nonce_on(node, endpoint), 8, fact, ()), seq=1), now)
     node.take()
 
 
@@ -73,19 +73,19 @@ def asked(node: Engine, kind: type[msg.Message]) -> list[msg.Message]:
     ]
 
 
-def peer(node: Engine, life: NodeId) -> Fact:
-    return next(p.fact for p in node.peers() if p.node == life)
+def peer(node: Engine, node_id: NodeId) -> Fact:
+    return next(p.fact for p in node.peers() if p.node == node_id)
 
 
-def answer(node: Engine, life: NodeId, fact: Fact, seq: int, now: float, link: int = 1) -> None:
+def answer(node: Engine, node_id: NodeId, fact: Fact, seq: int, now: float, link: int = 1) -> None:
     """He answers the probe that is on its way to him, or that her accusation sends."""
-    node.handle(said(HER, msg.Accuse(life, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
+    node.handle(said(HER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
     probes = [
         e.message
         for e in node.take()
         if isinstance(e, ef.Send) and isinstance(e.message, msg.Probe) and HIS in e.endpoints
     ]
-    node.handle(said(life, msg.Ack(probes[-1].nonce, fact), seq=seq, link=link), now)
+    node.handle(said(node_id, msg.Ack(probes[-1].nonce, fact), seq=seq, link=link), now)
 
 
 # ---------------------------------------------------------------- counters that were poisoned
@@ -300,8 +300,8 @@ def test_remote_stranger_that_advertises_loopback_is_refused() -> None:
             "tcp://[::ffff:127.0.0.1]:22",
         )
     ):
-        life = NodeId(f"{number + 10:032x}")
-        node.handle(said(life, msg.Hello(fact_of(life, endpoint), 7), to=ANYBODY), 0.1)
+        node_id = NodeId(f"{number + 10:032x}")
+        node.handle(said(node_id, msg.Hello(fact_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
         assert not [e for e in node.take() if isinstance(e, ef.Connect)], endpoint
     assert node.counters["loopback_refused"] == 9
     met(node, HER, "tcp://10.0.0.2:1", 1)
@@ -320,9 +320,9 @@ def test_a_flood_of_hellos_dials_few_and_lets_them_go() -> None:
     dialled = dropped = 0
     now = 0.1
     for number in range(20_000):
-        life = NodeId(f"{number + 10:032x}")
-        fact = fact_of(life, f"tcp://10.{number % 250}.{number // 250}.1:80")
-        node.handle(said(life, msg.Hello(fact, 7), to=ANYBODY), now)
+        node_id = NodeId(f"{number + 10:032x}")
+        fact = fact_of(node_id, f"tcp://10.{number % 250}.{number // 250}.1:80")
+        node.handle(said(node_id, msg.Hello(fact, 7), to=ANYBODY), now)
         now += 0.001
         if number % 50 == 0:
             node.handle(ev.Tick(), now)
@@ -367,26 +367,26 @@ def test_one_connection_leads_to_one_node() -> None:
     two(node)
     nonce = cluster_of(node).links[HERS].nonce
     for number in range(1000):
-        life = NodeId(f"{number + 10:032x}")
-        node.handle(said(life, msg.Welcome(nonce, 8, fact_of(life, HERS)), seq=1), 0.3)
-        node.handle(said(life, msg.Echo(nonce), seq=2), 0.3)
+        node_id = NodeId(f"{number + 10:032x}")
+        node.handle(said(node_id, msg.Welcome(nonce, 8, fact_of(node_id, HERS)), seq=1), 0.3)
+        node.handle(said(node_id, msg.Echo(nonce), seq=2), 0.3)
     assert [peer.node for peer in node.peers()] == [HER, HIM]
     assert node.counters["answers_of_others"] == 2000
     node.handle(ev.LinkDown(HERS), 0.4)  # the next connection may lead to another
     node.handle(ev.LinkUp(HERS, 3), 0.4)
-    life = NodeId(f"{10:032x}")
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, fact_of(life, HERS))
-    node.handle(said(life, welcome, seq=3), 0.4)
-    assert {peer.node: peer.up for peer in node.peers()} == {HER: False, HIM: True, life: True}
+    node_id = NodeId(f"{10:032x}")
+    welcome = msg.Welcome(nonce_on(node, HERS), 8, fact_of(node_id, HERS))
+    node.handle(said(node_id, welcome, seq=3), 0.4)
+    assert {peer.node: peer.up for peer in node.peers()} == {HER: False, HIM: True, node_id: True}
 
 
 def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
     node = engine()
     two(node)
     for number in range(500):
-        life, endpoint = NodeId(f"{number + 10:032x}"), f"tcp://10.0.0.1:{number + 1}"
+        node_id, endpoint = NodeId(f"{number + 10:032x}"), f"tcp://10.0.0.1:{number + 1}"
         now = 1.0 + number * 20
-        node.handle(said(life, msg.Hello(fact_of(life, endpoint), 7), to=ANYBODY), now)
+        node.handle(said(node_id, msg.Hello(fact_of(node_id, endpoint), 7), to=ANYBODY), now)
         node.handle(ev.LinkUp(endpoint, number + 10), now)
         nonce = nonce_on(node, endpoint)
         if number % 2:

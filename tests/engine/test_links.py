@@ -85,11 +85,11 @@ def test_strangers_leave_no_memory() -> None:
     node = engine()
     linked(node)
     for number in range(10, 10 + 3 * STRANGERS_MAX):
-        life = NodeId(f"{number:032x}")
-        node.handle(said(life, msg.Goodbye() if number % 2 else publication(1)), 0.2)
+        node_id = NodeId(f"{number:032x}")
+        node.handle(said(node_id, msg.Goodbye() if number % 2 else publication(1)), 0.2)
     node.handle(said(HER, publication(1), seq=2), 0.3)
-    for life in (HER, HIM):
-        node.handle(said(life, msg.Accuse(HIM, 0, msg.Opinion.DOWN), seq=3), 0.3)
+    for node_id in (HER, HIM):
+        node.handle(said(node_id, msg.Accuse(HIM, 0, msg.Opinion.DOWN), seq=3), 0.3)
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
     assert cluster_of(node).inbound.taken(HER) == (1, 3), "who is held is not forgotten"

@@ -204,21 +204,21 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     """One record covers all messages of one age. Old nodes get none."""
     told: list[tuple[int, int]] = []
 
-    def age(life: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
+    def age(node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
         told.append((waited_ms, max_ms))
-        return b"age" if life == HER else None
+        return b"age" if node_id == HER else None
 
-    for life, said in ((HER, [b"age"]), (NodeId("03" * 16), [])):
+    for node_id, said in ((HER, [b"age"]), (NodeId("03" * 16), [])):
         box = Outbox(MIB, MIB, cut, age=age)
-        box.bind(life)
+        box.bind(node_id)
         box.put(b"new", publication=True, since=1.0)
-        assert box.draw(MIB, 1.001) == (life, [b"new"], 0)
+        assert box.draw(MIB, 1.001) == (node_id, [b"new"], 0)
         assert not told
         for record, since in ((b"a", 2.0), (b"b", 2.001), (b"c", 5.0)):
             box.put(record, publication=True, since=since)
         box.put(b"gossip", publication=False)
         drawn = box.draw(MIB, 5.0)
-        assert drawn == (life, [*said, b"a", b"b", *said, b"c", b"gossip"], 1)
+        assert drawn == (node_id, [*said, b"a", b"b", *said, b"c", b"gossip"], 1)
         assert told == [(3000, 0), (0, 0)]
         assert (box.queued_bytes, box.budget.bytes) == (0, 0)
         told.clear()

@@ -118,9 +118,9 @@ class Victim:
                 dials.append(endpoint)
             case ef.Disconnect(endpoint):
                 del self.links[endpoint]
-            case ef.Bind(endpoint, life):
+            case ef.Bind(endpoint, node_id):
                 if endpoint in self.links:
-                    self.links[endpoint].bind(life)
+                    self.links[endpoint].bind(node_id)
             case ef.Release(endpoint, link, seq):
                 if endpoint in self.links:
                     self.links[endpoint].release(link, seq, self.now)
@@ -251,27 +251,27 @@ class Attacker:
         self.victim = victim
         self.rng = victim.rng
         self.corpus = list(corpus.values())
-        self.lives = [self.life() for _ in range(4)]
+        self.node_ids = [self.node_id() for _ in range(4)]
         self.seqs: dict[NodeId, int] = {}
         self.recent: list[bytes] = []
 
-    def life(self) -> NodeId:
+    def node_id(self) -> NodeId:
         """Another life."""
         return NodeId(f"{self.rng.getrandbits(128) | 1:032x}")
 
     @staticmethod
-    def endpoint(life: NodeId) -> str:
+    def endpoint(node_id: NodeId) -> str:
         """Where that life listens."""
-        return f"tcp://10.1.{int(life[:2], 16)}.{int(life[2:4], 16)}:7400"
+        return f"tcp://10.1.{int(node_id[:2], 16)}.{int(node_id[2:4], 16)}:7400"
 
-    def fact(self, life: NodeId) -> Fact:
+    def fact(self, node_id: NodeId) -> Fact:
         """What that life would honestly say."""
-        return Fact(life, "peer", self.endpoint(life), 0, SCOPES)
+        return Fact(node_id, "peer", self.endpoint(node_id), 0, SCOPES)
 
-    def introduce(self, life: NodeId) -> None:
+    def introduce(self, node_id: NodeId) -> None:
         """An honest handshake, so that what follows is heard."""
-        victim, endpoint = self.victim, self.endpoint(life)
-        self.say(life, msg.Hello(self.fact(life), 7), to=ANYBODY)
+        victim, endpoint = self.victim, self.endpoint(node_id)
+        self.say(node_id, msg.Hello(self.fact(node_id), 7), to=ANYBODY)
         link = cluster_of(victim.engine).links.get(endpoint)
         if link is None:
             return
@@ -279,26 +279,26 @@ class Attacker:
             victim.links_made += 1
             victim.links[endpoint].connected(victim.links_made)
             victim.handle(ev.LinkUp(endpoint, victim.links_made))
-        self.say(life, msg.Welcome(link.nonce, 8, self.fact(life), ()))
+        self.say(node_id, msg.Welcome(link.nonce, 8, self.fact(node_id), ()))
 
-    def say(self, life: NodeId, message: Message, to: NodeId = ME) -> None:
+    def say(self, node_id: NodeId, message: Message, to: NodeId = ME) -> None:
         """One honest frame."""
-        self.victim.receive(encode(Frame(self.header(life, to), (message,))))
+        self.victim.receive(encode(Frame(self.header(node_id, to), (message,))))
 
-    def header(self, life: NodeId, to: NodeId = ME) -> Header:
+    def header(self, node_id: NodeId, to: NodeId = ME) -> Header:
         """The next place on its link."""
-        seq = self.seqs[life] = self.seqs.get(life, -1) + 1
-        return Header(CLUSTER, life, to, 1, seq)
+        seq = self.seqs[node_id] = self.seqs.get(node_id, -1) + 1
+        return Header(CLUSTER, node_id, to, 1, seq)
 
     def keep_in(self) -> None:
         """Whoever was thrown out, or is down, comes back, or another one for him."""
-        for at, life in enumerate(self.lives):
+        for at, node_id in enumerate(self.node_ids):
             cluster = cluster_of(self.victim.engine)
-            if life in cluster.left or self.rng.getrandbits(6) == 0:
-                life = self.lives[at] = self.life()
-            peer = cluster.peers.get(life)
+            if node_id in cluster.left or self.rng.getrandbits(6) == 0:
+                node_id = self.node_ids[at] = self.node_id()
+            peer = cluster.peers.get(node_id)
             if peer is None or not (peer.up and peer.linked):
-                self.introduce(life)
+                self.introduce(node_id)
 
     # ---------------------------------------------------------------- bending
 
@@ -308,15 +308,15 @@ class Attacker:
         kind = rng.getrandbits(4)
         if kind == 0 and self.recent:
             return rng.choice(self.recent)  # a replay
-        life = rng.choice(self.lives)
+        node_id = rng.choice(self.node_ids)
         many = 1 + (rng.getrandbits(2) if rng.getrandbits(1) else 0)
         said = tuple(self.bend(rng.choice(rng.choice(self.corpus))) for _ in range(many))
-        header = self.header(life)
+        header = self.header(node_id)
         if kind == 1:
             header = replace(
                 header,
-                sender=self.bent_life(),
-                to=rng.choice((ME, ANYBODY, self.bent_life())),
+                sender=self.bent_node_id(),
+                to=rng.choice((ME, ANYBODY, self.bent_node_id())),
                 link=rng.choice((0, 1, 2, 2**32 - 1)),
                 seq=rng.choice((0, 1, header.seq, header.seq + 7, 2**64 - 1)),
                 published=rng.choice((0, 1, 2**64 - 1)),
@@ -330,13 +330,13 @@ class Attacker:
         del self.recent[:-40]
         return data
 
-    def bent_life(self) -> NodeId:
+    def bent_node_id(self) -> NodeId:
         """Somebody who matters here."""
         if self.rng.getrandbits(2) == 0:
             return ME
         if self.rng.getrandbits(3) == 0:
-            return self.life()
-        return self.rng.choice(self.lives)
+            return self.node_id()
+        return self.rng.choice(self.node_ids)
 
     def bent_runs(self) -> Runs:
         """Births that were minted, some beyond, and at times all there are."""
@@ -352,12 +352,12 @@ class Attacker:
     def bend(self, value: Any) -> Any:
         """The same message about this node's own affairs."""
         if isinstance(value, msg.Row):
-            return replace(value, owner=self.bent_life(), runs=self.bent_runs(), count=1)
+            return replace(value, owner=self.bent_node_id(), runs=self.bent_runs(), count=1)
         if isinstance(value, msg.Live):
             runs = self.bent_runs()
             births = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in runs[::2][:50]}
             return replace(
-                value, scope=self.scope(), owner=self.bent_life(), runs=runs, births=births
+                value, scope=self.scope(), owner=self.bent_node_id(), runs=runs, births=births
             )
         if type(value).__name__ == "Delta":
             return self.bent_delta(value)
@@ -376,13 +376,15 @@ class Attacker:
         if rng.getrandbits(3) == 0:
             return held
         if isinstance(held, str) and name in ("node", "owner", "target"):
-            return self.bent_life()
+            return self.bent_node_id()
         if name == "scope":
             return self.scope()
         if name in ("nonce", "echo", "answers", "id", "table") and kind == "int":
             return rng.choice((0, 1, 2, *self.victim.nonces))
         if name == "endpoint":
-            return rng.choice((held, self.endpoint(self.bent_life()), MINE, "tcp://127.0.0.1:22"))
+            return rng.choice(
+                (held, self.endpoint(self.bent_node_id()), MINE, "tcp://127.0.0.1:22")
+            )
         if name == "scopes":
             return rng.choice((held, SCOPES, (DEFAULT_SCOPE,)))
         if name == "channel":
@@ -403,7 +405,7 @@ class Attacker:
                 entries.setdefault("abc"[number % 3], {})[f"c{number}"] = birth
                 if self.rng.getrandbits(2) == 0:
                     extras[birth] = (self.rng.choice((1, 2, 2**32 - 1)), "", b"\xc0")
-        return replace(delta, owner=self.bent_life(), runs=runs, entries=entries, extras=extras)
+        return replace(delta, owner=self.bent_node_id(), runs=runs, entries=entries, extras=extras)
 
     def scope(self) -> str:
         """Mostly an open one."""

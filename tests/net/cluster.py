@@ -33,7 +33,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 STRICT: Final = ("-X", "dev", "-W", "error")
 WAIT_S: Final = 20.0
 POLL_S: Final = 0.005
-LIFE_BYTES: Final = 16
+NODE_ID_BYTES: Final = 16
 SNIFFED_BYTES_MAX: Final = 16_384
 
 P = ParamSpec("P")
@@ -150,7 +150,7 @@ class Process:
             limit=2**26,
         )
         self.id = (await self._line())["id"]
-        self.cluster.lives[bytes.fromhex(self.id)] = self.name
+        self.cluster.node_ids[bytes.fromhex(self.id)] = self.name
         await self.ask("start")
         return self
 
@@ -360,7 +360,7 @@ class Cluster:
     def __init__(self, *, flags: tuple[str, ...] = STRICT) -> None:
         self.flags = flags
         self.processes: dict[str, Process] = {}
-        self.lives: dict[bytes, str] = {}
+        self.node_ids: dict[bytes, str] = {}
         self._cuts: set[frozenset[str]] = set()
 
     async def __aenter__(self) -> Self:
@@ -439,7 +439,9 @@ class Cluster:
 
     def who(self, said: bytes | bytearray) -> str:
         """Whose life is named first in these bytes: the sender stands at the head of a frame."""
-        found = [(at, name) for life, name in self.lives.items() if (at := said.find(life)) >= 0]
+        found = [
+            (at, name) for node_id, name in self.node_ids.items() if (at := said.find(node_id)) >= 0
+        ]
         return min(found)[1] if found else ""
 
 

@@ -449,7 +449,7 @@ def test_node_made_before_a_fork_has_another_id_in_each_child() -> None:
     """With gunicorn's `preload_app` all workers would share one id and lose members."""
     node = Node()
     named = Node(name="web")
-    lives: set[str] = {node.id, named.id}
+    node_ids: set[str] = {node.id, named.id}
     for _ in range(2):
         reader, writer = os.pipe()
         if (child := os.fork()) == 0:
@@ -459,9 +459,9 @@ def test_node_made_before_a_fork_has_another_id_in_each_child() -> None:
         said = os.read(reader, 64).decode()
         os.close(reader)
         assert os.waitpid(child, 0)[1] == 0
-        lives |= {said[:32], said[32:]}
-    assert len(lives) == 6
-    assert all(len(life) == 32 for life in lives)
+        node_ids |= {said[:32], said[32:]}
+    assert len(node_ids) == 6
+    assert all(len(node_id) == 32 for node_id in node_ids)
     assert named.name == "web"
 
 

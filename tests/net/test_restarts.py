@@ -48,24 +48,24 @@ async def test_pause_resume_kill_and_restart() -> None:
         a, b = await cluster.start_all("a", "b")
         await b.join("room", "before")
         await equals(lambda: a.sees("room"), {("b", "before")})
-        life = b.id
+        node_id = b.id
         b.signal(signal.SIGSTOP)
         try:
-            await until_down(a, life)
+            await until_down(a, node_id)
             assert await a.sees("room") == set()
-            assert life in await a.peer_states()
+            assert node_id in await a.peer_states()
         finally:
             b.signal(signal.SIGCONT)
         await equals(lambda: a.sees("room"), {("b", "before")})
-        assert (await a.peer_states())[life] == "alive"  # the same life, and no re-join
+        assert (await a.peer_states())[node_id] == "alive"  # the same life, and no re-join
         await equals(b.linked, {a.id})
         await b.kill()
-        await until_down(a, life)
+        await until_down(a, node_id)
         assert await a.sees("room") == set()
         await cluster.start("b", seeds=[a.endpoint])
         await b.join("room", "after")
         await equals(lambda: a.sees("room"), {("b", "after")})
-        assert (await a.peer_states()).get(life, "down") == "down"
+        assert (await a.peer_states()).get(node_id, "down") == "down"
 
 
 @story

@@ -44,24 +44,24 @@ class Confirmed:
         self.asked += 1
         counter, owners = self.world.ask(i, "room", what.encode(), confirm_s=confirm_s)
         process = self.world.slots[i]
-        self.open.append((self.world.lives.index(process), counter, what))
+        self.open.append((self.world.processes.index(process), counter, what))
         for owner in owners:
-            self.check.asked(what, self.life(owner))
+            self.check.asked(what, self.process_number(owner))
 
-    def life(self, node: object) -> int:
+    def process_number(self, node: object) -> int:
         """Lives as numbers."""
-        return next(n for n, p in enumerate(self.world.lives) if p.node == node)
+        return next(n for n, p in enumerate(self.world.processes) if p.node == node)
 
     def verdict(self) -> Verdict:
         """What came of all that was asked by lives that still run."""
         dead: set[str] = set()
         for asker, counter, what in self.open:
-            process = self.world.lives[asker]
+            process = self.world.processes[asker]
             if not process.running:
                 dead.add(what)  # nobody is told
             for owner, (outcome, clients) in process.settled[counter].items():
-                self.check.settled(what, self.life(owner), outcome, clients)
-        for n, process in enumerate(self.world.lives):
+                self.check.settled(what, self.process_number(owner), outcome, clients)
+        for n, process in enumerate(self.world.processes):
             for client, channel, payload in process.delivered:
                 assert channel == "room"
                 self.check.received(payload.decode(), n, client)

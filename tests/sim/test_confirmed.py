@@ -64,7 +64,7 @@ def room(seed: int = 1, nodes: int = 2) -> Confirmed:
 def outcomes(confirmed: Confirmed) -> list[Outcome | None]:
     """What became of each, at its one owner, so far."""
     world = confirmed.world
-    told = [world.lives[asker].settled[counter] for asker, counter, _ in confirmed.open]
+    told = [world.processes[asker].settled[counter] for asker, counter, _ in confirmed.open]
     return [next((outcome for outcome, _ in owners.values()), None) for owners in told]
 
 

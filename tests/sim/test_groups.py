@@ -23,7 +23,7 @@ def done(world: World) -> Counter[str]:
     """How often each job was handed to a worker, on any life."""
     return Counter(
         payload.decode()
-        for process in world.lives
+        for process in world.processes
         for client, channel, payload in process.delivered
         if channel == "jobs" and client.startswith("w")
     )
@@ -32,7 +32,7 @@ def done(world: World) -> Counter[str]:
 def ask(world: World, i: int, job: str, confirm_s: float) -> tuple[int, int]:
     message = Addressed(0, DEFAULT_SCOPE, "jobs", "", job.encode(), group=GROUP)
     process = world.slots[i]
-    return world.lives.index(process), process.ask_one(message, confirm_s)
+    return world.processes.index(process), process.ask_one(message, confirm_s)
 
 
 def crew(nodes: int, seed: int, *, each: int = 1, weather: Weather | None = None) -> World:
@@ -110,7 +110,7 @@ def judge(world: World, asked: PendingRequest) -> Counter[Outcome]:
     times, told = done(world), Counter[Outcome]()
     assert not [job for job, n in times.items() if n > 1]
     for job, (asker, number) in asked.items():
-        process = world.lives[asker]
+        process = world.processes[asker]
         settled = process.settled[number]
         if not process.running:
             continue  # nobody is told

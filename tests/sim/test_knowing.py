@@ -110,7 +110,7 @@ class Script:
     def check(self, question: Question) -> None:
         """Every live peer lists what nobody has removed since, and nothing that was removed."""
         me = question.process.node
-        gone = self.world.checks.journal.life(DEFAULT_SCOPE, me).removed
+        gone = self.world.checks.journal.history(DEFAULT_SCOPE, me).removed
         up = set(cluster_of(question.process.engine).up())
         for peer in self.world.running():
             if peer.node not in up:

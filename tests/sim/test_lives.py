@@ -39,7 +39,7 @@ def _tables(world: World, i: int) -> dict[str, int]:
 
 def _moved(world: World) -> int:
     """Memberships that came in deltas, as the receivers count them."""
-    return sum(p.entries_in for p in world.lives)
+    return sum(p.entries_in for p in world.processes)
 
 
 def test_thousand_restarts_leave_nothing_behind() -> None:
@@ -128,7 +128,7 @@ def test_second_running_node_of_one_name_is_reported() -> None:
     world = World(27, nodes=3, settle=True)
     world.restart(2)
     world.run_until_quiet()
-    notes = [note for p in world.lives for note in p.notes if note.what == "same_name"]
+    notes = [note for p in world.processes for note in p.notes if note.what == "same_name"]
     assert notes == []
     world.add_node("node-2")
     world.run_until_quiet()

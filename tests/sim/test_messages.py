@@ -44,7 +44,7 @@ def test_members_claimed_for_another_owner_are_ignored() -> None:
     world.join(0, "g", "me")
     world.run_until_quiet()
     claim = Delta(me, (2, 9), {"g": {"forged": 5}})
-    journal = world.checks.journal.life("default", me)
+    journal = world.checks.journal.history("default", me)
     journal.added |= (1 << 9) - (1 << 2)
     journal.removed |= (1 << 9) - (1 << 2)
     inject(world, 0, other, Deltas("default", (claim,)))

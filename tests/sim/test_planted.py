@@ -119,7 +119,9 @@ def version_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def hidden_owner_still_listed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Cluster, "listed", lambda self, life: life == self.me.node or life in self.peers)
+    patch.setattr(
+        Cluster, "listed", lambda self, node_id: node_id == self.me.node or node_id in self.peers
+    )
 
 
 def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:

@@ -82,8 +82,8 @@ def delivered_before_it_was(patch: pytest.MonkeyPatch) -> None:
 def counter_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
     plain = ConfirmedSender.purged
 
-    def purged(self: ConfirmedSender, life: NodeId, cause: Cause) -> None:
-        plain(self, life, cause)
+    def purged(self: ConfirmedSender, node_id: NodeId, cause: Cause) -> None:
+        plain(self, node_id, cause)
         self._next = 1
 
     patch.setattr(ConfirmedSender, "purged", purged)

@@ -26,10 +26,10 @@ def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
     process = world.slots[i]
     if not process.running or process.paused:
         return
-    life = world.lives.index(process)
-    for asker, said in process.asked[done[life, -1] :]:
-        done[life, -1] += 1
-        done[life, said.id] += 1
+    process_number = world.processes.index(process)
+    for asker, said in process.asked[done[process_number, -1] :]:
+        done[process_number, -1] += 1
+        done[process_number, said.id] += 1
         if process.engine.listed(asker):
             process.ask(Reply(0, said.id, b"re " + said.payload), (asker,), 5.0)
 
@@ -65,7 +65,7 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
         owner = world.slots[rng.choice((1, 2))]
         if owner.running and asker.engine.link_of(owner.node) is not None:
             counter = asker.ask(request(number, 4.0), (owner.node,), 4.0)
-            asked[number] = counter, world.lives.index(owner), owner.node
+            asked[number] = counter, world.processes.index(owner), owner.node
         world.run_for(rng.choice((0.0, 0.001, 0.05)))
         for i in (1, 2):
             if rng.random() < 0.7:
@@ -87,13 +87,13 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
     for sender, reply in asker.replies:
         assert sender == asked[reply.id][2], "somebody else answered"
         assert reply.payload == f"re {reply.id}".encode()
-    for number, (counter, life, node) in asked.items():
+    for number, (counter, process_number, node) in asked.items():
         outcome, clients = asker.settled[counter][node]  # always settled
-        times = done[life, number]
+        times = done[process_number, number]
         assert times <= 1, "a request was handled twice"
         if outcome is Outcome.DELIVERED:
             assert clients == 1
-            got = [said for _, said in world.lives[life].asked if said.id == number]
+            got = [said for _, said in world.processes[process_number].asked if said.id == number]
             assert len(got) == 1
         elif outcome.refused:
             assert not times, "refused, and handled"

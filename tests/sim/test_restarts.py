@@ -213,11 +213,11 @@ def test_node_paused_for_minutes(clock_stands: bool) -> None:
 
 def test_node_restarted_twice_while_links_are_cut() -> None:
     world = World(15, nodes=4, config=QUICK, settle=True)
-    for life in range(3):
-        world.join(0, "room", f"life{life}")
-        world.cut(0, 1 + life)
+    for node_id in range(3):
+        world.join(0, "room", f"life{node_id}")
+        world.cut(0, 1 + node_id)
         world.run_for(3.0)
-        if life < 2:
+        if node_id < 2:
             world.restart(0)
     world.heal()
     world.run_until_quiet()

@@ -56,13 +56,13 @@ def marks_are_right(world: World) -> bool:
         interests = state(process).interests
         if set(interests.peers) != running.keys() - {process.node} or interests.untold:
             return False
-        for life, told in interests.peers.items():
-            theirs = state(running[life]).marks
+        for node_id, told in interests.peers.items():
+            theirs = state(running[node_id]).marks
             if (told.version, told.count, told.sum) != (theirs.version, len(theirs), theirs.sum):
                 return False
-            members = running[life].engine.set_of(CHAT)
-            for channel in members.channels_of(life):
-                if life not in interests.owners(mark_of(channel)):
+            members = running[node_id].engine.set_of(CHAT)
+            for channel in members.channels_of(node_id):
+                if node_id not in interests.owners(mark_of(channel)):
                     return False
     return True
 
@@ -295,8 +295,8 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
             asked.append((sender, counter, payload))
         world.run_for(0.01)
     world.run_for(25.0)
-    got = Counter((p.node, payload) for p in world.lives for _, _, payload in p.delivered)
-    twice = Counter((p.node, *row) for p in world.lives for row in p.delivered)
+    got = Counter((p.node, payload) for p in world.processes for _, _, payload in p.delivered)
+    twice = Counter((p.node, *row) for p in world.processes for row in p.delivered)
     assert set(twice.values()) == {1}
     outcomes = Counter[Outcome]()
     for sender, counter, payload in asked:

@@ -13,12 +13,14 @@ from crdtpubsub.wire.messages import Frame, Header, Publications
 from crdtpubsub.wire.single import Alone
 
 CLUSTER = cluster_tag("here")
-LIVES = [NodeId("a" * 32), NodeId("b" * 32)]
+NODE_IDS = [NodeId("a" * 32), NodeId("b" * 32)]
 
 
-def said(seq: int, channel: str, payloads: tuple[bytes, ...], sender: NodeId = LIVES[0]) -> bytes:
+def said(
+    seq: int, channel: str, payloads: tuple[bytes, ...], sender: NodeId = NODE_IDS[0]
+) -> bytes:
     encoder = Encoder()
-    header = encoder.header(Header(CLUSTER, sender, LIVES[1], 7, seq, 2 * seq))
+    header = encoder.header(Header(CLUSTER, sender, NODE_IDS[1], 7, seq, 2 * seq))
     return frame(header, (encoder.publications("default", channel, payloads),))
 
 
@@ -35,7 +37,7 @@ lone = st.builds(
     st.integers(0, 2**63 - 1),
     st.sampled_from(["room", "roof", "r"]),
     st.tuples(payloads) | st.tuples(payloads, payloads),
-    st.sampled_from(LIVES),
+    st.sampled_from(NODE_IDS),
 )
 
 

@@ -43,7 +43,7 @@ class Child:
         name, _, self._lie = os.environ.get(FAULT, "").partition(":")
         if name != self._node.name:
             self._lie = ""
-        self.say({"life": self._node.id})
+        self.say({"node_id": self._node.id})
 
     async def start(self) -> None:
         """Listen, and look for the seeds."""

@@ -35,7 +35,7 @@ class NodeProcess:
     def __init__(self, cluster: Cluster, name: str, proxy: Proxy) -> None:
         self.name = name
         self.proxy = proxy
-        self.life = ""
+        self.node_id = ""
         self.members: dict[str, set[tuple[str, str]]] = {}
         """Channel -> (life, client): what it said last."""
         self.peers: dict[str, tuple[str, str, bool]] = {}
@@ -206,13 +206,13 @@ class NodeProcess:
 
     def _take(self, report: dict[str, Any]) -> None:
         match report:
-            case {"life": life}:
-                self.life = life
-                self._cluster.network.knows(life, self.name)
+            case {"node_id": node_id}:
+                self.node_id = node_id
+                self._cluster.network.knows(node_id, self.name)
                 self._settle(0, None)
             case {"members": members, "peers": peers, "at": at}:
                 self.members = {c: {(n, m) for n, m in who} for c, who in members.items()}
-                self.peers = {life: tuple(peer) for life, peer in peers.items()}
+                self.peers = {node_id: tuple(peer) for node_id, peer in peers.items()}
                 self.seen_at = at
             case {"client": client, "text": text, "at": at}:
                 self.messages[client, text] += 1
@@ -256,9 +256,11 @@ class Cluster:
 
         A life that no process bears any more shows as `client@ghost-...`.
         """
-        names = {node.life: node.name for node in self.nodes.values()}
+        names = {node.node_id: node.name for node in self.nodes.values()}
         return {
-            channel: {f"{client}@{names.get(life, f'ghost-{life[:8]}')}" for life, client in who}
+            channel: {
+                f"{client}@{names.get(node_id, f'ghost-{node_id[:8]}')}" for node_id, client in who
+            }
             for channel, who in self.nodes[name].members.items()
             if who
         }
@@ -268,7 +270,7 @@ class Cluster:
         return {
             other.name
             for other in self.nodes.values()
-            if self.nodes[name].peers.get(other.life, ("", "", False))[1:] == ("alive", True)
+            if self.nodes[name].peers.get(other.node_id, ("", "", False))[1:] == ("alive", True)
         }
 
     async def until(self, holds: Callable[[], bool], *, within_s: float) -> None:

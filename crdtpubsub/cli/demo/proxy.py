@@ -34,9 +34,9 @@ class Network:
         await proxy.listen()
         return proxy
 
-    def knows(self, life: str, name: str) -> None:
+    def knows(self, node_id: str, name: str) -> None:
         """This life is that node's: needed before it dials anybody."""
-        self._names[bytes.fromhex(life)] = name
+        self._names[bytes.fromhex(node_id)] = name
 
     async def cut(self, *sides: Collection[str]) -> None:
         """Break every link between nodes of different sides, and keep it so until `heal`."""
@@ -59,7 +59,9 @@ class Network:
 
     def who(self, said: bytearray) -> str:
         """Whose life is named first in these bytes; nobody's yet: ''."""
-        found = [(at, who) for life, who in self._names.items() if (at := said.find(life)) >= 0]
+        found = [
+            (at, who) for node_id, who in self._names.items() if (at := said.find(node_id)) >= 0
+        ]
         return min(found)[1] if found else ""
 
     async def close(self) -> None:

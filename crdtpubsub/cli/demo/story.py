@@ -129,14 +129,14 @@ class Story:
     async def _restart(self) -> None:
         title = f"Start {VICTIM} again, with the same name and port, as a new node"
         with self._step("restart", title) as record:
-            old = self._nodes[VICTIM].life
+            old = self._nodes[VICTIM].node_id
             began_at = monotonic()
             await self._stage.start_one(VICTIM)
             await self._stage.join_own(VICTIM)
             await self._stage.see_links(NODES)
             record["back_ms"] = await self._stage.see_members(NODES, since=began_at)
             record["ghosts"] = self._stage.ghosts()
-            record["another_life"] = self._nodes[VICTIM].life != old
+            record["another_life"] = self._nodes[VICTIM].node_id != old
             record["views"] = self._stage.views(NODES)
 
     async def _cut(self) -> None:

@@ -94,26 +94,26 @@ class Cluster:
 
     # ---------------------------------------------------------------- reading
 
-    def listed(self, life: NodeId) -> bool:
+    def listed(self, node_id: NodeId) -> bool:
         """Whether members of that life are shown."""
-        if life == self.me.node:
+        if node_id == self.me.node:
             return True
-        peer = self.peers.get(life)
+        peer = self.peers.get(node_id)
         return peer is not None and peer.up
 
-    def link_of(self, life: NodeId) -> str | None:
+    def link_of(self, node_id: NodeId) -> str | None:
         """The endpoint of my working link to that life, if there is one."""
-        peer = self.peers.get(life)
+        peer = self.peers.get(node_id)
         return peer.endpoint if peer is not None and peer.linked else None
 
     def at(self, endpoint: str) -> list[Peer]:
         """The lives that say they listen there."""
-        return [self.peers[life] for life in self._directory.at(endpoint)]
+        return [self.peers[node_id] for node_id in self._directory.at(endpoint)]
 
     def up(self) -> tuple[NodeId, ...]:
         """The lives held alive or suspect, sorted; mine is not among them."""
         if self._up is None:  # asked several times an event, and changes once in a while
-            self._up = tuple(sorted(life for life, peer in self.peers.items() if peer.up))
+            self._up = tuple(sorted(node_id for node_id, peer in self.peers.items() if peer.up))
         return self._up
 
     def recount(self) -> None:
@@ -122,13 +122,13 @@ class Cluster:
 
     def reachable(self) -> list[Peer]:
         """The same, as far as my own links reach, sorted."""
-        return [self.peers[life] for life in self.up() if self.peers[life].linked]
+        return [self.peers[node_id] for node_id in self.up() if self.peers[node_id].linked]
 
     # ---------------------------------------------------------------- saying
 
-    def send(self, lives: Iterable[NodeId], message: Message) -> None:
+    def send(self, node_ids: Iterable[NodeId], message: Message) -> None:
         """Say it to each that my links reach."""
-        endpoints = [e for e in map(self.link_of, lives) if e is not None]
+        endpoints = [e for e in map(self.link_of, node_ids) if e is not None]
         if endpoints:
             endpoints.sort()
             self.out.append(Send(tuple(endpoints), message))
@@ -194,7 +194,7 @@ class Cluster:
             endpoint
             for endpoint, link in self.links.items()
             if not (link.up or link.refused or link.spare)
-            and all(self.peers[life].up for life in self._directory.at(endpoint))
+            and all(self.peers[node_id].up for node_id in self._directory.at(endpoint))
         ]
         known = self.links.keys() | self.aliases.keys() | self.mine
         return frozenset(unmet).union([seed for seed in self.seeds if seed not in known])
@@ -242,11 +242,11 @@ class Cluster:
         proved_by, self.proved_by = self.proved_by, None
         return proved_by
 
-    def allows(self, life: NodeId, now: float) -> bool:
+    def allows(self, node_id: NodeId, now: float) -> bool:
         """Whether that peer may ask for more just now; counted if not."""
-        allowed = self.peers[life].allowance.allows(now)
+        allowed = self.peers[node_id].allowance.allows(now)
         if not allowed:
-            self.limit("over_budget", whom=life)
+            self.limit("over_budget", whom=node_id)
         return allowed
 
     def may_dial(self, endpoint: str) -> bool:
@@ -341,7 +341,11 @@ class Cluster:
 
         A restarted process is no second one: the connection to its old life broke before.
         """
-        same = [self.peers[life] for life in self._directory.named(new.name) if life != new.node]
+        same = [
+            self.peers[node_id]
+            for node_id in self._directory.named(new.name)
+            if node_id != new.node
+        ]
         same = [peer for peer in same if peer.linked and peer.state is PeerState.ALIVE]
         if same or new.name == self.me.name:
             other = min([peer.node for peer in same], default=self.me.node)
@@ -453,7 +457,7 @@ class Cluster:
         peer.down_since = now
         self.unlink(peer, now)
         link = self.links.get(peer.endpoint)
-        if link is not None and link.life in (None, peer.node):
+        if link is not None and link.node_id in (None, peer.node):
             link.up = False
             link.hello_at = now  # greeted until it answers or is forgotten
             link.silent_since = now
@@ -485,16 +489,16 @@ class Cluster:
         for watcher in self.watchers:
             watcher.replaced(peer.node)
 
-    def goodbye(self, life: NodeId, now: float) -> None:
+    def goodbye(self, node_id: NodeId, now: float) -> None:
         """The life itself said that it ends."""
-        candidate = self.candidates.pop(life, None)
-        peer = self.peers.get(life)
+        candidate = self.candidates.pop(node_id, None)
+        peer = self.peers.get(node_id)
         if peer is not None or len(self.left) < LEFT_MAX:
-            self.left[life] = now + self.config.goodbye_kept_s
+            self.left[node_id] = now + self.config.goodbye_kept_s
             if len(self.left) > 2 * LEFT_MAX:  # strangers alone do not get that far
                 del self.left[next(iter(self.left))]
         if peer is not None:
-            self.departed[life] = now
+            self.departed[node_id] = now
             if len(self.departed) > LEFT_MAX:
                 del self.departed[next(iter(self.departed))]
             self.move(peer, Sign.GOODBYE, now)
@@ -505,12 +509,12 @@ class Cluster:
     def tell_departed(self, peer: Peer) -> None:
         """Name to it those that said goodbye since my link to it broke, or shortly before."""
         since = peer.unlinked_at - self.config.goodbye_kept_s
-        gone = [life for life, at in self.departed.items() if at >= since]
+        gone = [node_id for node_id, at in self.departed.items() if at >= since]
         for at in range(0, len(gone), RELAYS_MAX):
             self.send([peer.node], Departed(tuple(gone[at : at + RELAYS_MAX])))
 
-    def _forget_aliases(self, life: NodeId) -> None:
-        for alias in [a for a, there in self.aliases.items() if there == life]:
+    def _forget_aliases(self, node_id: NodeId) -> None:
+        for alias in [a for a, there in self.aliases.items() if there == node_id]:
             del self.aliases[alias]
             self.connect(alias)
 

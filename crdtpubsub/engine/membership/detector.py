@@ -93,16 +93,16 @@ class Detector:
         self._deadline: float | None = None
         self.health = 0
 
-    def next_target(self, lives: Sequence[NodeId]) -> NodeId | None:
-        """The next to probe: each of `lives` once per shuffled round (SWIM, section 4.3)."""
-        wanted = set(lives)
+    def next_target(self, node_ids: Sequence[NodeId]) -> NodeId | None:
+        """The next to probe: each of `node_ids` once per shuffled round (SWIM, section 4.3)."""
+        wanted = set(node_ids)
         while self._order:
             target = self._order.pop()
             if target in wanted:
                 return target
-        if not lives:
+        if not node_ids:
             return None
-        self._order = self._rng.sample(lives, len(lives))
+        self._order = self._rng.sample(node_ids, len(node_ids))
         return self._order.pop()
 
     def probe(self, target: NodeId, now: float) -> int | None:
@@ -143,11 +143,11 @@ class Detector:
         probing.helpers.discard(helper)
         return True
 
-    def lost_helper(self, life: NodeId) -> None:
-        """Have others asked at once about each target of which `life` was the last one asked."""
+    def lost_helper(self, node_id: NodeId) -> None:
+        """Have others asked at once about each target of which `node_id` was the last one asked."""
         for probing in self._probing.values():
-            if life in probing.helpers:
-                probing.helpers.discard(life)
+            if node_id in probing.helpers:
+                probing.helpers.discard(node_id)
                 if not probing.helpers:
                     probing.indirect_sent, probing.indirect_at = False, probing.started
                     self._deadline = None
@@ -226,7 +226,7 @@ class Detector:
             elif now >= probing.indirect_at and not probing.indirect_sent:
                 probing.indirect_sent = True
                 indirect.append((nonce, probing.target))
-        expired = [life for life, s in self._suspicions.items() if now >= s.ends]
+        expired = [node_id for node_id, s in self._suspicions.items() if now >= s.ends]
         return Due(tuple(indirect), tuple(failed), tuple(expired))
 
     def next_deadline(self) -> float:

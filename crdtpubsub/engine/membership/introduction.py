@@ -86,8 +86,8 @@ class Introduction:
         link.complained = False
         link.returned = 0  # what was said on the old connection may be lost
         self._hello(link, now)
-        for life, nonce in sorted(link.owed.items()):
-            self._welcome(link, life, nonce)
+        for node_id, nonce in sorted(link.owed.items()):
+            self._welcome(link, node_id, nonce)
         link.owed.clear()
 
     def link_failed(self, endpoint: str, now: float) -> bool:
@@ -104,26 +104,26 @@ class Introduction:
         link = self._cluster.links.get(endpoint)
         if link is None:
             return None
-        life = link.life
+        node_id = link.node_id
         self._unlink(link, now)
         link.handshaken = link.up = False
-        return life
+        return node_id
 
     def _unlink(self, link: Link, now: float) -> None:
-        peer = None if link.life is None else self._cluster.peers.get(link.life)
+        peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
         if peer is not None and peer.endpoint == link.endpoint:
             self._cluster.unlink(peer, now)
 
     def _hello(self, link: Link, now: float) -> None:
         cluster = self._cluster
-        down = link.life is not None and not cluster.listed(link.life)
+        down = link.node_id is not None and not cluster.listed(link.node_id)
         wait_s = cluster.config.redial_interval_s if down else cluster.config.hello_interval_s
         link.hello_at = now + wait_s
         link.greeted_at = now
         self._links_at = min(self._links_at, link.hello_at)
         cluster.greet(link.endpoint, ANYBODY, Hello(cluster.me, link.nonce, CAPABILITIES))
 
-    def _welcome(self, link: Link, life: NodeId, nonce: int) -> None:
+    def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
         cluster = self._cluster
         known: list[Fact] = []
         size_bytes = 0  # a greeting is one frame
@@ -136,10 +136,10 @@ class Introduction:
             size_bytes += 4 * letters + 64 + len(fact.scopes)
             if size_bytes > KNOWN_BYTES_MAX:
                 break
-            if other != life:
+            if other != node_id:
                 known.append(fact)
-        link.guest, link.returned, link.met = life, nonce, cluster.met
-        cluster.greet(link.endpoint, life, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
+        link.guest, link.returned, link.met = node_id, nonce, cluster.met
+        cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
     def take_leave(self) -> None:
         """Say goodbye to those who were welcomed and have not answered yet: they may list me."""
@@ -177,14 +177,14 @@ class Introduction:
 
     # ---------------------------------------------------------------- what others say
 
-    def capabilities(self, life: NodeId) -> int:
+    def capabilities(self, node_id: NodeId) -> int:
         """What that life understands, see `Hello`; 0 until it has said so."""
-        return self._capabilities.get(life, 0)
+        return self._capabilities.get(node_id, 0)
 
-    def _learn_capabilities(self, life: NodeId, capabilities: int) -> None:
+    def _learn_capabilities(self, node_id: NodeId, capabilities: int) -> None:
         known, peers = self._capabilities, self._cluster.peers
-        known.pop(life, None)
-        known[life] = capabilities  # who spoke last stands last
+        known.pop(node_id, None)
+        known[node_id] = capabilities  # who spoke last stands last
         if len(known) > len(peers) + STRANGERS_MAX:
             del known[next(other for other in known if other not in peers)]
 
@@ -262,7 +262,7 @@ class Introduction:
         link = self._cluster.nonces.get(nonce)
         if link is None or not link.handshaken:
             return None
-        if link.up and link.life != sender:
+        if link.up and link.node_id != sender:
             self._cluster.counters["answers_of_others"] += 1
             return None
         return link
@@ -273,11 +273,11 @@ class Introduction:
         cluster.proved_by = fact.node
         link.until, link.spare = None, False
         link.patience_s = PATIENCE_MIN_S
-        fresh = not link.up or link.life != fact.node
+        fresh = not link.up or link.node_id != fact.node
         for other in cluster.at(link.endpoint):
             if other.node != fact.node:
                 cluster.replaced(other, now)
-        link.up, link.life = True, fact.node
+        link.up, link.node_id = True, fact.node
         if fresh:
             cluster.out.append(Bind(link.endpoint, fact.node))
         cluster.verified(fact, now)
@@ -369,7 +369,7 @@ class Introduction:
 
     def _hangs(self, link: Link, now: float) -> bool:
         """Whether it is time to dial afresh, since nobody answers on this link."""
-        peer = None if link.life is None else self._cluster.peers.get(link.life)
+        peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
         if link.silent_since is None:
             link.silent_since = now
         if link.up and peer is not None and peer.linked:
@@ -399,7 +399,7 @@ class Introduction:
                 continue
             if not link.handshaken or link.up or now < link.hello_at:
                 continue
-            peer = None if link.life is None else cluster.peers.get(link.life)
+            peer = None if link.node_id is None else cluster.peers.get(link.node_id)
             if peer is not None and peer.state is PeerState.DOWN:
                 greeted_down += 1
                 if greeted_down > DOWN_GREETINGS_PER_S * cluster.config.hello_interval_s / 2 + 1:

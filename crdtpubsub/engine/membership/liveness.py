@@ -84,10 +84,10 @@ class Liveness:
 
     def _some_facts(self, but: NodeId, now: float) -> tuple[Fact, ...]:
         cluster = self._cluster
-        lives = [life for life in cluster.up() if life != but]
+        node_ids = [node_id for node_id in cluster.up() if node_id != but]
         several = FACTS_TOLD if now - cluster.news_at < NEWS_S else 1
-        some = cluster.rng.sample(lives, min(several, len(lives)))
-        return tuple(cluster.peers[life].fact for life in sorted(some))
+        some = cluster.rng.sample(node_ids, min(several, len(node_ids)))
+        return tuple(cluster.peers[node_id].fact for node_id in sorted(some))
 
     def _ask_others(self, nonce: int, target: NodeId) -> None:
         """Those that lately brought an answer of it first: at a bridge, chance rarely finds it."""
@@ -97,7 +97,7 @@ class Liveness:
         chosen: list[NodeId] = []
         if peer is not None and peer.relayed_by in helpers:
             chosen.append(peer.relayed_by)
-        rest = [life for life in helpers if life not in chosen]
+        rest = [node_id for node_id in helpers if node_id not in chosen]
         wanted = max(cluster.config.indirect_probes - len(chosen), 0)
         chosen += cluster.rng.sample(rest, min(wanted, len(rest)))
         if chosen:
@@ -155,10 +155,10 @@ class Liveness:
             through = (*request.through, sender)
             cluster.send([helper], ProbeFor(nonce, request.target, through))
 
-    def _refuses_me(self, life: NodeId) -> bool:
+    def _refuses_me(self, node_id: NodeId) -> bool:
         """Whether nobody listens where that peer, or candidate, said."""
         cluster = self._cluster
-        peer, candidate = cluster.peers.get(life), cluster.candidates.get(life)
+        peer, candidate = cluster.peers.get(node_id), cluster.candidates.get(node_id)
         if peer is None:
             return candidate is not None and candidate.refused
         return cluster.me.node in peer.refused_by
@@ -231,11 +231,11 @@ class Liveness:
     def on_departed(self, departed: Departed, now: float) -> None:
         """Others heard goodbyes that I missed. A life to which I have a link speaks for itself."""
         cluster = self._cluster
-        for life in departed.nodes:
-            peer = cluster.peers.get(life)
+        for node_id in departed.nodes:
+            peer = cluster.peers.get(node_id)
             if peer is not None and not peer.linked:
                 cluster.counters["goodbye_relayed"] += 1
-                cluster.goodbye(life, now)
+                cluster.goodbye(node_id, now)
 
     def on_taken(self, taken: Taken, sender: NodeId, now: float) -> None:
         """It deals with what I send: as good as an answer to a probe, which waits behind it."""
@@ -249,9 +249,9 @@ class Liveness:
 
     # ---------------------------------------------------------------- what the connection says
 
-    def link_lost(self, life: NodeId | None, now: float) -> None:
+    def link_lost(self, node_id: NodeId | None, now: float) -> None:
         """A connection broke: look at once."""
-        peer = None if life is None else self._cluster.peers.get(life)
+        peer = None if node_id is None else self._cluster.peers.get(node_id)
         if peer is not None and peer.up:
             self.probe(peer, now)
 
@@ -310,24 +310,24 @@ class Liveness:
         if not peer.linked:
             self._helper_lost(peer.node)
 
-    def replaced(self, life: NodeId) -> None:
+    def replaced(self, node_id: NodeId) -> None:
         """Its link changed before."""
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """It may have been the last one to ask."""
         del cause
-        self._helper_lost(life)
+        self._helper_lost(node_id)
 
-    def _helper_lost(self, life: NodeId) -> None:
-        self._detector.lost_helper(life)
+    def _helper_lost(self, node_id: NodeId) -> None:
+        self._detector.lost_helper(node_id)
         self._fewer_to_ask = True
 
     # ---------------------------------------------------------------- time
 
     def slept(self, now: float) -> None:
         """This node was away for longer than a suspicion: nobody is verified any more."""
-        for life in self._cluster.up():
-            self._cluster.move(self._cluster.peers[life], Sign.SLEPT, now)
+        for node_id in self._cluster.up():
+            self._cluster.move(self._cluster.peers[node_id], Sign.SLEPT, now)
         for link in self._cluster.links.values():
             link.hello_at = now
 
@@ -341,8 +341,8 @@ class Liveness:
             self._probe_at = now + cluster.config.probe_interval_s
             target = self._detector.next_target(cluster.up())
             suspects = [p.node for p in cluster.peers.values() if p.state is PeerState.SUSPECT]
-            for life in dict.fromkeys([*([target] if target else []), *suspects]):
-                self.probe(cluster.peers[life], now)
+            for node_id in dict.fromkeys([*([target] if target else []), *suspects]):
+                self.probe(cluster.peers[node_id], now)
         due = self._detector.due(now)
         for nonce, target in due.indirect:
             self._ask_others(nonce, target)
@@ -382,13 +382,13 @@ class Liveness:
         for candidate in list(cluster.candidates.values()):
             if now >= candidate.probe_at:
                 self._probe_candidate(candidate.node, now)
-        for life in [life for life, until in cluster.left.items() if now >= until]:
-            del cluster.left[life]
+        for node_id in [node_id for node_id, until in cluster.left.items() if now >= until]:
+            del cluster.left[node_id]
         kept_s = cluster.config.forget_after_s
-        for life in [life for life, at in cluster.departed.items() if now - at >= kept_s]:
-            del cluster.departed[life]
-        for life in [x for x, at in self._accused_at.items() if now - at >= ACCUSED_PROBE_S]:
-            del self._accused_at[life]
+        for node_id in [node_id for node_id, at in cluster.departed.items() if now - at >= kept_s]:
+            del cluster.departed[node_id]
+        for node_id in [x for x, at in self._accused_at.items() if now - at >= ACCUSED_PROBE_S]:
+            del self._accused_at[node_id]
         for nonce in [n for n, x in self._candidate_nonces.items() if x not in cluster.candidates]:
             del self._candidate_nonces[nonce]
         cluster.inbound.forget_strangers(cluster.peers)
@@ -399,11 +399,11 @@ class Liveness:
             if now - peer.down_since >= after_s:
                 cluster.purge(peer, remember=True)
 
-    def _probe_candidate(self, life: NodeId, now: float) -> None:
+    def _probe_candidate(self, node_id: NodeId, now: float) -> None:
         cluster = self._cluster
-        candidate = cluster.candidates[life]
+        candidate = cluster.candidates[node_id]
         if candidate.silences >= CANDIDATE_SILENCES_MAX:
-            del cluster.candidates[life]
+            del cluster.candidates[node_id]
             if candidate.fact is not None:
                 cluster.disconnect_if_idle(candidate.fact.endpoint)
             return
@@ -411,7 +411,7 @@ class Liveness:
         candidate.probe_at = now + cluster.config.hello_interval_s
         if candidate.said_by is not None:
             nonce = cluster.rng.getrandbits(63) | 1
-            self._candidate_nonces[nonce] = life
+            self._candidate_nonces[nonce] = node_id
             if len(self._candidate_nonces) > CANDIDATE_NONCES_MAX:  # the oldest waits in vain
                 del self._candidate_nonces[next(iter(self._candidate_nonces))]
-            cluster.send([candidate.said_by], ProbeFor(nonce, life))
+            cluster.send([candidate.said_by], ProbeFor(nonce, node_id))

@@ -27,7 +27,7 @@ class MembershipObserver(Protocol):
     def fact_changed(self, peer: Peer, old: Fact, now: float) -> None:
         """A peer announced new node info."""
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """A node is forgotten, as if it had never been met."""
 
 
@@ -37,8 +37,8 @@ class LinkObserver(Protocol):
     def link_changed(self, peer: Peer, now: float) -> None:
         """The link to a peer came up, or broke."""
 
-    def replaced(self, life: NodeId) -> None:
+    def replaced(self, node_id: NodeId) -> None:
         """Another process answers at the endpoint of a node."""
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """A node is forgotten, as if it had never been met."""

@@ -138,7 +138,7 @@ class Link:
     link: int = 0
     handshaken: bool = False
     up: bool = False
-    life: NodeId | None = None  # who proved to listen there
+    node_id: NodeId | None = None  # who proved to listen there
     guest: NodeId | None = None  # who was welcomed last
     hello_at: float = 0.0
     greeted_at: float = 0.0  # the last HELLO
@@ -197,11 +197,13 @@ class Directory:
 
     def drop(self, fact: Fact) -> None:
         """It no longer does."""
-        for lives, said in ((self._at, fact.endpoint), (self._named, fact.name)):
-            if left := tuple([life for life in lives.get(said, ()) if life != fact.node]):
-                lives[said] = left
+        for node_ids, said in ((self._at, fact.endpoint), (self._named, fact.name)):
+            if left := tuple(
+                [node_id for node_id in node_ids.get(said, ()) if node_id != fact.node]
+            ):
+                node_ids[said] = left
             else:
-                lives.pop(said, None)  # not there, if an interrupt broke in before
+                node_ids.pop(said, None)  # not there, if an interrupt broke in before
 
 
 class AddressBook:

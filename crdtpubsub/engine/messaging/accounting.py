@@ -68,9 +68,9 @@ class Inbound:
     def forget_strangers(self, held: Container[NodeId]) -> None:
         """Keep the tables small, whatever claims to be a sender."""
         for table in (self._last, self._greeted, self._untold, self._accounted, self._owed):
-            strangers = [life for life in table if life not in held]
-            for life in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
-                del table[life]
+            strangers = [node_id for node_id in table if node_id not in held]
+            for node_id in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
+                del table[node_id]
 
     def greeted(self, sender: NodeId, link: int, seq: int) -> bool:
         """A HELLO, to whoever listens; whether something was lost before it.

@@ -145,14 +145,14 @@ class ConfirmedReceiver:
             table.fresh = list(table.answers)
             self._tell(peer.node, table)
 
-    def replaced(self, life: NodeId) -> None:
+    def replaced(self, node_id: NodeId) -> None:
         """Another life answers where it was; it may be back."""
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """It is forgotten, and what it asked with it."""
         del cause
-        self._tables.pop(life, None)
-        self._due.pop(life, None)
+        self._tables.pop(node_id, None)
+        self._due.pop(node_id, None)
 
 
 def _runs(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:

@@ -93,13 +93,13 @@ class ConfirmedSender:
                 f"{len(self._asked)} confirmed messages of {self._bytes} bytes are unanswered, the "
                 "limit of this node; nothing was sent: wait for answers, or publish less"
             )
-        for life in owners:
-            owner = self._owners.get(life)
+        for node_id in owners:
+            owner = self._owners.get(node_id)
             if owner is None or not owner.asked:
                 continue
             if len(owner.asked) >= OPEN_MAX or owner.bytes + size_bytes > self._bytes_max:
                 raise QueueFullError(
-                    f"node {life[:8]} has not answered {len(owner.open)} confirmed messages of "
+                    f"node {node_id[:8]} has not answered {len(owner.open)} confirmed messages of "
                     f"{owner.bytes} bytes, the limit for one node; nothing was sent: wait for "
                     "answers, or publish less"
                 )
@@ -118,13 +118,13 @@ class ConfirmedSender:
             self._asked[counter] = len(owners)
             self._bytes += len(message.payload)
         endpoints: list[str] = []
-        for life in owners:
-            owner = self._owners.setdefault(life, _Owner())
+        for node_id in owners:
+            owner = self._owners.setdefault(node_id, _Owner())
             question = _Open(message, deadline)
             owner.open[counter] = question
             owner.asked.append(counter)
             owner.bytes += len(message.payload)
-            endpoint = self._cluster.link_of(life)
+            endpoint = self._cluster.link_of(node_id)
             if endpoint is None:
                 continue
             self._poll_in(owner, now)
@@ -132,15 +132,15 @@ class ConfirmedSender:
                 question.said_at, question.stamp = now, owner.stamp
                 endpoints.append(endpoint)
             elif len(owner.open) == 1:
-                self._poll(life, owner)
+                self._poll(node_id, owner)
         if endpoints:
             self._cluster.out.append(Send(tuple(sorted(endpoints)), message))
         self._deadline = min(self._deadline, deadline)
         return counter
 
-    def terms(self, life: NodeId) -> Terms | None:
+    def terms(self, node_id: NodeId) -> Terms | None:
         """What a frame with questions to that life begins with; None if there are none."""
-        owner = self._owners.get(life)
+        owner = self._owners.get(node_id)
         if owner is None or not owner.table:
             return None
         return Terms(owner.table, self._lowest(owner))
@@ -148,8 +148,8 @@ class ConfirmedSender:
     def _lowest(self, owner: _Owner) -> int:
         return owner.asked[0] if owner.asked else self._next
 
-    def _say(self, life: NodeId, owner: _Owner, questions: Iterable[_Open], now: float) -> None:
-        endpoint = self._cluster.link_of(life)
+    def _say(self, node_id: NodeId, owner: _Owner, questions: Iterable[_Open], now: float) -> None:
+        endpoint = self._cluster.link_of(node_id)
         if endpoint is None or not owner.table:
             return
         for question in questions:
@@ -157,9 +157,9 @@ class ConfirmedSender:
             self._cluster.out.append(Send((endpoint,), question.message))
         self._poll_in(owner, now)
 
-    def _poll(self, life: NodeId, owner: _Owner) -> None:
+    def _poll(self, node_id: NodeId, owner: _Owner) -> None:
         owner.stamp += 1
-        self._cluster.send([life], Terms(owner.table, self._lowest(owner), owner.stamp))
+        self._cluster.send([node_id], Terms(owner.table, self._lowest(owner), owner.stamp))
 
     def _poll_in(self, owner: _Owner, now: float) -> None:
         if owner.poll_at == NEVER:
@@ -198,7 +198,7 @@ class ConfirmedSender:
             self._say(sender, owner, again, now)
 
     def _settle(
-        self, life: NodeId, owner: _Owner, counter: int, outcome: Outcome, clients: int = 0
+        self, node_id: NodeId, owner: _Owner, counter: int, outcome: Outcome, clients: int = 0
     ) -> None:
         question = owner.open.pop(counter)
         size_bytes = len(question.message.payload)
@@ -210,14 +210,14 @@ class ConfirmedSender:
         while owner.asked and owner.asked[0] not in owner.open:
             owner.asked.popleft()
         self._cluster.count(_COUNTERS[outcome])
-        settled = Settled(counter, life, outcome, clients)
+        settled = Settled(counter, node_id, outcome, clients)
         if not self.on_settled(settled):
             self._cluster.out.append(settled)
 
-    def _settle_all(self, life: NodeId, said: Outcome, unsaid: Outcome) -> None:
-        owner = self._owners[life]
+    def _settle_all(self, node_id: NodeId, said: Outcome, unsaid: Outcome) -> None:
+        owner = self._owners[node_id]
         for counter, question in list(owner.open.items()):
-            self._settle(life, owner, counter, unsaid if question.stamp == UNSAID else said)
+            self._settle(node_id, owner, counter, unsaid if question.stamp == UNSAID else said)
 
     # ---------------------------------------------------------------- time
 
@@ -229,34 +229,34 @@ class ConfirmedSender:
         """Give up what nobody answered in time; ask again what nobody answers."""
         if now >= self._deadline:
             self._deadline = NEVER
-            for life, owner in sorted(self._owners.items()):
-                self._expire(life, owner, now)
+            for node_id, owner in sorted(self._owners.items()):
+                self._expire(node_id, owner, now)
         if now >= self._poll_at:
             self._poll_at = NEVER
-            for life, owner in sorted(self._owners.items()):
-                self._poll_if_due(life, owner, now)
+            for node_id, owner in sorted(self._owners.items()):
+                self._poll_if_due(node_id, owner, now)
 
-    def _expire(self, life: NodeId, owner: _Owner, now: float) -> None:
+    def _expire(self, node_id: NodeId, owner: _Owner, now: float) -> None:
         # A new link to one that is stopped, say: it is not said before its answer table is known.
-        linked = self._cluster.link_of(life) is not None
+        linked = self._cluster.link_of(node_id) is not None
         unsaid = Outcome.REFUSED_SILENT if linked else Outcome.REFUSED_NO_LINK
         for counter, question in list(owner.open.items()):
             if question.deadline <= now:
                 outcome = unsaid if question.stamp == UNSAID else Outcome.UNKNOWN
-                self._settle(life, owner, counter, outcome)
+                self._settle(node_id, owner, counter, outcome)
             else:
                 self._deadline = min(self._deadline, question.deadline)
 
-    def _poll_if_due(self, life: NodeId, owner: _Owner, now: float) -> None:
+    def _poll_if_due(self, node_id: NodeId, owner: _Owner, now: float) -> None:
         if now >= owner.poll_at:
             owner.poll_at = NEVER
             oldest = owner.open[owner.asked[0]] if owner.asked else None
-            if oldest is None or self._cluster.link_of(life) is None:
+            if oldest is None or self._cluster.link_of(node_id) is None:
                 return
             if oldest.said_at + owner.poll_s > now and oldest.said_at != NEVER:
                 owner.poll_at = oldest.said_at + owner.poll_s
             else:
-                self._poll(life, owner)
+                self._poll(node_id, owner)
                 owner.poll_s = min(2 * owner.poll_s, POLL_MAX_S)
                 owner.poll_at = now + owner.poll_s
         self._poll_at = min(self._poll_at, owner.poll_at)
@@ -270,10 +270,10 @@ class ConfirmedSender:
     def unanswered(self) -> dict[NodeId, int]:
         """How many messages and replies each owner has not answered; questions promise nothing."""
         said = {
-            life: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
-            for life, owner in self._owners.items()
+            node_id: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
+            for node_id, owner in self._owners.items()
         }
-        return {life: count for life, count in said.items() if count}
+        return {node_id: count for node_id, count in said.items() if count}
 
     def recover(self, now: float) -> None:
         """Something broke into `ask`: what it has noted is open, whatever it had still to do.
@@ -281,7 +281,7 @@ class ConfirmedSender:
         All that is derived from it is made anew, and each owner is asked what it has got.
         """
         self._bytes, self._asked, self._deadline = 0, {}, NEVER
-        for life, owner in sorted(self._owners.items()):
+        for node_id, owner in sorted(self._owners.items()):
             owner.bytes = 0
             for counter, question in owner.open.items():
                 size_bytes = len(question.message.payload)
@@ -293,8 +293,8 @@ class ConfirmedSender:
                     owner.asked.append(counter)
             while owner.asked and owner.asked[0] not in owner.open:
                 owner.asked.popleft()
-            if owner.open and self._cluster.link_of(life) is not None:
-                self._poll(life, owner)
+            if owner.open and self._cluster.link_of(node_id) is not None:
+                self._poll(node_id, owner)
                 self._poll_in(owner, now)
             self._poll_at = min(self._poll_at, owner.poll_at)
 
@@ -311,20 +311,20 @@ class ConfirmedSender:
         self._say(peer.node, owner, [q for q in owner.open.values() if q.stamp == UNSAID], now)
         self._poll_in(owner, now)
 
-    def replaced(self, life: NodeId) -> None:
+    def replaced(self, node_id: NodeId) -> None:
         """Another life answers where it was: its clients are gone with it.
 
         What it was told it may have delivered just before (chaos seed 21: delivered, and the
         goodbye overtook the answer), so only what was never said is refused.
         """
-        if life in self._owners:
-            self._settle_all(life, Outcome.UNKNOWN, Outcome.REFUSED_RESTARTED)
+        if node_id in self._owners:
+            self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_RESTARTED)
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """It is forgotten. Cause OP: it said goodbye."""
-        if life in self._owners:
+        if node_id in self._owners:
             if cause is Cause.OP:
-                self._settle_all(life, Outcome.UNKNOWN, Outcome.REFUSED_LEFT)
+                self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_LEFT)
             else:
-                self._settle_all(life, Outcome.UNKNOWN, Outcome.REFUSED_NO_LINK)
-            del self._owners[life]
+                self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_NO_LINK)
+            del self._owners[node_id]

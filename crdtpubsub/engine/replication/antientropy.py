@@ -375,7 +375,7 @@ class AntiEntropy:
             if now - pulling.progress_at < PULL_PATIENCE_S and self.members.holds(owner):
                 continue
             del self._pulls[owner]
-            others = [life for life in live if life != pulling.peer]
+            others = [node_id for node_id in live if node_id != pulling.peer]
             left = difference(pulling.runs, self.members.seen(owner))
             if left and others and self.members.holds(owner):
                 self._count_path("pull_moved")
@@ -446,15 +446,15 @@ class AntiEntropy:
             if not waiting:
                 del self._dirty[owner]
 
-    def lost(self, life: NodeId) -> None:
+    def lost(self, node_id: NodeId) -> None:
         """A peer is down or gone: nothing is expected of it, and nothing owed."""
-        self.differing.pop(life, None)
+        self.differing.pop(node_id, None)
         for owner in list(self._dirty):
-            self._dirty[owner].discard(life)
+            self._dirty[owner].discard(node_id)
             if not self._dirty[owner]:
                 del self._dirty[owner]
         for pulling in self._pulls.values():
-            if pulling.peer == life:
+            if pulling.peer == node_id:
                 pulling.progress_at = float("-inf")
 
     def forget(self, owner: NodeId) -> None:

@@ -35,19 +35,19 @@ class Gaps:
 
     def tick(self, now: float) -> None:
         """Tell those whose pause is over."""
-        for life in sorted(self._waiting):
-            peer = self._peer_of(life)
+        for node_id in sorted(self._waiting):
+            peer = self._peer_of(node_id)
             if peer is None or not peer.linked:
-                self._waiting.discard(life)  # its next link is compared anyway
+                self._waiting.discard(node_id)  # its next link is compared anyway
             elif now >= peer.gap_rows_at + GAP_ROWS_S:
-                self._waiting.discard(life)
+                self._waiting.discard(node_id)
                 peer.gap_rows_at = now
                 self.say_rows(peer)
 
     def next_deadline(self) -> float:
         """When `tick` has something to do."""
         due = float("inf")
-        for life in self._waiting:
-            peer = self._peer_of(life)
+        for node_id in self._waiting:
+            peer = self._peer_of(node_id)
             due = min(due, 0.0 if peer is None else peer.gap_rows_at + GAP_ROWS_S)
         return due

@@ -236,7 +236,7 @@ class Replication:
             return
         state.settle()
         view = [*self.view(state), *state.concerned()]
-        targets = [life for life in view if not self.cluster.peers[life].lagging]
+        targets = [node_id for node_id in view if not self.cluster.peers[node_id].lagging]
         cost_s = PUSH_COST_S * len(targets) * state.gossip.pending_births
         longest_s = self.config.push_interval_s
         state.flush_at = now + (min(cost_s, longest_s) if targets else longest_s)
@@ -363,8 +363,8 @@ class Replication:
         compared = gossip.compare(rows, sender, covered, now, gap_free=gap_free)
         if compared.claimed > state.members.next_birth:
             state.told_lies(compared.claimed, sender, now)
-        for life in compared.strangers:
-            self.cluster.learn_indirectly(None, life, sender, now)
+        for node_id in compared.strangers:
+            self.cluster.learn_indirectly(None, node_id, sender, now)
         if rows.reply and rows.stamp and compared.equal:
             state.equal_stamp[sender] = rows.stamp
             self.cluster.out.append(Agreed(state.scope, sender))
@@ -493,21 +493,21 @@ class Replication:
         for _, sharded in sorted(self.sharded.items()):
             sharded.meet(peer, now)
 
-    def purged(self, life: NodeId, cause: Cause) -> None:
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
         """Forget what it was in, everywhere."""
         for state in self.scopes.values():
-            self._purge(state, life, cause, listed=False)
+            self._purge(state, node_id, cause, listed=False)
         for sharded in self.sharded.values():
-            sharded.forget(life)
+            sharded.forget(node_id)
 
-    def _purge(self, state: ScopeState, life: NodeId, cause: Cause, *, listed: bool) -> None:
-        if listed and state.members.holds(life):
-            rows = state.members.roll(life)
-            self.cluster.out.append(Changed(state.scope, life, (), rows, (), cause, whole=True))
-        state.gossip.forget(life)
-        state.equal_stamp.pop(life, None)
+    def _purge(self, state: ScopeState, node_id: NodeId, cause: Cause, *, listed: bool) -> None:
+        if listed and state.members.holds(node_id):
+            rows = state.members.roll(node_id)
+            self.cluster.out.append(Changed(state.scope, node_id, (), rows, (), cause, whole=True))
+        state.gossip.forget(node_id)
+        state.equal_stamp.pop(node_id, None)
         state.router.clear()
-        gone = state.members.detach(life)
+        gone = state.members.detach(node_id)
         if gone is not None:
             self._sweeping.append((state.members, gone))
 

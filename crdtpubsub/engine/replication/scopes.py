@@ -139,8 +139,8 @@ class ScopeState:
         self.settle()
         if self.ledger:
             held = [p.node for p in peers if self.scope in p.fact.scopes]
-            lives = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
-            self.ledger.equal(peer, held, lives)
+            node_ids = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
+            self.ledger.equal(peer, held, node_ids)
 
     def observed(self, channel: str) -> list[tuple[NodeId, Runs]]:
         """The births of a channel by owner, of down ones too, sorted."""

@@ -52,7 +52,7 @@ class SeenTokens:
         rows = state.gossip.say(replication.covered(state), reply=False, stamp=self._last_stamp)
         whom = replication.view(state)
         if since:
-            whom = [life for life in whom if state.equal_stamp.get(life, -1) < since]
+            whom = [node_id for node_id in whom if state.equal_stamp.get(node_id, -1) < since]
         replication.cluster.send(whom, rows)
         state.ask_rows(self._last_stamp, since, now)
         return self._last_stamp
@@ -60,8 +60,8 @@ class SeenTokens:
     def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
         """Live linked peers of the scope that have not shown equal rows since that stamp."""
         state = self._replication.scopes[scope]
-        lives = [*self._replication.view(state), *state.others()]
-        return tuple(x for x in lives if state.equal_stamp.get(x, -1) < since_stamp)
+        node_ids = [*self._replication.view(state), *state.others()]
+        return tuple(x for x in node_ids if state.equal_stamp.get(x, -1) < since_stamp)
 
     # ---------------------------------------------------------------- tokens
 
@@ -117,9 +117,9 @@ class SeenTokens:
         if state is not None:
             replication.flush(state, now)
             state.tell(now)
-            lives = [*replication.view(state), *state.others()]
-            lives = [x for x in lives if x not in asked.seen_by]
-            replication.cluster.send(lives, Ask(token.scope, number, token.writes))
+            node_ids = [*replication.view(state), *state.others()]
+            node_ids = [x for x in node_ids if x not in asked.seen_by]
+            replication.cluster.send(node_ids, Ask(token.scope, number, token.writes))
         return number
 
     def forget(self, number: int) -> None:
@@ -133,11 +133,11 @@ class SeenTokens:
         peers = self._replication.cluster.peers
         up = [x for x in self._replication.cluster.up() if token.scope in peers[x].fact.scopes]
         missing = {
-            life: "not confirmed yet" if peers[life].linked else NO_LINK
-            for life in up
-            if life not in seen_by
+            node_id: "not confirmed yet" if peers[node_id].linked else NO_LINK
+            for node_id in up
+            if node_id not in seen_by
         }
-        return [life for life in up if life in seen_by], missing
+        return [node_id for node_id in up if node_id in seen_by], missing
 
     def on_ask(self, ask: Ask, sender: NodeId) -> None:
         """A peer wants to know."""

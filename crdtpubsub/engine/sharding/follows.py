@@ -222,9 +222,9 @@ class Followers:
         held = members.hold(members.me)
         for channel, followers in self._until.items():
             self._told[channel] = members.next_birth
-            for life in followers:
+            for node_id in followers:
                 parts = parts_of(held, channel, 1, members.next_birth, self._part)
-                self._lists.append((life, channel, parts))
+                self._lists.append((node_id, channel, parts))
 
     @property
     def busy(self) -> bool:
@@ -244,8 +244,8 @@ class Followers:
         beyond, news = self._members.next_birth, None
         for channel in [channel for channel in self._until if channel in touched]:
             followers = self._until[channel]
-            for life in [life for life, until in followers.items() if now >= until]:
-                del followers[life]
+            for node_id in [node_id for node_id, until in followers.items() if now >= until]:
+                del followers[node_id]
             if not followers:
                 self._drop(channel)
                 continue

@@ -38,7 +38,10 @@ class SharedPatterns:
         self._theirs = Followed(me)
         self._known = Patterns()
         self._follows = Follows(
-            scope, self._theirs, lambda _channel: owners(), lambda life, ask: send([life], ask)
+            scope,
+            self._theirs,
+            lambda _channel: owners(),
+            lambda node_id, ask: send([node_id], ask),
         )
 
     def __bool__(self) -> bool:
@@ -73,12 +76,12 @@ class SharedPatterns:
         """Return who of these subscribes to a pattern that matches, and who has told none yet."""
         matching = self._known.matching(channel) if self._known else ()
         subscribed, untold = set[NodeId](), set[NodeId]()
-        for life in among:
-            patterns = self._theirs.clients(life, self._scope)
+        for node_id in among:
+            patterns = self._theirs.clients(node_id, self._scope)
             if not patterns:
-                untold.add(life)
+                untold.add(node_id)
             elif any(pattern in patterns for pattern in matching):
-                subscribed.add(life)
+                subscribed.add(node_id)
         return subscribed, untold
 
     def look_again(self, now: float) -> None:
@@ -96,12 +99,12 @@ class SharedPatterns:
         self._drop_unused([row[1] for row in change.removed])
         return bool(change)
 
-    def forget(self, life: NodeId) -> None:
+    def forget(self, node_id: NodeId) -> None:
         """That peer is gone."""
-        theirs = [*self._theirs.clients(life, self._scope)]
-        self._followers.forget(life)
-        self._follows.forget(life)
-        self._theirs.drop(life)
+        theirs = [*self._theirs.clients(node_id, self._scope)]
+        self._followers.forget(node_id)
+        self._follows.forget(node_id)
+        self._theirs.drop(node_id)
         self._drop_unused(theirs)
 
     def _drop_unused(self, patterns: Iterable[str]) -> None:

@@ -166,35 +166,35 @@ class ShardedState(ScopeState):
     def concerned(self) -> Sequence[NodeId]:
         """Return them if members of a full node were removed here: they hold those members, too."""
         mine = self.members.me
-        return self.others() if any(life != mine for life in self.gossip.unpushed) else ()
+        return self.others() if any(node_id != mine for node_id in self.gossip.unpushed) else ()
 
     def meet(self, peer: Peer, now: float) -> None:
         """A peer was admitted, or has opened or closed scopes."""
-        life, full, sharded = peer.node, self.shares(peer), self.second in peer.fact.scopes
-        if sharded == (life in self.interests.peers) and full == (life in self._full):
+        node_id, full, sharded = peer.node, self.shares(peer), self.second in peer.fact.scopes
+        if sharded == (node_id in self.interests.peers) and full == (node_id in self._full):
             return
         if peer.up:
-            self._hide(life, Cause.SCOPE_CLOSED)
-        self.forget(life)
+            self._hide(node_id, Cause.SCOPE_CLOSED)
+        self.forget(node_id)
         if full:
-            self._full.add(life)
-            self.unheard[life] = None
+            self._full.add(node_id)
+            self.unheard[node_id] = None
         elif sharded:
-            self.interests.meet(life)
-            self._asked_at[life] = now
+            self.interests.meet(node_id)
+            self._asked_at[node_id] = now
             self._introduce(peer)
 
-    def forget(self, life: NodeId) -> None:
+    def forget(self, node_id: NodeId) -> None:
         """That peer is gone, or has closed the scope."""
-        self.interests.forget(life)
-        self._asked_at.pop(life, None)
-        self.unheard.pop(life, None)
-        self._full.discard(life)
-        self._followers.forget(life)
-        self._patterns.forget(life)
-        self.follows.forget(life)
-        self.members.followed.drop(life)
-        self.equal_stamp.pop(life, None)
+        self.interests.forget(node_id)
+        self._asked_at.pop(node_id, None)
+        self.unheard.pop(node_id, None)
+        self._full.discard(node_id)
+        self._followers.forget(node_id)
+        self._patterns.forget(node_id)
+        self.follows.forget(node_id)
+        self.members.followed.drop(node_id)
+        self.equal_stamp.pop(node_id, None)
         self._routes.clear()
 
     def link_changed(self, peer: Peer, now: float) -> None:
@@ -232,10 +232,10 @@ class ShardedState(ScopeState):
             changed = Changed(self.scope, peer.node, rows, (), (), cause, whole=True)
             self._cluster.out.append(changed)
 
-    def _hide(self, life: NodeId, cause: Cause) -> None:
+    def _hide(self, node_id: NodeId, cause: Cause) -> None:
         """Its members in followed channels are listed no longer."""
-        if rows := self.members.followed.roll(life):
-            self._cluster.out.append(Changed(self.scope, life, (), rows, (), cause, whole=True))
+        if rows := self.members.followed.roll(node_id):
+            self._cluster.out.append(Changed(self.scope, node_id, (), rows, (), cause, whole=True))
 
     def weigh(self) -> None:
         """As `ScopeState.weigh`: it is sharded already."""
@@ -267,7 +267,7 @@ class ShardedState(ScopeState):
         if self.marks.version == self._said:
             return
         since, self._said = self._said, self.marks.version
-        targets = [life for life in self.others() if not peers[life].lagging]
+        targets = [node_id for node_id in self.others() if not peers[node_id].lagging]
         self._say_at = now + max(len(targets) / FRAMES_PER_S, config.push_interval_s)
         if targets:
             self._cluster.send(targets, self._marks_since(since))
@@ -344,8 +344,8 @@ class ShardedState(ScopeState):
         self._routes.clear()
         if self.interests.recover():
             self._asked_at.clear()
-        for life in sorted({*self.interests.peers, *self._full} - self._cluster.peers.keys()):
-            self.forget(life)
+        for node_id in sorted({*self.interests.peers, *self._full} - self._cluster.peers.keys()):
+            self.forget(node_id)
         self.follows.recover(anew=members.followed.recover())
         self._followers.recover()
         for peer in self.others():
@@ -386,7 +386,7 @@ class ShardedState(ScopeState):
     def round(self, now: float) -> None:
         """Compare with a random peer, and ask those again that have told nothing."""
         self.pushed(now)
-        others = [life for life in self.others() if not self._cluster.peers[life].lagging]
+        others = [node_id for node_id in self.others() if not self._cluster.peers[node_id].lagging]
         if others:
             peer = self._rng.choice(others)
             self._cluster.send([peer], Rows(self.second, self._root(peer), None, reply=False))
@@ -496,14 +496,14 @@ class ShardedState(ScopeState):
         marks = mark_of(channel), mark_of(channel, grouped=True)
         owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.untold}
         owners.update(self.members.followed.by_owner(channel))
-        return {life for life in owners if self._cluster.link_of(life) is not None}
+        return {node_id for node_id in owners if self._cluster.link_of(node_id) is not None}
 
     def _ask_members(self, owner: NodeId, follow: Follow) -> None:
         self._cluster.send([owner], follow)
 
     def _pattern_owners(self) -> set[NodeId]:
         owners = self.interests.owners(PATTERNS)
-        return {life for life in owners if self._cluster.link_of(life) is not None}
+        return {node_id for node_id in owners if self._cluster.link_of(node_id) is not None}
 
     def _look_for_patterns(self) -> None:
         if self._pattern_owners():
