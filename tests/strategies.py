@@ -20,6 +20,7 @@ from crdtpubsub.wire.messages import (
     Chunk,
     Deltas,
     Departed,
+    DigestEntry,
     Echo,
     Fact,
     Facts,
@@ -42,7 +43,6 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Request,
-    Row,
     Rows,
     Seen,
     Sums,
@@ -134,9 +134,9 @@ _facts = st.lists(facts, max_size=3).map(tuple)
 
 
 @st.composite
-def _rows(draw: st.DrawFn) -> Row:
+def _rows(draw: st.DrawFn) -> DigestEntry:
     said = draw(runs())
-    return Row(draw(node_ids), said, draw(st.integers(0, count(said))), draw(u64s))
+    return DigestEntry(draw(node_ids), said, draw(st.integers(0, count(said))), draw(u64s))
 
 
 @st.composite

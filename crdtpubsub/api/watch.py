@@ -12,7 +12,7 @@ from typing import Final, Self
 from crdtpubsub.api.types import Member, member_maker
 from crdtpubsub.api.waits import next_of
 from crdtpubsub.concurrency.waits import pause
-from crdtpubsub.crdt.delta import UNLISTED, Row
+from crdtpubsub.crdt.delta import UNLISTED, MemberRow
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.engine.effects import Cause, Changed
 from crdtpubsub.errors import WouldBlockError
@@ -199,7 +199,7 @@ class WatchReader:
     def _members(
         self,
         owner: NodeId,
-        rows: Iterable[Row],
+        rows: Iterable[MemberRow],
         members: list[Member],
         *,
         down: bool = False,

@@ -11,7 +11,7 @@ from crdtpubsub.crdt.intervals import Runs, intersection, pairs
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
 
-__all__ = ["GAP", "HIDDEN", "PATTERN", "PLAIN", "UNLISTED", "Change", "Delta", "Extra", "Row"]
+__all__ = ["GAP", "HIDDEN", "PATTERN", "PLAIN", "UNLISTED", "Change", "Delta", "Extra", "MemberRow"]
 
 Extra = tuple[int, str, bytes]
 """`(version, queue group, packed metadata)` of a membership."""
@@ -39,7 +39,7 @@ GAP: Final = 4
 PARTS_MAX: Final = 256
 """A node that has run for months leaves gaps of millions, in which nothing is live anywhere."""
 
-Row = tuple[str, str, int, Extra]
+MemberRow = tuple[str, str, int, Extra]
 """`(channel, client id, birth, extra)`: one membership of an owner that is known from context."""
 
 
@@ -118,9 +118,9 @@ class Change:
     """What a write or a merge did to the memberships of one owner. Declarations are not here."""
 
     owner: NodeId
-    joined: list[Row] = field(default_factory=list)
-    removed: list[Row] = field(default_factory=list)
-    updated: list[Row] = field(default_factory=list)
+    joined: list[MemberRow] = field(default_factory=list)
+    removed: list[MemberRow] = field(default_factory=list)
+    updated: list[MemberRow] = field(default_factory=list)
     channels: list[str] = field(default_factory=list)
     """Where others joined, who are not in `joined` since nobody is told: see `MemberSet.told`."""
     births_met: int = 0

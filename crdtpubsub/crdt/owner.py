@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from crdtpubsub.crdt.births import Births
-from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Delta, Extra, Row
+from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Delta, Extra, MemberRow
 from crdtpubsub.crdt.intervals import EMPTY, Runs, contains, count, intersection
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.names import DECLARATION, NodeId
@@ -46,7 +46,7 @@ class Roll:
     def __len__(self) -> int:
         return sum([len(c) - (DECLARATION in c) for c in self._channels.values()])
 
-    def __iter__(self) -> Iterator[Row]:
+    def __iter__(self) -> Iterator[MemberRow]:
         """Its rows, by channel and client id; declarations are left out."""
         extras = self._extras
         for channel in sorted(self._channels):

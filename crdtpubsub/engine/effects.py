@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import StrEnum
 
-from crdtpubsub.crdt.delta import Row as MemberRow
+from crdtpubsub.crdt.delta import MemberRow
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.light import light

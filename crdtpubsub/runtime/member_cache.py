@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.crdt.delta import Row
+from crdtpubsub.crdt.delta import MemberRow
 from crdtpubsub.engine.effects import Changed
 from crdtpubsub.names import NodeId
 
@@ -90,7 +90,7 @@ class MemberCache(Generic[T]):
         if effect.whole:
             self.lost()
             return
-        rows: Iterable[Row]
+        rows: Iterable[MemberRow]
         for rows in (effect.joined, effect.left, effect.updated):
             for channel, client, _, _ in rows:
                 self.touch(channel, effect.owner, client)

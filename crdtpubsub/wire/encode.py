@@ -26,6 +26,7 @@ from crdtpubsub.wire.messages import (
     Chunk,
     Deltas,
     Departed,
+    DigestEntry,
     Echo,
     Fact,
     Facts,
@@ -45,7 +46,6 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Request,
-    Row,
     Rows,
     Seen,
     Sums,
@@ -251,7 +251,7 @@ def _writes(part: Writes) -> tuple[object, ...]:
     return owner, part.top, _u64s(part.written), _u64s(part.removed), _u64s(updates)
 
 
-def _row(row: Row) -> tuple[object, ...]:
+def _row(row: DigestEntry) -> tuple[object, ...]:
     return bytes.fromhex(row.owner), _u64s(row.runs), row.count, row.sum
 
 

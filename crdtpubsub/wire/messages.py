@@ -42,6 +42,7 @@ __all__ = [
     "Counted",
     "Deltas",
     "Departed",
+    "DigestEntry",
     "Echo",
     "Fact",
     "Facts",
@@ -63,7 +64,6 @@ __all__ = [
     "RelayedAck",
     "Reply",
     "Request",
-    "Row",
     "Rows",
     "Seen",
     "Sums",
@@ -241,7 +241,7 @@ class Deltas:
 
 
 @light
-class Row:
+class DigestEntry:
     """One owner in a nutshell: the births seen, and count and sum of what is live."""
 
     owner: NodeId
@@ -260,7 +260,7 @@ class Rows:
 
     scope: str
     root: int
-    rows: tuple[Row, ...] | None
+    rows: tuple[DigestEntry, ...] | None
     reply: bool
     stamp: int = 0  # not 0: please reply with rows even if all is equal
 
@@ -336,7 +336,7 @@ class Follow:
 
     scope: str
     channel: str
-    row: Row  # of the receiver's members in that channel
+    row: DigestEntry  # of the receiver's members in that channel
     groups_only: bool = False
 
 

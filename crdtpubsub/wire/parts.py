@@ -9,9 +9,9 @@ from crdtpubsub.crdt.token import Writes
 from crdtpubsub.wire import fields
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.limits import BIRTH_MAX, U32_MAX, U64_MAX
-from crdtpubsub.wire.messages import Row
+from crdtpubsub.wire.messages import DigestEntry
 
-__all__ = ["read_row", "read_writes"]
+__all__ = ["read_digest_entry", "read_writes"]
 
 
 def read_writes(part: object) -> Writes:
@@ -34,13 +34,13 @@ def read_writes(part: object) -> Writes:
     )
 
 
-def read_row(row: object) -> Row:
+def read_digest_entry(row: object) -> DigestEntry:
     """One owner in a nutshell."""
     if type(row) is not tuple or len(row) != 4:
         bad("row", row)
     owner, packed_runs, live, sum_ = row
     runs = fields.runs(packed_runs)
-    return Row(
+    return DigestEntry(
         fields.node_id(owner),
         runs,
         fields.number("count of live births", live, count(runs)),

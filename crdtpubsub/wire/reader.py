@@ -61,7 +61,7 @@ from crdtpubsub.wire.messages import (
     Taken,
     Welcome,
 )
-from crdtpubsub.wire.parts import read_row, read_writes
+from crdtpubsub.wire.parts import read_digest_entry, read_writes
 
 __all__ = ["reader"]
 
@@ -241,7 +241,9 @@ class _Reader:
         return Rows(
             self._name("scope", scope),
             fields.number("root", root, U64_MAX),
-            None if rows is None else tuple([read_row(row) for row in fields.unchunked(rows)]),
+            None
+            if rows is None
+            else tuple([read_digest_entry(row) for row in fields.unchunked(rows)]),
             fields.flag(reply),
             fields.number("stamp", stamp, U32_MAX),
         )
@@ -274,7 +276,7 @@ class _Reader:
         return Follow(
             self._name("scope", scope),
             self._name("channel", channel),
-            read_row(row),
+            read_digest_entry(row),
             fields.flag(groups_only),
         )
 

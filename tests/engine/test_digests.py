@@ -39,7 +39,7 @@ def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     assert paths["sums_misfit"] == 1
     # A life that claims many is believed, as far as it may jump: to compare them is cheap, too.
     members.merge(members.delta(HER, ()).__class__(HER, (1, 2**62), {}))
-    theirs = msg.Row(HER, members.seen(HER), 1, 1)
+    theirs = msg.DigestEntry(HER, members.seen(HER), 1, 1)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (theirs,), reply=False)
     compared = gossip.compare(rows, HER, [ME, HER], 1.0, gap_free=True)
     (sums,) = compared.messages

@@ -111,7 +111,7 @@ def test_numbers_claimed_in_a_digest_are_skipped_too() -> None:
     """An honest node that believed a false claim repeats it in its digest."""
     node = engine()
     two(node)
-    row = msg.Row(ME, (1, 500), 0, 0)
+    row = msg.DigestEntry(ME, (1, 500), 0, 0)
     node.handle(said(HIM, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=2), 0.2)
     assert node.set_of(DEFAULT_SCOPE).next_birth == 500
 
@@ -248,7 +248,7 @@ def test_an_unknown_writer_is_stored_nowhere() -> None:
     deltas = msg.Deltas(DEFAULT_SCOPE, (Delta(ghost, (1, 9), {"room": {"x": 1}}),))
     live = msg.Live(DEFAULT_SCOPE, ghost, (1, 9), {3: 0})
     sums = msg.Sums(DEFAULT_SCOPE, ghost, (1, 9), (5,))
-    rows = msg.Rows(DEFAULT_SCOPE, 1, (msg.Row(ghost, (1, 9), 1, 1),), reply=True)
+    rows = msg.Rows(DEFAULT_SCOPE, 1, (msg.DigestEntry(ghost, (1, 9), 1, 1),), reply=True)
     pull = msg.Pull(DEFAULT_SCOPE, ghost, (), 1)
     messages: tuple[msg.Message, ...] = (deltas, live, sums, rows, pull)
     for seq, message in enumerate(messages):
@@ -349,7 +349,7 @@ def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
     config = Config(peers_max=40)
     node = Engine(ME, name="me", endpoint=MINE, config=config, rng=random.Random(1), now=0.0)
     met(node, HER, HERS, 1)
-    rows = tuple(msg.Row(NodeId(f"{n + 10:032x}"), (1, 2), 1, 1) for n in range(100))
+    rows = tuple(msg.DigestEntry(NodeId(f"{n + 10:032x}"), (1, 2), 1, 1) for n in range(100))
     node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, rows, reply=True), seq=2), 0.2)
     node.handle(ev.Tick(), 0.9)
     for seq, probe in enumerate(asked(node, msg.ProbeFor)):
@@ -438,7 +438,7 @@ def test_a_flood_of_questions_is_answered_up_to_a_budget(kind: str) -> None:
     questions: dict[str, msg.Message] = {
         "pull": msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 1),
         "sums": msg.Sums(DEFAULT_SCOPE, ME, seen, (1,) * segment_count(seen)),
-        "rows": msg.Rows(DEFAULT_SCOPE, 1, (msg.Row(ME, seen, 0, 1),) * 500, reply=False),
+        "rows": msg.Rows(DEFAULT_SCOPE, 1, (msg.DigestEntry(ME, seen, 0, 1),) * 500, reply=False),
         "live": msg.Live(DEFAULT_SCOPE, ME, seen, dict.fromkeys(range(1, 3001), 0)),
     }
     question = questions[kind]
@@ -482,8 +482,8 @@ def test_repeated_digest_entry_is_compared_once() -> None:
     node = engine()
     two(node)
     crowd(node, 100)
-    lie = msg.Row(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 5, 5)
-    first = msg.Row(HER, (1, 50), 3, 3)
+    lie = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 5, 5)
+    first = msg.DigestEntry(HER, (1, 50), 3, 3)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (lie, first) * 1000, reply=True)
     node.handle(said(HER, rows, seq=2), 0.3)
     assert len(asked(node, msg.Pull)) == 1
@@ -674,7 +674,7 @@ def test_difference_is_found_after_billions_of_skipped_numbers() -> None:
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     node.take()
     ((_, _, birth),) = node.members(DEFAULT_SCOPE, "room")
-    row = msg.Row(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # she has no alice
+    row = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # she has no alice
     for seq, now in ((3, 0.4), (4, 1.6)):  # hearsay is acted on when it is said again
         node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
     (sums,) = asked(node, msg.Sums)

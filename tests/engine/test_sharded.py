@@ -42,7 +42,7 @@ def acquainted() -> Engine:
     node.handle(ev.FollowChannel(CHAT, "room"), 0.2)
     listed = Delta(HER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
     node.handle(said(HER, msg.Members(SECOND, "room", listed), seq=3), 0.2)
-    asked = msg.Follow(SECOND, "room", msg.Row(ME, (), 0, 0))
+    asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
     node.handle(said(HER, asked, seq=4), 0.2)
     node.handle(ev.Tick(), 0.3)
     node.take()
@@ -144,7 +144,7 @@ def test_lies_about_marks_change_nothing_of_others() -> None:
     before = len(state(node).interests.table)
     wrong = (
         msg.Marks(CHAT, 0, 9, b""),
-        msg.Follow(CHAT, "room", msg.Row(ME, (), 0, 0)),
+        msg.Follow(CHAT, "room", msg.DigestEntry(ME, (), 0, 0)),
         msg.Members(CHAT, "room", Delta(HER, (1, 9), {})),
         msg.Members(SECOND, "room", Delta(ME, (1, 9), {})),
         msg.Members(SECOND, "unknown", Delta(HER, (1, 9), {"unknown": {"x": 1}})),

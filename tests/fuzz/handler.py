@@ -351,7 +351,7 @@ class Attacker:
 
     def bend(self, value: Any) -> Any:
         """The same message about this node's own affairs."""
-        if isinstance(value, msg.Row):
+        if isinstance(value, msg.DigestEntry):
             return replace(value, owner=self.bent_node_id(), runs=self.bent_runs(), count=1)
         if isinstance(value, msg.Live):
             runs = self.bent_runs()

@@ -26,7 +26,7 @@ from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World, run_world
 from crdtpubsub.sim.checks import Checks
-from crdtpubsub.wire.messages import Accuse, Deltas, Fact, Live, Message, Row
+from crdtpubsub.wire.messages import Accuse, Deltas, DigestEntry, Fact, Live, Message
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -152,7 +152,7 @@ def birth_reused(patch: pytest.MonkeyPatch) -> None:
 def digest_without_the_sum(patch: pytest.MonkeyPatch) -> None:
     plain = AntiEntropy.row
 
-    def row(self: AntiEntropy, owner: NodeId) -> Row:
+    def row(self: AntiEntropy, owner: NodeId) -> DigestEntry:
         return replace(plain(self, owner), count=0, sum=0)
 
     patch.setattr(AntiEntropy, "row", row)

@@ -22,7 +22,7 @@ from crdtpubsub.wire.codec import (
     frame,
 )
 from crdtpubsub.wire.decode import Bodies
-from crdtpubsub.wire.messages import Echo, Fact, Facts, Frame, Header, Row
+from crdtpubsub.wire.messages import DigestEntry, Echo, Fact, Facts, Frame, Header
 from tests.strategies import frames
 
 CLUSTER = cluster_tag("test")
@@ -92,7 +92,7 @@ def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -
 
 
 def test_light_classes_compare_and_hash_by_their_fields() -> None:
-    row = Row(A, (1, 4), 2, 77)
-    assert row == Row(A, (1, 4), 2, 77) != Row(A, (1, 4), 2, 78)
-    assert hash(row) == hash(Row(A, (1, 4), 2, 77))
+    row = DigestEntry(A, (1, 4), 2, 77)
+    assert row == DigestEntry(A, (1, 4), 2, 77) != DigestEntry(A, (1, 4), 2, 78)
+    assert hash(row) == hash(DigestEntry(A, (1, 4), 2, 77))
     assert not hasattr(Delta(A, (), {}), "__dict__")

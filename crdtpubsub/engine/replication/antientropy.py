@@ -28,7 +28,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Deltas, Live, Message, Pull, Row, Rows, Sums
+from crdtpubsub.wire.messages import Deltas, DigestEntry, Live, Message, Pull, Rows, Sums
 
 __all__ = ["SEGMENT_BIRTHS", "AntiEntropy", "Compared", "segments"]
 
@@ -119,8 +119,11 @@ class AntiEntropy:
         # owner -> (what differed, when it was first seen): hearsay waits for a second look
         self._differences: dict[NodeId, tuple[object, float]] = {}
         self._stubborn: dict[NodeId, int] = {}
-        self._rows: dict[NodeId, Row] = {}  # as they were last said
-        self._rooted: tuple[list[Row], int] = ([], int.from_bytes(blake2b(digest_size=8).digest()))
+        self._rows: dict[NodeId, DigestEntry] = {}  # as they were last said
+        self._rooted: tuple[list[DigestEntry], int] = (
+            [],
+            int.from_bytes(blake2b(digest_size=8).digest()),
+        )
         self.differing: dict[NodeId, deque[tuple[NodeId, Runs]]] = {}  # peer -> owner, segment
         # down owner -> peers that have not yet said that they agree about it
         self._dirty: dict[NodeId, set[NodeId]] = {}
@@ -190,12 +193,12 @@ class AntiEntropy:
 
     # ---------------------------------------------------------------- rows
 
-    def row(self, owner: NodeId) -> Row:
+    def row(self, owner: NodeId) -> DigestEntry:
         """One owner in a nutshell."""
         runs, count, total = self.members.tally(owner)
         row = self._rows.get(owner)
         if row is None or row.runs != runs or row.count != count or row.sum != total:
-            row = self._rows[owner] = Row(owner, runs, count, total)
+            row = self._rows[owner] = DigestEntry(owner, runs, count, total)
         return row
 
     def root(self, covered: Sequence[NodeId]) -> int:
@@ -273,7 +276,7 @@ class AntiEntropy:
         return Compared(tuple(messages), tuple(strangers), equal, claimed)
 
     def _difference(
-        self, mine: Row, row: Row, sender: NodeId, now: float, *, first_hand: bool
+        self, mine: DigestEntry, row: DigestEntry, sender: NodeId, now: float, *, first_hand: bool
     ) -> list[Message]:
         owner = row.owner
         missing = EMPTY if owner == self.members.me else difference(row.runs, mine.runs)

@@ -13,7 +13,7 @@ from crdtpubsub.crdt.followed import Followed, narrowed, parts_of, tally_of
 from crdtpubsub.crdt.intervals import EMPTY, Runs, top, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Follow, Members, Row
+from crdtpubsub.wire.messages import DigestEntry, Follow, Members
 
 __all__ = ["FOLLOWED_S", "REPEAT_S", "Followers", "Follows"]
 
@@ -164,11 +164,11 @@ class Follows:
             due = min(due, ask_at)
         self._put(channel, due)
 
-    def _row(self, channel: str, owner: NodeId) -> Row:
+    def _row(self, channel: str, owner: NodeId) -> DigestEntry:
         """Return what is known without a gap: the owner goes on from there."""
         known = self._members.known(channel, owner)
         runs = known[:2] if known[:1] == (1,) else EMPTY
-        return Row(owner, runs, *tally_of(self._members.hold(owner), channel, top(runs)))
+        return DigestEntry(owner, runs, *tally_of(self._members.hold(owner), channel, top(runs)))
 
     def _put(self, channel: str, at: float) -> None:
         if self._due.get(channel) != at:

@@ -29,7 +29,7 @@ from crdtpubsub.engine.sharding.interests import Interests, Told
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Follow, Marks, Members, Message, Pull, Row, Rows
+from crdtpubsub.wire.messages import DigestEntry, Follow, Marks, Members, Message, Pull, Rows
 
 __all__ = ["ShardedState", "marks_scope"]
 
@@ -395,20 +395,20 @@ class ShardedState(ScopeState):
 
     # ---------------------------------------------------------------- comparing
 
-    def _row(self) -> Row:
+    def _row(self) -> DigestEntry:
         marks = self.marks
-        return Row(self.members.me, (1, marks.version + 1), len(marks), marks.sum & _U64)
+        return DigestEntry(self.members.me, (1, marks.version + 1), len(marks), marks.sum & _U64)
 
-    def _row_of(self, peer: NodeId) -> Row:
+    def _row_of(self, peer: NodeId) -> DigestEntry:
         told = self.interests.peers.get(peer, Told())
         runs: Runs = (1, told.version + 1) if told.version else EMPTY
-        return Row(peer, runs, told.count, told.sum & _U64)
+        return DigestEntry(peer, runs, told.count, told.sum & _U64)
 
     def _root(self, peer: NodeId) -> int:
         text = " ".join([f"{r.runs} {r.count} {r.sum}" for r in self._both(peer)])
         return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
 
-    def _both(self, peer: NodeId) -> Sequence[Row]:
+    def _both(self, peer: NodeId) -> Sequence[DigestEntry]:
         return sorted((self._row(), self._row_of(peer)), key=lambda row: row.owner)
 
     def say_versions(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
