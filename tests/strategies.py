@@ -22,7 +22,6 @@ from crdtpubsub.wire.messages import (
     Departed,
     DigestEntry,
     Echo,
-    Fact,
     Facts,
     Follow,
     Frame,
@@ -34,6 +33,7 @@ from crdtpubsub.wire.messages import (
     Marks,
     Members,
     Message,
+    NodeInfo,
     Opinion,
     Probe,
     ProbeFor,
@@ -53,9 +53,9 @@ from crdtpubsub.wire.messages import (
 
 __all__ = [
     "deltas",
-    "facts",
     "frames",
     "headers",
+    "infos",
     "messages",
     "messages_by_kind",
     "names",
@@ -119,8 +119,8 @@ def deltas(draw: st.DrawFn) -> Delta:
     return Delta(draw(node_ids), said, entries, told)
 
 
-facts = st.builds(
-    Fact,
+infos = st.builds(
+    NodeInfo,
     node=node_ids,
     name=names,
     endpoint=st.one_of(
@@ -130,7 +130,7 @@ facts = st.builds(
     incarnation=u32s,
     scopes=st.sets(names, max_size=4).map(lambda scopes: tuple(sorted(scopes))),
 )
-_facts = st.lists(facts, max_size=3).map(tuple)
+_infos = st.lists(infos, max_size=3).map(tuple)
 
 
 @st.composite
@@ -176,17 +176,17 @@ def _members(draw: st.DrawFn) -> Members:
 
 
 messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
-    Hello: st.builds(Hello, facts, u64s, u64s),
-    Welcome: st.builds(Welcome, u64s, u64s, facts, _facts),
+    Hello: st.builds(Hello, infos, u64s, u64s),
+    Welcome: st.builds(Welcome, u64s, u64s, infos, _infos),
     Echo: st.builds(Echo, u64s),
     Goodbye: st.builds(Goodbye),
-    Probe: st.builds(Probe, u64s, _facts),
-    Ack: st.builds(Ack, u64s, facts),
+    Probe: st.builds(Probe, u64s, _infos),
+    Ack: st.builds(Ack, u64s, infos),
     ProbeFor: st.builds(
         ProbeFor, u64s, node_ids, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)
     ),
-    RelayedAck: st.builds(RelayedAck, u64s, node_ids, st.none() | facts, st.booleans()),
-    Facts: st.builds(Facts, _facts),
+    RelayedAck: st.builds(RelayedAck, u64s, node_ids, st.none() | infos, st.booleans()),
+    Facts: st.builds(Facts, _infos),
     Taken: st.builds(Taken, u32s, u64s),
     Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
     Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),

@@ -199,7 +199,7 @@ class Node(Overlay):
 
         It changes if the machine gets another address.
         """
-        return self._runtime.core.engine.fact.endpoint if self._runtime.endpoint else ""
+        return self._runtime.core.engine.info.endpoint if self._runtime.endpoint else ""
 
     async def start(self) -> Self:
         """Start the node, and return when other nodes can connect to it.

@@ -196,7 +196,7 @@ class Presence:
 
         def skipped() -> tuple[Peer, ...]:
             with runtime.core.lock:
-                scopes = {p.node: p.fact.scopes for p in engine.peers() if p.up and not p.linked}
+                scopes = {p.node: p.info.scopes for p in engine.peers() if p.up and not p.linked}
             shared = [
                 node_id for node_id, some in scopes.items() if not stamps.keys().isdisjoint(some)
             ]

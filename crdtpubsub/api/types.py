@@ -350,7 +350,7 @@ class Views:
         with self._runtime.core.lock:
             known = engine.peers()
             found = [Peer(p.node, p.name, p.endpoint, str(p.state), p.linked) for p in known]
-            named = {fact.node: fact for fact in engine.unmet(monotonic())}
+            named = {info.node: info for info in engine.unmet(monotonic())}
         for peer in known:
             named.pop(peer.node, None)
         found += [Peer(f.node, f.name, f.endpoint, "suspect", False) for f in named.values()]

@@ -33,7 +33,7 @@ from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Goodbye, Message
+from crdtpubsub.wire.messages import ANYBODY, Frame, Goodbye, Message, NodeInfo
 
 __all__ = ["Engine", "MemberKey"]
 
@@ -74,8 +74,8 @@ class Engine:
         self.me = node
         self.config = config or Config()
         self._now = now
-        fact = Fact(node, name, endpoint, 0, (DEFAULT_SCOPE,))
-        self._replication = Replication(fact, seeds, self.config, rng, now)
+        info = NodeInfo(node, name, endpoint, 0, (DEFAULT_SCOPE,))
+        self._replication = Replication(info, seeds, self.config, rng, now)
         self._knowing = SeenTokens(self._replication)
         self._cluster = self._replication.cluster
         self._introduction = Introduction(self._cluster, now)
@@ -443,7 +443,7 @@ class Engine:
             case msg.Taken():
                 live.on_taken(message, sender, now)
             case msg.Facts():
-                self._facts(message, sender, now)
+                self._infos(message, sender, now)
             case msg.Chunk():
                 self.counters["chunk_alone"] += 1  # the driver hands in what they make up
             case msg.Publication():
@@ -474,15 +474,15 @@ class Engine:
         elif not self._replication.deliver(message, sender, now, late=False):
             self.answered(sender, message.counter, took=0, full=0)
 
-    def _facts(self, facts: msg.Facts, sender: NodeId, now: float) -> None:
-        for fact in facts.facts:
+    def _infos(self, infos: msg.Facts, sender: NodeId, now: float) -> None:
+        for info in infos.infos:
             peer = self._cluster.peers.get(sender)
-            if fact.node == sender and peer is not None:
-                self._cluster.learn(peer, fact, now)
+            if info.node == sender and peer is not None:
+                self._cluster.learn(peer, info, now)
                 if peer.up:
                     self._liveness.probe(peer, now)
             else:
-                self._cluster.learn_indirectly(fact, fact.node, sender, now)
+                self._cluster.learn_indirectly(info, info.node, sender, now)
 
     # ---------------------------------------------------------------- links and life
 
@@ -513,7 +513,7 @@ class Engine:
         self._answering.tick()
 
     @property
-    def fact(self) -> Fact:
+    def info(self) -> NodeInfo:
         """What this life says of itself."""
         return self._cluster.me
 
@@ -565,11 +565,11 @@ class Engine:
         """Return the endpoints that are dialled, and where nobody has answered or refused yet."""
         return self._cluster.awaited()
 
-    def unmet(self, now: float) -> tuple[Fact, ...]:
+    def unmet(self, now: float) -> tuple[NodeInfo, ...]:
         """Return the nodes that others name, and that have not answered here for a while."""
         named = self._cluster.candidates.values()
         silent = [c for c in named if not c.refused and (c.silences or now >= c.probe_at)]
-        return tuple([c.fact for c in silent if c.fact is not None])
+        return tuple([c.info for c in silent if c.info is not None])
 
     def peers(self) -> tuple[Peer, ...]:
         """Every other life held, sorted by id. Live objects: copy what you keep."""

@@ -81,7 +81,7 @@ class Core:
         )
         self.exits_owed: Sequence[tuple[ExitDue, int]] = ()  # by the write under way, see `recover`
         self.config = config
-        self.name = engine.fact.name
+        self.name = engine.info.name
         sender.sent.on_loss = self._lost
         sender.sent.on_limit = self.limit
         self.performer: Performer  # set by `Runtime`

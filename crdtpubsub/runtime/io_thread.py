@@ -150,7 +150,7 @@ class IOThread:
     def _look_for_seeds(self, now: float) -> None:
         if (seeds := self.place.look(self.core, now)) is not None:
             self._handle(ev.SeedsChanged(seeds))
-        if self.place.endpoint != self.core.engine.fact.endpoint:
+        if self.place.endpoint != self.core.engine.info.endpoint:
             self._handle(ev.EndpointChanged(self.place.endpoint))
 
     def _remove_overflowed(self) -> None:

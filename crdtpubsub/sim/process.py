@@ -324,7 +324,7 @@ class Process:
                 writes.append(message.owner)
             elif isinstance(message, _ANSWERS):
                 self.answered.add(arrived.header.sender)
-            elif isinstance(message, RelayedAck) and message.fact is not None:
+            elif isinstance(message, RelayedAck) and message.info is not None:
                 self.answered.add(message.target)
         return writes
 

@@ -69,7 +69,7 @@ def advertised_by_stranger(data: bytes) -> str:
     except Exception:  # noqa: BLE001 - the one door: total, whatever came
         return ""
     first = messages[0] if messages else None
-    return first.fact.endpoint if isinstance(first, Hello | Welcome) else ""
+    return first.info.endpoint if isinstance(first, Hello | Welcome) else ""
 
 
 class Decoder:

@@ -28,7 +28,6 @@ from crdtpubsub.wire.messages import (
     Departed,
     DigestEntry,
     Echo,
-    Fact,
     Facts,
     Follow,
     Goodbye,
@@ -38,6 +37,7 @@ from crdtpubsub.wire.messages import (
     Marks,
     Members,
     Message,
+    NodeInfo,
     Probe,
     ProbeFor,
     Publication,
@@ -151,25 +151,25 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.PUBLICATIONS, scope, channel, payloads
         case Deltas(scope, deltas, answers, more):
             return Kind.DELTAS, scope, _chunks([_delta(d) for d in deltas]), answers, more
-        case Hello(fact, nonce, capabilities):
-            return Kind.HELLO, _fact(fact), nonce, capabilities
-        case Welcome(echo, nonce, fact, known):
-            return Kind.WELCOME, echo, nonce, _fact(fact), _facts(known)
+        case Hello(info, nonce, capabilities):
+            return Kind.HELLO, _info(info), nonce, capabilities
+        case Welcome(echo, nonce, info, known):
+            return Kind.WELCOME, echo, nonce, _info(info), _infos(known)
         case Echo(echo):
             return Kind.ECHO, echo
         case Goodbye():
             return (Kind.GOODBYE,)
-        case Probe(nonce, facts):
-            return Kind.PROBE, nonce, _facts(facts)
-        case Ack(nonce, fact):
-            return Kind.ACK, nonce, _fact(fact)
+        case Probe(nonce, infos):
+            return Kind.PROBE, nonce, _infos(infos)
+        case Ack(nonce, info):
+            return Kind.ACK, nonce, _info(info)
         case ProbeFor(nonce, target, through):
             return Kind.PROBE_FOR, nonce, bytes.fromhex(target), bytes.fromhex("".join(through))
         case RelayedAck(nonce, target, maybe, refused):
-            said = None if maybe is None else _fact(maybe)
+            said = None if maybe is None else _info(maybe)
             return Kind.RELAYED_ACK, nonce, bytes.fromhex(target), said, refused
-        case Facts(facts):
-            return Kind.FACTS, _facts(facts)
+        case Facts(infos):
+            return Kind.FACTS, _infos(infos)
         case Accuse(target, incarnation, opinion):
             return Kind.ACCUSE, bytes.fromhex(target), incarnation, opinion
         case Departed(nodes):
@@ -229,12 +229,12 @@ def _record(message: Message) -> tuple[object, ...]:
             assert_never(message)
 
 
-def _fact(fact: Fact) -> tuple[object, ...]:
-    return bytes.fromhex(fact.node), fact.name, fact.endpoint, fact.incarnation, fact.scopes
+def _info(info: NodeInfo) -> tuple[object, ...]:
+    return bytes.fromhex(info.node), info.name, info.endpoint, info.incarnation, info.scopes
 
 
-def _facts(facts: tuple[Fact, ...]) -> list[Sequence[object]]:
-    return _chunks([_fact(fact) for fact in facts])
+def _infos(infos: tuple[NodeInfo, ...]) -> list[Sequence[object]]:
+    return _chunks([_info(info) for info in infos])
 
 
 def _delta(delta: Delta) -> tuple[object, ...]:

@@ -44,7 +44,6 @@ __all__ = [
     "Departed",
     "DigestEntry",
     "Echo",
-    "Fact",
     "Facts",
     "Follow",
     "Frame",
@@ -56,6 +55,7 @@ __all__ = [
     "Marks",
     "Members",
     "Message",
+    "NodeInfo",
     "Opinion",
     "Probe",
     "ProbeFor",
@@ -95,7 +95,7 @@ class Header:
 
 
 @light
-class Fact:
+class NodeInfo:
     """What a life says of itself. Of two, the one with the higher incarnation holds."""
 
     node: NodeId
@@ -120,7 +120,7 @@ class Opinion(IntEnum):
 class Hello:
     """Here I am; if you hear me, answer to the endpoint in my fact. First on every connection."""
 
-    fact: Fact
+    info: NodeInfo
     nonce: int
     capabilities: int = 0  # a set of bits: what its sender understands beyond the first release
 
@@ -131,8 +131,8 @@ class Welcome:
 
     echo: int
     nonce: int
-    fact: Fact
-    known: tuple[Fact, ...] = ()
+    info: NodeInfo
+    known: tuple[NodeInfo, ...] = ()
 
 
 @light
@@ -155,7 +155,7 @@ class Probe:
     """Are you there?"""
 
     nonce: int
-    facts: tuple[Fact, ...] = ()
+    infos: tuple[NodeInfo, ...] = ()
 
 
 @light
@@ -163,7 +163,7 @@ class Ack:
     """Yes: the nonce of your probe back, and my own fact."""
 
     nonce: int
-    fact: Fact
+    info: NodeInfo
 
 
 @light
@@ -183,13 +183,13 @@ class ProbeFor:
 class RelayedAck:
     """What came of a `ProbeFor`.
 
-    `fact` is the target's own if it answered me, None if it did not in time; `refused` says
+    `info` is the target's own if it answered me, None if it did not in time; `refused` says
     that its endpoint refused a connection of mine just now.
     """
 
     nonce: int
     target: NodeId
-    fact: Fact | None
+    info: NodeInfo | None
     refused: bool = False
 
 
@@ -197,7 +197,7 @@ class RelayedAck:
 class Facts:
     """Lives I hold alive, as they described themselves. Hearsay: it makes candidates, no peers."""
 
-    facts: tuple[Fact, ...]
+    infos: tuple[NodeInfo, ...]
 
 
 @light

@@ -37,7 +37,6 @@ from crdtpubsub.wire.messages import (
     Deltas,
     Departed,
     Echo,
-    Fact,
     Facts,
     Follow,
     Goodbye,
@@ -47,6 +46,7 @@ from crdtpubsub.wire.messages import (
     Marks,
     Members,
     Message,
+    NodeInfo,
     Opinion,
     Probe,
     ProbeFor,
@@ -177,15 +177,15 @@ class _Reader:
         )
 
     def hello(self, record: tuple[Any, ...]) -> Hello:
-        _, fact, nonce, capabilities = record
+        _, info, nonce, capabilities = record
         return Hello(
-            self._fact(fact), fields.nonce(nonce), fields.number("set", capabilities, U64_MAX)
+            self._info(info), fields.nonce(nonce), fields.number("set", capabilities, U64_MAX)
         )
 
     def welcome(self, record: tuple[Any, ...]) -> Welcome:
-        _, echo, nonce, fact, known = record
+        _, echo, nonce, info, known = record
         return Welcome(
-            fields.nonce(echo), fields.nonce(nonce), self._fact(fact), self._facts(known)
+            fields.nonce(echo), fields.nonce(nonce), self._info(info), self._infos(known)
         )
 
     def echo(self, record: tuple[Any, ...]) -> Echo:
@@ -195,22 +195,22 @@ class _Reader:
         return Goodbye()
 
     def probe(self, record: tuple[Any, ...]) -> Probe:
-        return Probe(fields.nonce(record[1]), self._facts(record[2]))
+        return Probe(fields.nonce(record[1]), self._infos(record[2]))
 
     def ack(self, record: tuple[Any, ...]) -> Ack:
-        return Ack(fields.nonce(record[1]), self._fact(record[2]))
+        return Ack(fields.nonce(record[1]), self._info(record[2]))
 
     def probe_for(self, record: tuple[Any, ...]) -> ProbeFor:
         _, nonce, target, through = record
         return ProbeFor(fields.nonce(nonce), fields.node_id(target), fields.node_ids(through))
 
     def relayed_ack(self, record: tuple[Any, ...]) -> RelayedAck:
-        _, nonce, target, fact, refused = record
-        said = None if fact is None else self._fact(fact)
+        _, nonce, target, info, refused = record
+        said = None if info is None else self._info(info)
         return RelayedAck(fields.nonce(nonce), fields.node_id(target), said, fields.flag(refused))
 
-    def facts(self, record: tuple[Any, ...]) -> Facts:
-        return Facts(self._facts(record[1]))
+    def infos(self, record: tuple[Any, ...]) -> Facts:
+        return Facts(self._infos(record[1]))
 
     def taken(self, record: tuple[Any, ...]) -> Taken:
         _, link, seq = record
@@ -346,19 +346,19 @@ class _Reader:
         self._names[value] = known
         return known
 
-    def _fact(self, fact: object) -> Fact:
-        if type(fact) is not tuple or len(fact) != 5:
-            bad("fact", fact)
-        node, name, endpoint, incarnation, scopes = fact
+    def _info(self, info: object) -> NodeInfo:
+        if type(info) is not tuple or len(info) != 5:
+            bad("info", info)
+        node, name, endpoint, incarnation, scopes = info
         if type(scopes) is not tuple or len(scopes) > SCOPES_MAX:
             bad("tuple of scopes", scopes)
         if len(scopes) <= _FEW_SCOPES:  # the same lives are named again and again
-            return _known_fact(node, name, endpoint, incarnation, scopes)
-        return self.read_fact(node, name, endpoint, incarnation, scopes)
+            return _known_info(node, name, endpoint, incarnation, scopes)
+        return self.read_info(node, name, endpoint, incarnation, scopes)
 
-    def read_fact(
+    def read_info(
         self, node: object, name: object, endpoint: object, incarnation: object, scopes: Any
-    ) -> Fact:
+    ) -> NodeInfo:
         if type(endpoint) is not str or not endpoint.isprintable():
             bad("endpoint", endpoint)
         if not 0 < len(endpoint.encode()) <= ENDPOINT_BYTES_MAX:
@@ -366,7 +366,7 @@ class _Reader:
         named = tuple([self._name("scope", scope) for scope in scopes])
         if any(a >= b for a, b in pairwise(named)):
             refuse("scopes are not sorted, or not unique")
-        return Fact(
+        return NodeInfo(
             fields.node_id(node),
             self._name("name of a node", name),
             endpoint,
@@ -374,8 +374,8 @@ class _Reader:
             named,
         )
 
-    def _facts(self, facts: object) -> tuple[Fact, ...]:
-        return tuple([self._fact(fact) for fact in fields.unchunked(facts)])
+    def _infos(self, infos: object) -> tuple[NodeInfo, ...]:
+        return tuple([self._info(info) for info in fields.unchunked(infos)])
 
     def _delta(self, delta: object) -> Delta:
         if type(delta) is not tuple or len(delta) != 4:
@@ -420,10 +420,10 @@ class _Reader:
 
 
 @lru_cache(maxsize=1024, typed=True)  # typed: True and 1.0 are no incarnation, though equal to 1
-def _known_fact(
+def _known_info(
     node: object, name: object, endpoint: object, incarnation: object, scopes: tuple[object, ...]
-) -> Fact:
-    return _Reader().read_fact(node, name, endpoint, incarnation, scopes)
+) -> NodeInfo:
+    return _Reader().read_info(node, name, endpoint, incarnation, scopes)
 
 
 _READERS: Final[dict[int, tuple[int, Callable[[_Reader, tuple[Any, ...]], Message]]]] = {
@@ -435,7 +435,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[_Reader, tuple[Any, ...]], Messag
     int(Kind.ACK): (3, _Reader.ack),
     int(Kind.PROBE_FOR): (4, _Reader.probe_for),
     int(Kind.RELAYED_ACK): (5, _Reader.relayed_ack),
-    int(Kind.FACTS): (2, _Reader.facts),
+    int(Kind.FACTS): (2, _Reader.infos),
     int(Kind.ACCUSE): (4, _Reader.accuse),
     int(Kind.DEPARTED): (2, _Reader.departed),
     int(Kind.DELTAS): (5, _Reader.deltas),

@@ -80,11 +80,11 @@ class Turns:
         )
         self.loop = self.runtime._introduce(cast("Any", self), "tcp://127.0.0.1:1")
         self._seq = 0
-        self.fact = msg.Fact(HER, "her", HERS, 0, (DEFAULT_SCOPE,))
-        self.turn(self.said(msg.Hello(self.fact, 7), to=msg.ANYBODY))
+        self.info = msg.NodeInfo(HER, "her", HERS, 0, (DEFAULT_SCOPE,))
+        self.turn(self.said(msg.Hello(self.info, 7), to=msg.ANYBODY))
         self.turn(Connected(HERS))
         (hello,) = [m for m in self.sent if isinstance(m, msg.Hello)]
-        self.turn(self.said(msg.Welcome(hello.nonce, 8, self.fact, ())))
+        self.turn(self.said(msg.Welcome(hello.nonce, 8, self.info, ())))
         self.turn()
         assert self.runtime.core.engine.peers()[0].linked
         her = MemberSet(HER)
@@ -167,7 +167,7 @@ def test_answer_received_during_a_stall_is_read_before_the_clock(
         here.turn()
     clock[0] += 1.5
     monkeypatch.setattr(loop, "TURN_S", 0.0)
-    here.turn(here.said(*here.much), here.said(msg.Ack(probes[0].nonce, here.fact)))
+    here.turn(here.said(*here.much), here.said(msg.Ack(probes[0].nonce, here.info)))
     assert here.left()
     while here.left():
         here.turn()

@@ -23,7 +23,7 @@ from crdtpubsub.transport.zmq import ZmqTransport
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import Encoder, chunk, cluster_tag, frame
 from crdtpubsub.wire.limits import ANSWERS_MAX
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Header
+from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.api.helpers import WAIT_S, nodes, story, until
 from tests.internals import answering_of, cluster_of, core_of, engine_of
 
@@ -37,9 +37,9 @@ def node_id(number: int) -> NodeId:
     return NodeId(f"{number + 1000:032x}")
 
 
-def fact_of(number: int) -> Fact:
+def info_of(number: int) -> NodeInfo:
     """Of a process that does not exist."""
-    return Fact(node_id(number), "n", f"ipc:///nowhere/{number}", 0, (DEFAULT_SCOPE,))
+    return NodeInfo(node_id(number), "n", f"ipc:///nowhere/{number}", 0, (DEFAULT_SCOPE,))
 
 
 def hears(node: Node, by: NodeId, *said: msg.Message, to: NodeId | None = None) -> None:
@@ -84,7 +84,7 @@ async def assemblies_dropped(here: Node, there: Node) -> str:
 
 
 async def candidates_refused(here: Node, there: Node) -> str:
-    hears(here, there.id, msg.Facts(tuple(fact_of(n) for n in range(5))))
+    hears(here, there.id, msg.Facts(tuple(info_of(n) for n in range(5))))
     return there.id
 
 
@@ -114,8 +114,8 @@ async def confirmed_full(here: Node, there: Node) -> str:
 async def dials_refused(here: Node, there: Node) -> str:
     # Of a process; `tests/net/test_open_files.py` has one that may open few.
     setattr(transport_of(here), "links_max", 0)  # noqa: B010
-    hears(here, node_id(1), msg.Hello(fact_of(1), 7), to=ANYBODY)
-    return fact_of(1).endpoint
+    hears(here, node_id(1), msg.Hello(info_of(1), 7), to=ANYBODY)
+    return info_of(1).endpoint
 
 
 async def dropped_gossip(here: Node, there: Node) -> str:
@@ -135,7 +135,7 @@ outboxes_full = dropped_gossip  # as one outbox may hold 16 MiB, and all togethe
 
 async def dropped_urgent(here: Node, there: Node) -> str:
     core = core_of(here)
-    record = core.sender.encoder.message(msg.Ack(1, engine_of(here).fact))
+    record = core.sender.encoder.message(msg.Ack(1, engine_of(here).info))
     with core.lock:
         for _ in range(URGENT_MAX + 1):
             core.sender.put_urgent(there.endpoint, record)
@@ -190,7 +190,7 @@ async def owner_full(here: Node, there: Node) -> str:
 async def peers_full(here: Node, there: Node) -> str:
     core = core_of(here)
     with core.lock:
-        cluster_of(core.engine).verified(fact_of(1), monotonic())
+        cluster_of(core.engine).verified(info_of(1), monotonic())
         core.perform()
     return node_id(1)
 
@@ -215,7 +215,7 @@ async def scope_large(here: Node, there: Node) -> str:
 
 async def strangers_refused(here: Node, there: Node) -> str:
     for n in range(5):
-        hears(here, node_id(n), msg.Hello(fact_of(n), 7), to=ANYBODY)
+        hears(here, node_id(n), msg.Hello(info_of(n), 7), to=ANYBODY)
     return node_id(4)
 
 

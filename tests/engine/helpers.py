@@ -9,7 +9,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Header
+from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 
 ME, HER, HIM = (NodeId(f"{number:032x}") for number in (1, 2, 3))
 MINE, HERS = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
@@ -30,8 +30,8 @@ def said(
     return ev.Received(Frame(Header(b"", by, to, link, seq, published), messages), 100)
 
 
-def fact_of(node_id: NodeId, endpoint: str) -> Fact:
-    return Fact(node_id, "peer", endpoint, 0, (DEFAULT_SCOPE,))
+def info_of(node_id: NodeId, endpoint: str) -> NodeInfo:
+    return NodeInfo(node_id, "peer", endpoint, 0, (DEFAULT_SCOPE,))
 
 
 def nonce_on(node: Engine, endpoint: str) -> int:
@@ -43,7 +43,7 @@ def nonce_on(node: Engine, endpoint: str) -> int:
 
 def linked(node: Engine, now: float = 0.1) -> None:
     """Connect both ways with the peer HER, whose next frame is number 2 on link 1."""
-    her = fact_of(HER, HERS)
+    her = info_of(HER, HERS)
     node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(HERS, 1), now)
     welcome = msg.Welcome(nonce_on(node, HERS), 8, her, ())

@@ -16,7 +16,7 @@ from crdtpubsub.engine.membership.introduction import MINE_MAX
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import FRAME_BYTES_MAX, Encoder
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Header
+from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.internals import cluster_of
 
 ME = NodeId(f"{1:032x}")
@@ -46,15 +46,15 @@ def said(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> 
     return ev.Received(Frame(Header(b"", by, to, 1, seq, 0), (message,)), 100)
 
 
-def fact_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> Fact:
+def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> NodeInfo:
     names = (DEFAULT_SCOPE, *[f"{n:02}".ljust(255, "s") for n in range(scopes - 1)])
-    return Fact(node_id(number), "n" * 255, endpoint or at(number), 0, tuple(sorted(names)))
+    return NodeInfo(node_id(number), "n" * 255, endpoint or at(number), 0, tuple(sorted(names)))
 
 
-def meet(node: Engine, number: int, now: float, fact: Fact | None = None) -> bool:
+def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) -> bool:
     """That life says HELLO, is dialled, and proves that it heard; whether it is held then."""
-    fact = fact or fact_of(number)
-    node.handle(said(fact.node, msg.Hello(fact_of(number), 7), to=ANYBODY), now)
+    info = info or info_of(number)
+    node.handle(said(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(at(number), number + 1), now)
     hellos = [
         effect.message
@@ -64,8 +64,8 @@ def meet(node: Engine, number: int, now: float, fact: Fact | None = None) -> boo
         and isinstance(effect.message, msg.Hello)
     ]
     for hello in hellos[-1:]:
-        node.handle(said(fact.node, msg.Welcome(hello.nonce, 8, fact, ()), seq=1), now)
-    return fact.node in [peer.node for peer in node.peers()]
+        node.handle(said(info.node, msg.Welcome(hello.nonce, 8, info, ()), seq=1), now)
+    return info.node in [peer.node for peer in node.peers()]
 
 
 def test_nodes_of_one_host_are_limited_to_peers_max() -> None:
@@ -106,7 +106,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     assert all(meet(node, number, now=0.1) for number in range(3))
     down(node, 1, 1.0)
     down(node, 0, 20.0)
-    node.handle(said(node_id(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 40.0)
+    node.handle(said(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
     assert ef.Connect(at(7)) in node.take()
     assert node.handle(ev.LinkFailed(at(7)), 40.0)  # says the driver
     assert ef.Disconnect(at(1)) in node.take()  # down the longest
@@ -118,7 +118,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
 def test_link_without_free_files_waits_for_the_next_dead_peer() -> None:
     node = engine()
     assert meet(node, 1, now=0.1)
-    node.handle(said(node_id(7), msg.Hello(fact_of(7), 7), to=ANYBODY), 0.2)
+    node.handle(said(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 0.2)
     assert not node.handle(ev.LinkFailed(at(7)), 0.2)
     node.take()
     down(node, 1, 0.3)
@@ -131,7 +131,7 @@ def test_addresses_that_lead_elsewhere_are_not_collected() -> None:
     """Each HELLO comes from a new address and is answered by another node."""
     node = engine()
     for number in range(300):
-        meet(node, number, now=0.1, fact=fact_of(7, endpoint="tcp://127.0.0.1:9"))
+        meet(node, number, now=0.1, info=info_of(7, endpoint="tcp://127.0.0.1:9"))
     cluster = cluster_of(node)
     assert len(cluster.aliases) == 0
     assert len(cluster.links) <= 2
@@ -141,10 +141,10 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
     """A peer that knows the nonce of a link can send in the name of this node."""
     node = engine()
     for number in range(MINE_MAX + 100):
-        node.handle(said(node_id(number), msg.Hello(fact_of(number), 7), to=ANYBODY), 0.1)
+        node.handle(said(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 0.1)
         node.handle(ev.LinkUp(at(number), number + 1), 0.1)
         nonce = cluster_of(node).links[at(number)].nonce
-        mine = Fact(ME, "me", at(number), 0, (DEFAULT_SCOPE,))
+        mine = NodeInfo(ME, "me", at(number), 0, (DEFAULT_SCOPE,))
         node.handle(said(ME, msg.Hello(mine, nonce), to=ANYBODY), 0.1)
         node.take()
     cluster = cluster_of(node)
@@ -163,8 +163,8 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     """500 nodes with 64 scopes of 255 bytes each would be 8 MB."""
     node = engine()
     for number in range(60):
-        assert meet(node, number, 0.1, fact_of(number, scopes=64))
-    node.handle(said(node_id(99), msg.Hello(fact_of(99), 7), to=ANYBODY), 0.1)
+        assert meet(node, number, 0.1, info_of(number, scopes=64))
+    node.handle(said(node_id(99), msg.Hello(info_of(99), 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(at(99), 99), 0.1)
     welcomes = [
         effect.message

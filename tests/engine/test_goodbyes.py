@@ -12,7 +12,7 @@ from tests.engine.helpers import (
     HER,
     HERS,
     engine,
-    fact_of,
+    info_of,
     linked,
     publication,
     said,
@@ -23,7 +23,7 @@ from tests.engine.helpers import (
 def test_node_that_closes_at_once_says_goodbye_to_welcomed_peers() -> None:
     """A peer lists this node at its WELCOME, and would otherwise suspect it."""
     node = engine()
-    node.handle(said(HER, msg.Hello(fact_of(HER, HERS), 7), to=ANYBODY), 0.1)
+    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(HERS, 1), 0.1)
     node.take()
     node.handle(ev.SayGoodbye(), 0.2)

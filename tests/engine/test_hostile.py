@@ -29,7 +29,7 @@ from crdtpubsub.engine.replication.antientropy import SEGMENT_BIRTHS, SEGMENTS_M
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Header
+from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.engine.helpers import (
     HER,
     HERS,
@@ -38,7 +38,7 @@ from tests.engine.helpers import (
     MINE,
     delivered,
     engine,
-    fact_of,
+    info_of,
     nonce_on,
     publication,
     said,
@@ -51,10 +51,10 @@ U32 = 2**32 - 1
 
 def met(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
     """A life is admitted and linked; its next frame is number 2 of its link 1."""
-    fact = fact_of(node_id, endpoint)
-    node.handle(said(node_id, msg.Hello(fact, 7), to=ANYBODY), now)
+    info = info_of(node_id, endpoint)
+    node.handle(said(node_id, msg.Hello(info, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(endpoint, link), now)
-    node.handle(said(node_id, msg.Welcome(nonce_on(node, endpoint), 8, fact, ()), seq=1), now)
+    node.handle(said(node_id, msg.Welcome(nonce_on(node, endpoint), 8, info, ()), seq=1), now)
     node.take()
 
 
@@ -73,11 +73,13 @@ def asked(node: Engine, kind: type[msg.Message]) -> list[msg.Message]:
     ]
 
 
-def peer(node: Engine, node_id: NodeId) -> Fact:
-    return next(p.fact for p in node.peers() if p.node == node_id)
+def peer(node: Engine, node_id: NodeId) -> NodeInfo:
+    return next(p.info for p in node.peers() if p.node == node_id)
 
 
-def answer(node: Engine, node_id: NodeId, fact: Fact, seq: int, now: float, link: int = 1) -> None:
+def answer(
+    node: Engine, node_id: NodeId, info: NodeInfo, seq: int, now: float, link: int = 1
+) -> None:
     """He answers the probe that is on its way to him, or that her accusation sends."""
     node.handle(said(HER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
     probes = [
@@ -85,7 +87,7 @@ def answer(node: Engine, node_id: NodeId, fact: Fact, seq: int, now: float, link
         for e in node.take()
         if isinstance(e, ef.Send) and isinstance(e.message, msg.Probe) and HIS in e.endpoints
     ]
-    node.handle(said(node_id, msg.Ack(probes[-1].nonce, fact), seq=seq, link=link), now)
+    node.handle(said(node_id, msg.Ack(probes[-1].nonce, info), seq=seq, link=link), now)
 
 
 # ---------------------------------------------------------------- counters that were poisoned
@@ -147,13 +149,13 @@ def test_forged_node_info_is_refused_or_undone_by_its_node() -> None:
     """With incarnation 2**32 - 1 in its name a node could never announce an address again."""
     node = engine()
     two(node)
-    his = fact_of(HIM, HIS)
-    lie = Fact(HIM, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
+    his = info_of(HIM, HIS)
+    lie = NodeInfo(HIM, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
     node.handle(said(HIM, msg.Facts((lie,)), seq=2), 0.2)
     node.handle(said(HER, msg.Facts((lie,)), seq=2), 0.2)
     assert peer(node, HIM) == his
     assert node.counters["fact_refused"] == 1
-    small = Fact(HIM, "liar", HIS, INCARNATION_JUMP_MAX, ())
+    small = NodeInfo(HIM, "liar", HIS, INCARNATION_JUMP_MAX, ())
     node.handle(said(HIM, msg.Facts((small,)), seq=3), 0.3)
     assert peer(node, HIM) == small, "within a jump nobody can tell"
     assert not node.set_of(DEFAULT_SCOPE).holds(HIM)
@@ -172,7 +174,7 @@ def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
     for second in range(3):
         accuse = msg.Accuse(ME, U32, msg.Opinion.DOWN)
         node.handle(said(HER, accuse, seq=2 + second), 1.0 + 1.1 * second)
-    assert node.fact.incarnation == 3, "one at a time, once a second"
+    assert node.info.incarnation == 3, "one at a time, once a second"
     assert node.counters["refuted"] == 3
 
 
@@ -181,7 +183,7 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     """One frame in the name of a peer would make all its later frames look late."""
     node = engine()
     two(node)
-    his = fact_of(HIM, HIS)
+    his = info_of(HIM, HIS)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     node.handle(said(HIM, msg.Echo(1), link=link, seq=seq), 0.3)
     node.take()
@@ -261,11 +263,11 @@ def test_an_unknown_writer_is_stored_nowhere() -> None:
 def test_reflected_hello_does_not_close_a_link() -> None:
     """A peer knows the nonce of this node; sent back, it looks like a connection to itself."""
     node = engine()
-    node.handle(said(HER, msg.Hello(fact_of(HER, HERS), 7), to=ANYBODY), 0.1)
+    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(HERS, 1), 0.1)
     nonce = nonce_on(node, HERS)
-    node.handle(said(HER, msg.Welcome(nonce, 8, fact_of(HER, HERS), ()), seq=1), 0.1)
-    node.handle(said(ME, msg.Hello(node.fact, nonce), to=ANYBODY), 0.2)
+    node.handle(said(HER, msg.Welcome(nonce, 8, info_of(HER, HERS), ()), seq=1), 0.1)
+    node.handle(said(ME, msg.Hello(node.info, nonce), to=ANYBODY), 0.2)
     assert ef.Disconnect(HERS) not in node.take()
     assert node.peers()[0].linked
 
@@ -277,7 +279,7 @@ def test_another_node_at_the_address_of_a_peer_keeps_its_link() -> None:
     node.handle(ev.LinkDown(HIS), 0.2)
     node.handle(ev.LinkUp(HIS, 5), 0.3)
     nonce = nonce_on(node, HIS)
-    node.handle(said(HER, msg.Welcome(nonce, 8, fact_of(HER, HERS), ()), seq=2), 0.4)
+    node.handle(said(HER, msg.Welcome(nonce, 8, info_of(HER, HERS), ()), seq=2), 0.4)
     assert ef.Disconnect(HIS) not in node.take()
 
 
@@ -301,12 +303,12 @@ def test_remote_stranger_that_advertises_loopback_is_refused() -> None:
         )
     ):
         node_id = NodeId(f"{number + 10:032x}")
-        node.handle(said(node_id, msg.Hello(fact_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
+        node.handle(said(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
         assert not [e for e in node.take() if isinstance(e, ef.Connect)], endpoint
     assert node.counters["loopback_refused"] == 9
     met(node, HER, "tcp://10.0.0.2:1", 1)
-    node.handle(said(HER, msg.Facts((fact_of(HIM, "tcp://127.0.0.1:22"),)), seq=2), 0.3)
-    moved = Fact(HER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
+    node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:22"),)), seq=2), 0.3)
+    moved = NodeInfo(HER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
     node.handle(said(HER, msg.Facts((moved,)), seq=3), 0.3)
     assert not [e for e in node.take() if isinstance(e, ef.Connect)]
     assert not is_local("tcp://10.0.0.2:1")
@@ -321,8 +323,8 @@ def test_a_flood_of_hellos_dials_few_and_lets_them_go() -> None:
     now = 0.1
     for number in range(20_000):
         node_id = NodeId(f"{number + 10:032x}")
-        fact = fact_of(node_id, f"tcp://10.{number % 250}.{number // 250}.1:80")
-        node.handle(said(node_id, msg.Hello(fact, 7), to=ANYBODY), now)
+        info = info_of(node_id, f"tcp://10.{number % 250}.{number // 250}.1:80")
+        node.handle(said(node_id, msg.Hello(info, 7), to=ANYBODY), now)
         now += 0.001
         if number % 50 == 0:
             node.handle(ev.Tick(), now)
@@ -337,10 +339,10 @@ def test_a_flood_of_hellos_dials_few_and_lets_them_go() -> None:
 def test_liar_leaves_room_for_other_unverified_peers() -> None:
     node = engine()
     two(node)
-    many = tuple(fact_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
+    many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
     node.handle(said(HER, msg.Facts(many), seq=2), 0.2)
     assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == 128
-    honest = fact_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
+    honest = info_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
     node.handle(said(HIM, msg.Facts((honest,)), seq=2), 0.3)
     assert ef.Connect(honest.endpoint) in node.take()
 
@@ -354,8 +356,8 @@ def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
     node.handle(ev.Tick(), 0.9)
     for seq, probe in enumerate(asked(node, msg.ProbeFor)):
         assert isinstance(probe, msg.ProbeFor)
-        fact = fact_of(probe.target, f"tcp://10.0.0.1:{seq + 1}")
-        said_by_her = msg.RelayedAck(probe.nonce, probe.target, fact)
+        info = info_of(probe.target, f"tcp://10.0.0.1:{seq + 1}")
+        said_by_her = msg.RelayedAck(probe.nonce, probe.target, info)
         node.handle(said(HER, said_by_her, seq=3 + seq), 1.0)
     assert len(node.peers()) == 40
     assert node.counters["peers_full"] == 61
@@ -368,14 +370,14 @@ def test_one_connection_leads_to_one_node() -> None:
     nonce = cluster_of(node).links[HERS].nonce
     for number in range(1000):
         node_id = NodeId(f"{number + 10:032x}")
-        node.handle(said(node_id, msg.Welcome(nonce, 8, fact_of(node_id, HERS)), seq=1), 0.3)
+        node.handle(said(node_id, msg.Welcome(nonce, 8, info_of(node_id, HERS)), seq=1), 0.3)
         node.handle(said(node_id, msg.Echo(nonce), seq=2), 0.3)
     assert [peer.node for peer in node.peers()] == [HER, HIM]
     assert node.counters["answers_of_others"] == 2000
     node.handle(ev.LinkDown(HERS), 0.4)  # the next connection may lead to another
     node.handle(ev.LinkUp(HERS, 3), 0.4)
     node_id = NodeId(f"{10:032x}")
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, fact_of(node_id, HERS))
+    welcome = msg.Welcome(nonce_on(node, HERS), 8, info_of(node_id, HERS))
     node.handle(said(node_id, welcome, seq=3), 0.4)
     assert {peer.node: peer.up for peer in node.peers()} == {HER: False, HIM: True, node_id: True}
 
@@ -386,13 +388,13 @@ def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
     for number in range(500):
         node_id, endpoint = NodeId(f"{number + 10:032x}"), f"tcp://10.0.0.1:{number + 1}"
         now = 1.0 + number * 20
-        node.handle(said(node_id, msg.Hello(fact_of(node_id, endpoint), 7), to=ANYBODY), now)
+        node.handle(said(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), now)
         node.handle(ev.LinkUp(endpoint, number + 10), now)
         nonce = nonce_on(node, endpoint)
         if number % 2:
-            node.handle(said(ME, msg.Hello(node.fact, nonce), to=ANYBODY), now)
+            node.handle(said(ME, msg.Hello(node.info, nonce), to=ANYBODY), now)
         else:
-            welcome = msg.Welcome(nonce, 8, fact_of(HER, HERS), ())
+            welcome = msg.Welcome(nonce, 8, info_of(HER, HERS), ())
             node.handle(said(HER, welcome, seq=number + 2), now)
         node.take()
     assert len(cluster_of(node).mine) <= MINE_MAX
@@ -514,7 +516,7 @@ def test_hellos_are_welcomed_a_few_times_a_second() -> None:
     node = engine()
     two(node)
     for _ in range(1000):
-        node.handle(said(HER, msg.Hello(fact_of(HER, HERS), 7), to=ANYBODY), 1.5)
+        node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 1.5)
     assert len(asked(node, msg.Welcome)) <= WELCOMES_PER_S
     assert node.counters["welcomes_refused"] > 900
 

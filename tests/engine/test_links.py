@@ -21,7 +21,7 @@ from tests.engine.helpers import (
     MINE,
     delivered,
     engine,
-    fact_of,
+    info_of,
     linked,
     nonce_on,
     publication,
@@ -35,7 +35,7 @@ def test_second_name_of_a_seed_keeps_the_first_link_valid() -> None:
     node = engine()
     linked(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(said(HER, msg.Hello(fact_of(HER, HERS), 9), link=2, to=ANYBODY), 0.3)
+    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 9), link=2, to=ANYBODY), 0.3)
     node.take()
     node.handle(said(HER, publication(1), seq=2), 0.4)
     assert delivered(node) == [b"1"]
@@ -63,7 +63,7 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     node.handle(big, 0.3)
     node.take()
     node.handle(ev.LinkUp(HERS, 2), 0.4)
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, fact_of(HER, HERS), ())
+    welcome = msg.Welcome(nonce_on(node, HERS), 8, info_of(HER, HERS), ())
     node.handle(said(HER, welcome, seq=3), 0.5)
     told = [e.message for e in node.take() if isinstance(e, ef.Send)]
     assert msg.Taken(1, 3) in told or msg.Taken(1, 2) in told
@@ -71,7 +71,7 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
 
 def test_a_welcome_that_comes_after_the_link_broke_makes_no_link() -> None:
     node = engine()
-    her = fact_of(HER, HERS)
+    her = info_of(HER, HERS)
     node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(HERS, 1), 0.1)
     nonce = nonce_on(node, HERS)
@@ -98,9 +98,9 @@ def test_strangers_leave_no_memory() -> None:
 def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
     node = engine()
     linked(node)
-    node.handle(said(HER, msg.Facts((fact_of(HIM, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
+    node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
     node.take()
-    his = fact_of(HIM, "tcp://127.0.0.1:3")
+    his = info_of(HIM, "tcp://127.0.0.1:3")
     node.handle(said(HIM, msg.Hello(his, 7), to=ANYBODY), 0.3)
     node.handle(ev.LinkUp(his.endpoint, 2), 0.3)
     node.handle(said(HIM, msg.Welcome(nonce_on(node, his.endpoint), 8, his, ()), seq=1), 0.4)
@@ -133,7 +133,7 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
         )
         node.handle(ev.Tick(), 0.1)
         node.handle(ev.LinkUp(seed, 1), 0.1)
-        welcome = msg.Welcome(nonce_on(node, seed), 8, fact_of(HER, HERS), ())
+        welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(HER, HERS), ())
         node.handle(said(HER, welcome, seq=1), 0.1)
         node.take()
         now = 0.1
@@ -153,7 +153,7 @@ def test_seed_that_claims_the_address_of_this_node_stays_a_seed() -> None:
     node = Engine(ME, name="me", endpoint=MINE, seeds=(seed,), rng=random.Random(1), now=0.0)
     node.handle(ev.Tick(), 1.0)
     node.handle(ev.LinkUp(seed, 1), 1.1)
-    welcome = msg.Welcome(nonce_on(node, seed), 8, fact_of(HER, MINE), ())
+    welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(HER, MINE), ())
     node.handle(said(HER, welcome, seq=1), 1.2)
     assert node.peers() == ()
     assert node.counters["foreign_claim"] == 1

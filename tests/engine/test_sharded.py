@@ -13,7 +13,7 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.sharding.state import ShardedState, marks_scope
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Fact
+from crdtpubsub.wire.messages import ANYBODY, NodeInfo
 from tests.engine.helpers import HER, HERS, ME, engine, nonce_on, said, sent
 from tests.interrupts import interrupted
 
@@ -31,7 +31,7 @@ def acquainted() -> Engine:
     """This node, with a client in two channels, and a peer that has some, too."""
     node = engine()
     node.handle(ev.OpenScope(CHAT, sharded=True), 0.0)
-    her = Fact(HER, "peer", HERS, 0, tuple(sorted((DEFAULT_SCOPE, CHAT, SECOND))))
+    her = NodeInfo(HER, "peer", HERS, 0, tuple(sorted((DEFAULT_SCOPE, CHAT, SECOND))))
     node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(HERS, 1), 0.1)
     node.handle(said(HER, msg.Welcome(nonce_on(node, HERS), 8, her, ()), seq=1), 0.1)

@@ -31,7 +31,7 @@ from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import Assemblies, Decoder, Encoder, FrameError, chunk, frame
-from crdtpubsub.wire.messages import ANYBODY, Fact, Frame, Header, Message
+from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
 from tests.fuzz.corpus import CLUSTER, encode, messages, spoil
 from tests.internals import cluster_of, liveness_of, replication_of
 
@@ -264,14 +264,14 @@ class Attacker:
         """Where that life listens."""
         return f"tcp://10.1.{int(node_id[:2], 16)}.{int(node_id[2:4], 16)}:7400"
 
-    def fact(self, node_id: NodeId) -> Fact:
+    def info(self, node_id: NodeId) -> NodeInfo:
         """What that life would honestly say."""
-        return Fact(node_id, "peer", self.endpoint(node_id), 0, SCOPES)
+        return NodeInfo(node_id, "peer", self.endpoint(node_id), 0, SCOPES)
 
     def introduce(self, node_id: NodeId) -> None:
         """An honest handshake, so that what follows is heard."""
         victim, endpoint = self.victim, self.endpoint(node_id)
-        self.say(node_id, msg.Hello(self.fact(node_id), 7), to=ANYBODY)
+        self.say(node_id, msg.Hello(self.info(node_id), 7), to=ANYBODY)
         link = cluster_of(victim.engine).links.get(endpoint)
         if link is None:
             return
@@ -279,7 +279,7 @@ class Attacker:
             victim.links_made += 1
             victim.links[endpoint].connected(victim.links_made)
             victim.handle(ev.LinkUp(endpoint, victim.links_made))
-        self.say(node_id, msg.Welcome(link.nonce, 8, self.fact(node_id), ()))
+        self.say(node_id, msg.Welcome(link.nonce, 8, self.info(node_id), ()))
 
     def say(self, node_id: NodeId, message: Message, to: NodeId = ME) -> None:
         """One honest frame."""

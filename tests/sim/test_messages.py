@@ -15,7 +15,7 @@ from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.process import CLUSTER, Link
 from crdtpubsub.wire.codec import Decoder, Encoder, frame
-from crdtpubsub.wire.messages import Deltas, Fact, Facts, Header, Hello, Message
+from crdtpubsub.wire.messages import Deltas, Facts, Header, Hello, Message, NodeInfo
 from tests.sim.helpers import (
     changes,
     inject,
@@ -99,7 +99,7 @@ def test_unknown_capability_bits_are_accepted(monkeypatch: pytest.MonkeyPatch) -
     plain = Encoder.message
 
     def message(self: Encoder, m: Message) -> bytes:
-        if isinstance(m, Hello) and m.fact.name == "node-1":
+        if isinstance(m, Hello) and m.info.name == "node-1":
             m = replace(m, capabilities=1 << 20)
         return plain(self, m)
 
@@ -165,8 +165,8 @@ def test_unreachable_node_named_by_a_peer_is_not_listed() -> None:
     """Node 0 probes the named node, gets no answer, and does not list it."""
     world = World(12, nodes=3, settle=True)
     ghost = NodeId("f" * 32)
-    fact = Fact(ghost, "ghost", "tcp://10.9.9.9:7400", 1, ("default",))
-    inject(world, 0, world.slots[1].node, Facts((fact,)))
+    info = NodeInfo(ghost, "ghost", "tcp://10.9.9.9:7400", 1, ("default",))
+    inject(world, 0, world.slots[1].node, Facts((info,)))
     world.run_for(30.0)
     for process in world.slots:
         assert ghost not in [peer.node for peer in process.engine.peers()]

@@ -26,7 +26,7 @@ from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World, run_world
 from crdtpubsub.sim.checks import Checks
-from crdtpubsub.wire.messages import Accuse, Deltas, DigestEntry, Fact, Live, Message
+from crdtpubsub.wire.messages import Accuse, Deltas, DigestEntry, Live, Message, NodeInfo
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -186,16 +186,16 @@ def live_purged_before_seen(patch: pytest.MonkeyPatch) -> None:
 
 def admitted_on_hearsay(patch: pytest.MonkeyPatch) -> None:
     def learn_indirectly(
-        self: Cluster, fact: Fact | None, node: NodeId, said_by: NodeId, now: float
+        self: Cluster, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
     ) -> None:
-        if fact is not None and node not in self.peers and node != self.me.node:
-            self.verified(fact, now, relayed_by=said_by)
+        if info is not None and node not in self.peers and node != self.me.node:
+            self.verified(info, now, relayed_by=said_by)
 
     patch.setattr(Cluster, "learn_indirectly", learn_indirectly)
 
 
 def hearsay_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Cluster, "learn_indirectly", lambda self, fact, node, said_by, now: None)
+    patch.setattr(Cluster, "learn_indirectly", lambda self, info, node, said_by, now: None)
 
 
 def accusation_adopted(patch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,6 @@ from crdtpubsub.wire.messages import (
     Departed,
     DigestEntry,
     Echo,
-    Fact,
     Facts,
     Follow,
     Frame,
@@ -64,6 +63,7 @@ from crdtpubsub.wire.messages import (
     Marks,
     Members,
     Message,
+    NodeInfo,
     Opinion,
     Probe,
     ProbeFor,
@@ -88,20 +88,20 @@ GOLDEN = Path(__file__).with_name("golden.json")
 CLUSTER = cluster_tag("test")
 A, B = NodeId("0a" * 16), NodeId("0b" * 16)
 HEADER = Header(CLUSTER, A, B, 7, 2**40, 2**33)
-FACT = Fact(A, "web-1", "tcp://10.0.0.1:5555", 3, ("default", "jobs"))
+INFO = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 3, ("default", "jobs"))
 DELTA = Delta(
     A, (1, 4, 6, 9), {"prices": {"": 1, "ann": 2}, "größe": {"bob": 7}}, {7: (2, "g", b"\xc0")}
 )
 EXAMPLES: tuple[Message, ...] = (
-    Hello(FACT, 2**64 - 1, 5),
-    Welcome(1, 2, FACT, (FACT,)),
+    Hello(INFO, 2**64 - 1, 5),
+    Welcome(1, 2, INFO, (INFO,)),
     Echo(9),
     Goodbye(),
-    Probe(4, (FACT,)),
-    Ack(4, FACT),
+    Probe(4, (INFO,)),
+    Ack(4, INFO),
     ProbeFor(5, B, (A,)),
     RelayedAck(5, B, None, refused=True),
-    Facts((FACT, FACT)),
+    Facts((INFO, INFO)),
     Accuse(B, 2, Opinion.DOWN),
     Departed((A, B)),
     Taken(7, 2**40),
@@ -217,7 +217,7 @@ def test_lists_longer_than_a_chunk(n: int) -> None:
     extras = {i + 1: (i, "g", b"m") for i in range(n)}
     runs = tuple(range(1, 2 * n + 1))
     said: tuple[Message, ...] = (
-        Facts((FACT,) * n),
+        Facts((INFO,) * n),
         Deltas("s", (Delta(A, (1, n + 1), entries, extras),)),
         Deltas("s", (Delta(A, (1, 2), {}),) * n),
         Rows("s", 0, (DigestEntry(A, (1, 2), 1, 1),) * n, reply=True),

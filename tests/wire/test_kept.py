@@ -22,7 +22,7 @@ from crdtpubsub.wire.codec import (
     frame,
 )
 from crdtpubsub.wire.decode import Bodies
-from crdtpubsub.wire.messages import DigestEntry, Echo, Fact, Facts, Frame, Header
+from crdtpubsub.wire.messages import DigestEntry, Echo, Facts, Frame, Header, NodeInfo
 from tests.strategies import frames
 
 CLUSTER = cluster_tag("test")
@@ -81,9 +81,9 @@ def test_bodies_are_kept_up_to_a_limit() -> None:
 )
 def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -> None:
     """Known node infos are found by their values, and for Python True and 1.0 equal 1."""
-    fact = Fact(A, "web-1", "tcp://10.0.0.1:5555", 1, ("default",))
-    known = _encode(Frame(HEADER, (Facts((fact,)),)))
-    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (Facts((fact,)),))
+    info = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 1, ("default",))
+    known = _encode(Frame(HEADER, (Facts((info,)),)))
+    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (Facts((info,)),))
     told: list[Any] = [bytes.fromhex(A), "web-1", "tcp://10.0.0.1:5555", 1, ["default"]]
     told[at] = stranger
     record = msgpack.packb([Kind.FACTS, [[told]]], use_bin_type=True)

@@ -38,7 +38,7 @@ from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
-from crdtpubsub.wire.messages import Accuse, Departed, Fact, Facts, Message, Opinion
+from crdtpubsub.wire.messages import Accuse, Departed, Facts, Message, NodeInfo, Opinion
 
 __all__ = ["Cluster"]
 
@@ -58,13 +58,13 @@ class Cluster:
 
     def __init__(
         self,
-        fact: Fact,
+        info: NodeInfo,
         seeds: tuple[str, ...],
         config: Config,
         rng: Rng,
         listener: MembershipObserver,
     ) -> None:
-        self.me = fact
+        self.me = info
         self.seeds = seeds
         self.config = config
         self.rng = rng
@@ -81,7 +81,7 @@ class Cluster:
         self.unopened: dict[str, float] = {}  # no files were left for them: when to try again
         self.nonces: dict[int, Link] = {}  # the same, by the nonce of their last handshake
         self.aliases: dict[str, NodeId] = {}  # a seed's address -> the life found there
-        self.mine: set[str] = {fact.endpoint}  # addresses that turned out to be my own
+        self.mine: set[str] = {info.endpoint}  # addresses that turned out to be my own
         self.candidates: dict[NodeId, Candidate] = {}
         self.left: dict[NodeId, float] = {}  # said goodbye: remembered until then
         self.departed: dict[NodeId, float] = {}  # those that were held, for longer: since when
@@ -90,7 +90,7 @@ class Cluster:
         self.refuted_at = float("-inf")
         self.news_at = float("-inf")  # when a life last came, went or was accused
         self.proved_by: NodeId | None = None  # who answered last, with a nonce of mine
-        self._local = is_local(fact.endpoint)
+        self._local = is_local(info.endpoint)
 
     # ---------------------------------------------------------------- reading
 
@@ -214,7 +214,7 @@ class Cluster:
     def disconnect_if_idle(self, endpoint: str, *, down_is_idle: bool = False) -> None:
         """Drop the link if no life held and no candidate is dialled there."""
         wanted = any(peer.up or not down_is_idle for peer in self.at(endpoint)) or any(
-            c.fact is not None and c.fact.endpoint == endpoint for c in self.candidates.values()
+            c.info is not None and c.info.endpoint == endpoint for c in self.candidates.values()
         )
         if not wanted:
             self.disconnect(endpoint)
@@ -263,7 +263,7 @@ class Cluster:
     # ---------------------------------------------------------------- lives
 
     def learn_indirectly(
-        self, fact: Fact | None, node: NodeId, said_by: NodeId, now: float
+        self, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
     ) -> None:
         """Take note of a node that a peer named. It becomes an unverified peer at most."""
         if node in self.left or node == self.me.node:
@@ -273,21 +273,21 @@ class Cluster:
             # Its own fact is not taken from others: they could make one that it cannot outdo.
             if peer.state is PeerState.DOWN and now - peer.last_helped.get(said_by, -1e9) > 1.0:
                 peer.last_helped[said_by] = now
-                self.candidates[node] = Candidate(node, peer.fact, said_by, now)
+                self.candidates[node] = Candidate(node, peer.info, said_by, now)
             return
         if (known := self.candidates.get(node)) is not None:
-            known.fact = known.fact or fact
+            known.info = known.info or info
             return
         if self._heard_enough(said_by):
             self.limit("candidates_refused", whom=said_by)
             return
-        if fact is not None and not self.may_dial(fact.endpoint):
-            fact = None
+        if info is not None and not self.may_dial(info.endpoint):
+            info = None
         # The dial comes first; when it stays unanswered, who said it is asked to probe.
-        delay_s = self.config.hello_interval_s if fact is not None else 0.0
-        self.candidates[node] = Candidate(node, fact, said_by, now + delay_s)
-        if fact is not None:
-            self.connect(fact.endpoint)
+        delay_s = self.config.hello_interval_s if info is not None else 0.0
+        self.candidates[node] = Candidate(node, info, said_by, now + delay_s)
+        if info is not None:
+            self.connect(info.endpoint)
 
     def _heard_enough(self, said_by: NodeId) -> bool:
         """Candidates have a limit, and one teller half of it: a liar leaves room for others."""
@@ -296,22 +296,22 @@ class Cluster:
             return heard >= most
         return 2 * sum(c.said_by == said_by for c in self.candidates.values()) >= most
 
-    def verified(self, fact: Fact, now: float, *, relayed_by: NodeId | None = None) -> None:
+    def verified(self, info: NodeInfo, now: float, *, relayed_by: NodeId | None = None) -> None:
         """Something of mine came back from that life: admit it, or hold it alive again."""
-        if fact.node in self.left or fact.node == self.me.node:
+        if info.node in self.left or info.node == self.me.node:
             return
-        candidate = self.candidates.pop(fact.node, None)
-        peer = self.peers.get(fact.node)
+        candidate = self.candidates.pop(info.node, None)
+        peer = self.peers.get(info.node)
         if peer is None:
-            if not self._room_for(fact):
+            if not self._room_for(info):
                 return
             self.met += 1
-            peer = self.peers[fact.node] = Peer(fact.node, fact, self.met)
-            self._directory.put(fact)
+            peer = self.peers[info.node] = Peer(info.node, info, self.met)
+            self._directory.put(info)
             self._up = None
-            self.book.discard(fact.endpoint)
-            if self.may_dial(fact.endpoint):
-                self.connect(fact.endpoint)
+            self.book.discard(info.endpoint)
+            if self.may_dial(info.endpoint):
+                self.connect(info.endpoint)
             if relayed_by is not None:
                 peer.new = False
                 self.counters["relay_admitted"] += 1
@@ -320,7 +320,7 @@ class Cluster:
             self.out.append(PeerChanged(peer.node, peer.name, str(peer.state), peer.endpoint))
             if candidate is None:  # else who named it to me names it to others, too
                 self._introduce(peer)
-        self._reconcile(peer, fact, now, relayed=relayed_by is not None)
+        self._reconcile(peer, info, now, relayed=relayed_by is not None)
         if not peer.up and self.may_dial(peer.endpoint):
             self.connect(peer.endpoint)  # it lost its link if it was down for long
         if relayed_by is None:
@@ -329,8 +329,8 @@ class Cluster:
             peer.brought += 1
             peer.relayed_by = relayed_by
             peer.refusal_exempt = peer.refusal_exempt or not peer.linked
-        if candidate is not None and candidate.fact is not None:
-            self.disconnect_if_idle(candidate.fact.endpoint)  # a wrong address of it, perhaps
+        if candidate is not None and candidate.info is not None:
+            self.disconnect_if_idle(candidate.info.endpoint)  # a wrong address of it, perhaps
         peer.refused_by.clear()
         peer.replaced = peer.replaced and relayed_by is not None
         self.detector.clear(peer.node)
@@ -351,7 +351,7 @@ class Cluster:
             other = min([peer.node for peer in same], default=self.me.node)
             self.noted("same_name", f"node {other} is also named {new.name}", whom=new.node)
 
-    def _room_for(self, fact: Fact) -> bool:
+    def _room_for(self, info: NodeInfo) -> bool:
         """Whether one more life may be held; one that is down gives way."""
         if len(self.peers) < self.config.peers_max:
             return True
@@ -362,11 +362,11 @@ class Cluster:
             self.purge(longest, remember=True)
             return True
         about = (
-            f"node {fact.name} at {fact.endpoint} is not admitted: this node knows "
+            f"node {info.name} at {info.endpoint} is not admitted: this node knows "
             f"{len(self.peers)} others, the limit of Config.peers_max"
         )
-        self.noted("peers_full", about, whom=fact.node)
-        self.disconnect_if_idle(fact.endpoint)
+        self.noted("peers_full", about, whom=info.node)
+        self.disconnect_if_idle(info.endpoint)
         return False
 
     def _introduce(self, peer: Peer) -> None:
@@ -384,21 +384,21 @@ class Cluster:
                 others.append(other.node)
         if others:
             some = self.rng.sample(others, min(INTRODUCED_TO, len(others)))
-            self.send(some, Facts((peer.fact,)))
+            self.send(some, Facts((peer.info,)))
 
-    def _reconcile(self, peer: Peer, fact: Fact, now: float, *, relayed: bool) -> None:
+    def _reconcile(self, peer: Peer, info: NodeInfo, now: float, *, relayed: bool) -> None:
         """An answer carries a fact, fresh: whatever is held, the life itself knows better.
 
         Less than what is held, more than once: somebody spoke in its name. Who is linked is
         believed to my face alone.
         """
-        if fact.incarnation >= peer.fact.incarnation:
-            if fact is not peer.fact:
+        if info.incarnation >= peer.info.incarnation:
+            if info is not peer.info:
                 peer.denied = 0
             if relayed:
-                self.learn(peer, fact, now)
-            elif fact.incarnation > peer.fact.incarnation:
-                self._adopt(peer, fact, now)
+                self.learn(peer, info, now)
+            elif info.incarnation > peer.info.incarnation:
+                self._adopt(peer, info, now)
             return
         if relayed and peer.linked:
             return
@@ -406,30 +406,30 @@ class Cluster:
         if peer.denied >= DENIALS_MAX:
             peer.denied = 0
             self.counters["fact_undone"] += 1
-            self._adopt(peer, fact, now)
+            self._adopt(peer, info, now)
 
-    def learn(self, peer: Peer, fact: Fact, now: float) -> None:
+    def learn(self, peer: Peer, info: NodeInfo, now: float) -> None:
         """A life's words about itself, as far as can be told; the newest hold."""
-        ahead = fact.incarnation - peer.fact.incarnation
+        ahead = info.incarnation - peer.info.incarnation
         if ahead > INCARNATION_JUMP_MAX:
             self.counters["fact_refused"] += 1
         elif ahead > 0:
-            self._adopt(peer, fact, now)
+            self._adopt(peer, info, now)
 
-    def _adopt(self, peer: Peer, fact: Fact, now: float) -> None:
-        old = peer.fact
-        if fact.endpoint != old.endpoint and not self.may_dial(fact.endpoint):
+    def _adopt(self, peer: Peer, info: NodeInfo, now: float) -> None:
+        old = peer.info
+        if info.endpoint != old.endpoint and not self.may_dial(info.endpoint):
             return
         self._directory.drop(old)
-        peer.fact = fact
-        self._directory.put(fact)
-        if fact.endpoint != old.endpoint:
+        peer.info = info
+        self._directory.put(info)
+        if info.endpoint != old.endpoint:
             if peer.linked:
                 peer.linked = False
                 self.link_changed(peer, now)
-            self.connect(fact.endpoint)
+            self.connect(info.endpoint)
             self.disconnect_if_idle(old.endpoint)
-        self.listener.fact_changed(peer, old, now)
+        self.listener.info_changed(peer, old, now)
 
     def move(self, peer: Peer, sign: Sign, now: float) -> None:
         """Let a sign act on a peer, and tell everybody who must know."""
@@ -440,7 +440,7 @@ class Cluster:
         self.news_at = now
         if peer.state is PeerState.SUSPECT:
             self.detector.suspect(peer.node, now, nodes=len(self.up()) + 1)
-            self.broadcast(Accuse(peer.node, peer.fact.incarnation, Opinion.SUSPECT))
+            self.broadcast(Accuse(peer.node, peer.info.incarnation, Opinion.SUSPECT))
         elif peer.state is PeerState.DOWN:
             self._went_down(peer, sign, now)
         elif peer.state is PeerState.ALIVE and before is PeerState.DOWN:
@@ -466,7 +466,7 @@ class Cluster:
             self.make_room(waiting[0], now)
         self._forget_aliases(peer.node)  # a seed that led to it may lead to its successor
         if sign is not Sign.SLEPT:
-            self.broadcast(Accuse(peer.node, peer.fact.incarnation, Opinion.DOWN))
+            self.broadcast(Accuse(peer.node, peer.info.incarnation, Opinion.DOWN))
 
     def unlink(self, peer: Peer, now: float) -> None:
         """My link to it no longer works."""
@@ -503,8 +503,8 @@ class Cluster:
                 del self.departed[next(iter(self.departed))]
             self.move(peer, Sign.GOODBYE, now)
             self.purge(peer, remember=False)
-        elif candidate is not None and candidate.fact is not None:
-            self.disconnect_if_idle(candidate.fact.endpoint)
+        elif candidate is not None and candidate.info is not None:
+            self.disconnect_if_idle(candidate.info.endpoint)
 
     def tell_departed(self, peer: Peer) -> None:
         """Name to it those that said goodbye since my link to it broke, or shortly before."""
@@ -522,7 +522,7 @@ class Cluster:
         """Forget a life, here and now and as if never met; perhaps keep its address."""
         self.counters["purged"] += 1
         del self.peers[peer.node]
-        self._directory.drop(peer.fact)
+        self._directory.drop(peer.info)
         self._up = None
         self.candidates.pop(peer.node, None)
         for other in self.peers.values():

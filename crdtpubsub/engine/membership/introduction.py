@@ -23,9 +23,9 @@ from crdtpubsub.wire.messages import (
     ANYBODY,
     CAPABILITIES,
     Echo,
-    Fact,
     Goodbye,
     Hello,
+    NodeInfo,
     Taken,
     Welcome,
 )
@@ -125,19 +125,19 @@ class Introduction:
 
     def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
         cluster = self._cluster
-        known: list[Fact] = []
+        known: list[NodeInfo] = []
         size_bytes = 0  # a greeting is one frame
         up = cluster.up()
         if len(up) > KNOWN_MAX:  # any will do: each of them names others
             up = tuple(cluster.rng.sample(up, KNOWN_MAX))
         for other in up:
-            fact = cluster.peers[other].fact
-            letters = len(fact.name) + len(fact.endpoint) + sum(map(len, fact.scopes))
-            size_bytes += 4 * letters + 64 + len(fact.scopes)
+            info = cluster.peers[other].info
+            letters = len(info.name) + len(info.endpoint) + sum(map(len, info.scopes))
+            size_bytes += 4 * letters + 64 + len(info.scopes)
             if size_bytes > KNOWN_BYTES_MAX:
                 break
             if other != node_id:
-                known.append(fact)
+                known.append(info)
         link.guest, link.returned, link.met = node_id, nonce, cluster.met
         cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
@@ -194,16 +194,16 @@ class Introduction:
         if sender == cluster.me.node:
             self._dialled_myself(hello.nonce)
             return
-        if hello.fact.node != sender or sender in cluster.left:
+        if hello.info.node != sender or sender in cluster.left:
             return
         self._learn_capabilities(sender, hello.capabilities)
-        known = sender in cluster.peers or hello.fact.endpoint in cluster.links
+        known = sender in cluster.peers or hello.info.endpoint in cluster.links
         if not known and len(cluster.links) >= len(cluster.peers) + cluster.config.candidates_max:
             cluster.limit("strangers_refused", whom=sender)
             return
-        if not cluster.may_dial(hello.fact.endpoint):
+        if not cluster.may_dial(hello.info.endpoint):
             return
-        link = cluster.connect(hello.fact.endpoint)
+        link = cluster.connect(hello.info.endpoint)
         if link is None:
             cluster.noted(
                 "foreign_claim", f"node {sender} advertises the endpoint of this node", whom=sender
@@ -226,31 +226,31 @@ class Introduction:
         """My HELLO was heard, and by whom."""
         cluster = self._cluster
         link = self._by_nonce(welcome.echo, sender)
-        if link is None or welcome.fact.node != sender or sender in cluster.left:
+        if link is None or welcome.info.node != sender or sender in cluster.left:
             return
-        if welcome.fact.endpoint in cluster.mine:
+        if welcome.info.endpoint in cluster.mine:
             cluster.noted(
                 "foreign_claim", f"node {sender} advertises the endpoint of this node", whom=sender
             )
             return
-        if welcome.fact.endpoint != link.endpoint:
-            if not cluster.may_dial(welcome.fact.endpoint):
+        if welcome.info.endpoint != link.endpoint:
+            if not cluster.may_dial(welcome.info.endpoint):
                 return
-            self._found_under_alias(link, welcome.fact, now)
+            self._found_under_alias(link, welcome.info, now)
         else:
-            self._proved(link, welcome.fact, now)
+            self._proved(link, welcome.info, now)
             cluster.detector.took(sender, now - link.greeted_at)
             if link.returned != welcome.nonce:  # else my own WELCOME has said the same
                 cluster.greet(link.endpoint, sender, Echo(welcome.nonce))
-        for fact in welcome.known:
-            cluster.learn_indirectly(fact, fact.node, sender, now)
+        for info in welcome.known:
+            cluster.learn_indirectly(info, info.node, sender, now)
 
     def echo(self, nonce: int, sender: NodeId, now: float) -> None:
         """My WELCOME was heard."""
         peer = self._cluster.peers.get(sender)
         link = self._by_nonce(nonce, sender)
         if link is not None and peer is not None and peer.endpoint == link.endpoint:
-            self._proved(link, peer.fact, now)
+            self._proved(link, peer.info, now)
 
     def _by_nonce(self, nonce: int, sender: NodeId) -> Link | None:
         """The link on which I said that to `sender`.
@@ -267,21 +267,21 @@ class Introduction:
             return None
         return link
 
-    def _proved(self, link: Link, fact: Fact, now: float) -> None:
+    def _proved(self, link: Link, info: NodeInfo, now: float) -> None:
         """This life listens at the other end of this link."""
         cluster = self._cluster
-        cluster.proved_by = fact.node
+        cluster.proved_by = info.node
         link.until, link.spare = None, False
         link.patience_s = PATIENCE_MIN_S
-        fresh = not link.up or link.node_id != fact.node
+        fresh = not link.up or link.node_id != info.node
         for other in cluster.at(link.endpoint):
-            if other.node != fact.node:
+            if other.node != info.node:
                 cluster.replaced(other, now)
-        link.up, link.node_id = True, fact.node
+        link.up, link.node_id = True, info.node
         if fresh:
-            cluster.out.append(Bind(link.endpoint, fact.node))
-        cluster.verified(fact, now)
-        peer = cluster.peers.get(fact.node)
+            cluster.out.append(Bind(link.endpoint, info.node))
+        cluster.verified(info, now)
+        peer = cluster.peers.get(info.node)
         if peer is not None and peer.endpoint == link.endpoint and not peer.linked:
             peer.linked = True
             peer.refusal_exempt = False
@@ -293,14 +293,14 @@ class Introduction:
             if not new:
                 cluster.tell_departed(peer)
 
-    def _found_under_alias(self, link: Link, fact: Fact, now: float) -> None:
+    def _found_under_alias(self, link: Link, info: NodeInfo, now: float) -> None:
         """A seed's address and what the node there advertises differ: use the advertised one."""
         cluster = self._cluster
-        cluster.verified(fact, now)
-        if fact.node in cluster.peers:
-            cluster.connect(fact.endpoint)
+        cluster.verified(info, now)
+        if info.node in cluster.peers:
+            cluster.connect(info.endpoint)
             if link.endpoint in cluster.seeds:  # others are not dialled for ever anyway
-                cluster.aliases[link.endpoint] = fact.node
+                cluster.aliases[link.endpoint] = info.node
         cluster.disconnect_if_idle(link.endpoint)  # it may be the address of another life
 
     def _dialled_myself(self, nonce: int) -> None:

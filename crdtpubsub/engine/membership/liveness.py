@@ -26,8 +26,8 @@ from crdtpubsub.wire.messages import (
     Accuse,
     Ack,
     Departed,
-    Fact,
     Facts,
+    NodeInfo,
     Probe,
     ProbeFor,
     RelayedAck,
@@ -36,7 +36,7 @@ from crdtpubsub.wire.messages import (
 
 __all__ = ["Liveness"]
 
-FACTS_TOLD = 6
+INFOS_PER_PROBE = 6
 NEWS_S = 10.0
 """So long after anything changed a probe names so many lives, and then one: on an idle link that is
 two thirds of what is said."""
@@ -78,16 +78,16 @@ class Liveness:
         if nonce is None:
             return
         if peer.linked:
-            self._cluster.send([peer.node], Probe(nonce, self._some_facts(peer.node, now)))
+            self._cluster.send([peer.node], Probe(nonce, self._some_infos(peer.node, now)))
         else:
             self._detector.ask_others_now(peer.node, now)
 
-    def _some_facts(self, but: NodeId, now: float) -> tuple[Fact, ...]:
+    def _some_infos(self, but: NodeId, now: float) -> tuple[NodeInfo, ...]:
         cluster = self._cluster
         node_ids = [node_id for node_id in cluster.up() if node_id != but]
-        several = FACTS_TOLD if now - cluster.news_at < NEWS_S else 1
+        several = INFOS_PER_PROBE if now - cluster.news_at < NEWS_S else 1
         some = cluster.rng.sample(node_ids, min(several, len(node_ids)))
-        return tuple(cluster.peers[node_id].fact for node_id in sorted(some))
+        return tuple(cluster.peers[node_id].info for node_id in sorted(some))
 
     def _ask_others(self, nonce: int, target: NodeId) -> None:
         """Those that lately brought an answer of it first: at a bridge, chance rarely finds it."""
@@ -104,7 +104,7 @@ class Liveness:
             cluster.counters["indirect"] += 1
             self._detector.asked(nonce, chosen)
             if peer is not None and cluster.me.node in peer.refused_by:
-                cluster.send(chosen, Facts((peer.fact,)))  # it may have died before they met it
+                cluster.send(chosen, Facts((peer.info,)))  # it may have died before they met it
             cluster.send(chosen, ProbeFor(nonce, target))
 
     # ---------------------------------------------------------------- what others say
@@ -112,28 +112,28 @@ class Liveness:
     def on_probe(self, probe: Probe, sender: NodeId, now: float) -> None:
         """Answer; and hear of whom it knows."""
         self._cluster.send([sender], Ack(probe.nonce, self._cluster.me))
-        for fact in probe.facts:
-            self._cluster.learn_indirectly(fact, fact.node, sender, now)
+        for info in probe.infos:
+            self._cluster.learn_indirectly(info, info.node, sender, now)
 
     def on_ack(self, ack: Ack, sender: NodeId, now: float) -> None:
         """A probe of mine came back: for me, or for somebody I help."""
         cluster = self._cluster
-        if ack.fact.node != sender:
+        if ack.info.node != sender:
             return
         relay = self._relays.pop(ack.nonce, None)
         if relay is not None and relay.target == sender:
-            cluster.send([relay.asker], RelayedAck(relay.nonce, sender, ack.fact))
+            cluster.send([relay.asker], RelayedAck(relay.nonce, sender, ack.info))
         elif self._detector.answered(ack.nonce, now, direct=True) != sender:
             return  # late, or never asked
         cluster.proved_by = sender
-        cluster.verified(ack.fact, now)
+        cluster.verified(ack.info, now)
 
     def on_probe_for(self, request: ProbeFor, sender: NodeId, now: float) -> None:
         """Probe in somebody's place; without a link, ask the next on the way to do it."""
         cluster = self._cluster
         peer = cluster.peers.get(request.target)
         candidate = cluster.candidates.get(request.target)
-        known = peer is not None or (candidate is not None and candidate.fact is not None)
+        known = peer is not None or (candidate is not None and candidate.info is not None)
         refused = self._refuses_me(request.target)
         allowance = cluster.peers[sender].allowance
         busy = len(self._relays) >= RELAYING_MAX or not allowance.allows(now)
@@ -186,17 +186,17 @@ class Liveness:
     def on_relayed_ack(self, answer: RelayedAck, sender: NodeId, now: float) -> None:
         """A helper's answer; its word that the target answered *it* just now is what counts."""
         cluster = self._cluster
-        if answer.fact is not None and answer.fact.node != answer.target:
+        if answer.info is not None and answer.info.node != answer.target:
             return
         relay = self._relays.get(answer.nonce)
         if relay is not None:
             # Without an answer wait on: my own link may bring one. Its refusal is not mine.
-            if answer.fact is not None and (relay.helper, relay.target) == (sender, answer.target):
+            if answer.info is not None and (relay.helper, relay.target) == (sender, answer.target):
                 del self._relays[answer.nonce]
-                cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, answer.fact))
-                cluster.verified(answer.fact, now, relayed_by=sender)
+                cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, answer.info))
+                cluster.verified(answer.info, now, relayed_by=sender)
             return
-        if answer.fact is None:
+        if answer.info is None:
             peer = cluster.peers.get(answer.target)
             if answer.refused and peer is not None:
                 self._refused_too(peer, sender, now)
@@ -206,7 +206,7 @@ class Liveness:
         wanted = self._candidate_nonces.pop(answer.nonce, None)
         asked = wanted or self._detector.answered(answer.nonce, now, direct=False)
         if asked == answer.target:
-            cluster.verified(answer.fact, now, relayed_by=sender)
+            cluster.verified(answer.info, now, relayed_by=sender)
 
     def on_accuse(self, accuse: Accuse, sender: NodeId, now: float) -> None:
         """Hearsay: refute it if it is about me, else look for myself. Never adopted."""
@@ -219,7 +219,7 @@ class Liveness:
                 cluster.raise_incarnation()
             return
         peer = cluster.peers.get(accuse.target)
-        if peer is None or accuse.incarnation < peer.fact.incarnation:
+        if peer is None or accuse.incarnation < peer.info.incarnation:
             return
         cluster.news_at = now
         self._detector.confirm(accuse.target, sender, now)
@@ -245,7 +245,7 @@ class Liveness:
         if link is None or not peer.linked or link.link != taken.link:
             return
         cluster.out.append(Release(peer.endpoint, taken.link, taken.seq))
-        cluster.verified(peer.fact, now)
+        cluster.verified(peer.info, now)
 
     # ---------------------------------------------------------------- what the connection says
 
@@ -264,7 +264,7 @@ class Liveness:
             if link.spare:
                 cluster.disconnect(endpoint)  # nobody is back
         for candidate in cluster.candidates.values():
-            if candidate.fact is not None and candidate.fact.endpoint == endpoint:
+            if candidate.info is not None and candidate.info.endpoint == endpoint:
                 candidate.refused = True
         for peer in cluster.at(endpoint):
             if not peer.up or peer.linked or peer.refusal_exempt:
@@ -404,8 +404,8 @@ class Liveness:
         candidate = cluster.candidates[node_id]
         if candidate.silences >= CANDIDATE_SILENCES_MAX:
             del cluster.candidates[node_id]
-            if candidate.fact is not None:
-                cluster.disconnect_if_idle(candidate.fact.endpoint)
+            if candidate.info is not None:
+                cluster.disconnect_if_idle(candidate.info.endpoint)
             return
         candidate.silences += 1
         candidate.probe_at = now + cluster.config.hello_interval_s

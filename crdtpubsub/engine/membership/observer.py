@@ -7,7 +7,7 @@ from typing import Protocol
 from crdtpubsub.engine.effects import Cause
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Fact
+from crdtpubsub.wire.messages import NodeInfo
 
 __all__ = ["LinkObserver", "MembershipObserver"]
 
@@ -24,7 +24,7 @@ class MembershipObserver(Protocol):
     def link_changed(self, peer: Peer, now: float) -> None:
         """The link to a peer came up, or broke."""
 
-    def fact_changed(self, peer: Peer, old: Fact, now: float) -> None:
+    def info_changed(self, peer: Peer, old: NodeInfo, now: float) -> None:
         """A peer announced new node info."""
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 
 from crdtpubsub.engine.membership.allowance import Allowance
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Fact
+from crdtpubsub.wire.messages import NodeInfo
 
 __all__ = [
     "TRANSITIONS",
@@ -78,7 +78,7 @@ class Peer:
     """A life that was admitted: it answered me once, directly or through somebody."""
 
     node: NodeId
-    fact: Fact
+    info: NodeInfo
     number: int = 0  # the how manieth it is that was ever admitted here
     state: PeerState = PeerState.ALIVE
     linked: bool = False  # my link to its endpoint is up and its own
@@ -102,12 +102,12 @@ class Peer:
     @property
     def name(self) -> str:
         """Its human label."""
-        return self.fact.name
+        return self.info.name
 
     @property
     def endpoint(self) -> str:
         """Where it says it can be dialled."""
-        return self.fact.endpoint
+        return self.info.endpoint
 
     @property
     def up(self) -> bool:
@@ -166,7 +166,7 @@ class Candidate:
     """A life somebody named and nobody here has met."""
 
     node: NodeId
-    fact: Fact | None
+    info: NodeInfo | None
     said_by: NodeId | None
     probe_at: float
     silences: int = 0
@@ -190,16 +190,16 @@ class Directory:
         """Who goes by that name."""
         return self._named.get(name, ())
 
-    def put(self, fact: Fact) -> None:
+    def put(self, info: NodeInfo) -> None:
         """That life says this of itself."""
-        self._at[fact.endpoint] = (*self.at(fact.endpoint), fact.node)
-        self._named[fact.name] = (*self.named(fact.name), fact.node)
+        self._at[info.endpoint] = (*self.at(info.endpoint), info.node)
+        self._named[info.name] = (*self.named(info.name), info.node)
 
-    def drop(self, fact: Fact) -> None:
+    def drop(self, info: NodeInfo) -> None:
         """It no longer does."""
-        for node_ids, said in ((self._at, fact.endpoint), (self._named, fact.name)):
+        for node_ids, said in ((self._at, info.endpoint), (self._named, info.name)):
             if left := tuple(
-                [node_id for node_id in node_ids.get(said, ()) if node_id != fact.node]
+                [node_id for node_id in node_ids.get(said, ()) if node_id != info.node]
             ):
                 node_ids[said] = left
             else:

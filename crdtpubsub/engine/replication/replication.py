@@ -22,7 +22,7 @@ from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import Fact, Message
+from crdtpubsub.wire.messages import Message, NodeInfo
 
 __all__ = ["Replication"]
 
@@ -51,15 +51,15 @@ class Replication:
 
     def __init__(
         self,
-        fact: Fact,
+        info: NodeInfo,
         seeds: tuple[str, ...],
         config: Config,
         rng: Rng,
         now: float,
     ) -> None:
-        self.me = fact.node
+        self.me = info.node
         self.config = config
-        self.cluster = Cluster(fact, seeds, config, rng, self)
+        self.cluster = Cluster(info, seeds, config, rng, self)
         self.scopes = OpenScopes()
         self.sharded: dict[str, ShardedState] = {}
         """Those of them that are sharded, by their second name."""
@@ -407,7 +407,7 @@ class Replication:
 
     def _say_all_rows(self, peer: Peer) -> None:
         for _, state in sorted(self.scopes.items()):
-            if state.scope in peer.fact.scopes:
+            if state.scope in peer.info.scopes:
                 self.say_rows(state, peer)
 
     def lagging(self, endpoint: str, *, lagging: bool) -> None:
@@ -479,7 +479,7 @@ class Replication:
         for message in state.gossip.mine():
             self.cluster.send([peer.node], message)
 
-    def fact_changed(self, peer: Peer, old: Fact, now: float) -> None:
+    def info_changed(self, peer: Peer, old: NodeInfo, now: float) -> None:
         """Scopes it opened are pulled, those it closed are purged."""
         del old
         for _, state in sorted(self.scopes.items()):

@@ -67,12 +67,12 @@ class ScopeState:
 
     def shares(self, peer: Peer) -> bool:
         """Whether that peer takes part, and holds all members."""
-        return self.scope in peer.fact.scopes
+        return self.scope in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
         """Those of these peers."""
         scope = self.scope
-        return [peer.node for peer in peers if scope in peer.fact.scopes]
+        return [peer.node for peer in peers if scope in peer.info.scopes]
 
     def others(self) -> Sequence[NodeId]:
         """Linked peers that take part, and hold no members of others."""
@@ -138,7 +138,7 @@ class ScopeState:
         """That peer has all that I wrote of the lives covered."""
         self.settle()
         if self.ledger:
-            held = [p.node for p in peers if self.scope in p.fact.scopes]
+            held = [p.node for p in peers if self.scope in p.info.scopes]
             node_ids = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
             self.ledger.equal(peer, held, node_ids)
 

@@ -131,7 +131,7 @@ class SeenTokens:
         asked = self._asked.get(number)
         seen_by = set[NodeId]() if asked is None else asked.seen_by
         peers = self._replication.cluster.peers
-        up = [x for x in self._replication.cluster.up() if token.scope in peers[x].fact.scopes]
+        up = [x for x in self._replication.cluster.up() if token.scope in peers[x].info.scopes]
         missing = {
             node_id: "not confirmed yet" if peers[node_id].linked else NO_LINK
             for node_id in up

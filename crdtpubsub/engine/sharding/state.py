@@ -152,7 +152,7 @@ class ShardedState(ScopeState):
 
     def shares(self, peer: Peer) -> bool:
         """Return whether that is a full node of the scope."""
-        return self.scope in peer.fact.scopes and self.second not in peer.fact.scopes
+        return self.scope in peer.info.scopes and self.second not in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
         """As `ScopeState.full_nodes`."""
@@ -170,7 +170,7 @@ class ShardedState(ScopeState):
 
     def meet(self, peer: Peer, now: float) -> None:
         """A peer was admitted, or has opened or closed scopes."""
-        node_id, full, sharded = peer.node, self.shares(peer), self.second in peer.fact.scopes
+        node_id, full, sharded = peer.node, self.shares(peer), self.second in peer.info.scopes
         if sharded == (node_id in self.interests.peers) and full == (node_id in self._full):
             return
         if peer.up:
