@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from crdtpubsub.crdt.delta import PLAIN, Delta
-from crdtpubsub.crdt.intervals import Runs, count, pairs
+from crdtpubsub.crdt.intervals import Ranges, count, pairs
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.names import NAME_BYTES_MAX, NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
@@ -61,7 +61,7 @@ __all__ = [
     "names",
     "node_ids",
     "plain_data",
-    "runs",
+    "ranges",
     "texts",
     "u32s",
     "u64s",
@@ -84,7 +84,7 @@ texts = st.text(st.characters(codec="utf-8"), max_size=20)
 
 
 @st.composite
-def runs(draw: st.DrawFn) -> Runs:
+def ranges(draw: st.DrawFn) -> Ranges:
     """Well-formed runs: mostly one, at times many, at times up to the last birth."""
     bounds = draw(
         st.one_of(
@@ -96,7 +96,7 @@ def runs(draw: st.DrawFn) -> Runs:
     return tuple(flat[: len(flat) // 2 * 2])
 
 
-def _inside(given: Runs) -> st.SearchStrategy[set[int]]:
+def _inside(given: Ranges) -> st.SearchStrategy[set[int]]:
     if not given:
         return st.just(set())
     return st.sets(st.one_of([st.integers(lo, hi - 1) for lo, hi in pairs(given)]), max_size=8)
@@ -110,7 +110,7 @@ extras = st.tuples(u32s, st.one_of(st.just(""), names), st.binary(max_size=20)).
 @st.composite
 def deltas(draw: st.DrawFn) -> Delta:
     """Deltas with and without bodies, removals, declarations and metadata."""
-    said = draw(runs())
+    said = draw(ranges())
     entries: dict[str, dict[str, int]] = {}
     for birth in draw(_inside(said)):
         entries.setdefault(draw(names), {})[draw(clients)] = birth
@@ -135,7 +135,7 @@ _infos = st.lists(infos, max_size=3).map(tuple)
 
 @st.composite
 def _rows(draw: st.DrawFn) -> DigestEntry:
-    said = draw(runs())
+    said = draw(ranges())
     return DigestEntry(draw(node_ids), said, draw(st.integers(0, count(said))), draw(u64s))
 
 
@@ -143,7 +143,9 @@ def _rows(draw: st.DrawFn) -> DigestEntry:
 def _writes(draw: st.DrawFn) -> Writes:
     updates = draw(st.dictionaries(st.integers(1, BIRTH_MAX), st.integers(1, 9), max_size=3))
     top = draw(st.integers(1, BIRTH_MAX))
-    return Writes(draw(node_ids), top, draw(runs()), draw(runs()), tuple(sorted(updates.items())))
+    return Writes(
+        draw(node_ids), top, draw(ranges()), draw(ranges()), tuple(sorted(updates.items()))
+    )
 
 
 tokens = st.builds(Token, names, st.lists(_writes(), max_size=3).map(tuple))
@@ -151,7 +153,7 @@ tokens = st.builds(Token, names, st.lists(_writes(), max_size=3).map(tuple))
 
 @st.composite
 def _node_ids(draw: st.DrawFn) -> Live:
-    said = draw(runs())
+    said = draw(ranges())
     versions = st.one_of(st.just(0), u32s)
     held = {birth: draw(versions) for birth in draw(_inside(said))}
     return Live(draw(names), draw(node_ids), said, held)
@@ -171,7 +173,7 @@ def _members(draw: st.DrawFn) -> Members:
     clients = {client: birth for some in delta.entries.values() for client, birth in some.items()}
     entries = {channel: clients} if clients else {}
     extras = {birth: e for birth, e in delta.extras.items() if birth in clients.values()}
-    one = Delta(delta.owner, delta.runs, entries, extras)
+    one = Delta(delta.owner, delta.ranges, entries, extras)
     return Members(draw(names), channel, one, draw(st.booleans()))
 
 
@@ -201,8 +203,8 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
         st.booleans(),
         u32s,
     ),
-    Pull: st.builds(Pull, names, node_ids, runs(), u64s),
-    Sums: st.builds(Sums, names, node_ids, runs(), st.lists(u64s, max_size=4).map(tuple)),
+    Pull: st.builds(Pull, names, node_ids, ranges(), u64s),
+    Sums: st.builds(Sums, names, node_ids, ranges(), st.lists(u64s, max_size=4).map(tuple)),
     Live: _node_ids(),
     Marks: _marks(),
     Follow: st.builds(Follow, names, names, _rows(), st.booleans()),

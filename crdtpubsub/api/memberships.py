@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from crdtpubsub.concurrency.waits import give_way
-from crdtpubsub.crdt.intervals import Runs, from_births
+from crdtpubsub.crdt.intervals import Ranges, from_births
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, check_channel
 
@@ -27,9 +27,9 @@ _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 
 def parts(
     births: Iterable[tuple[NodeId, list[int]]], batch_size: int
-) -> Iterator[list[tuple[NodeId, Runs]]]:
+) -> Iterator[list[tuple[NodeId, Ranges]]]:
     """All of these births, by owner and rising, at most `batch_size` at a time."""
-    part: list[tuple[NodeId, Runs]] = []
+    part: list[tuple[NodeId, Ranges]] = []
     room = batch_size
     for owner, theirs in sorted(births):
         theirs.sort()

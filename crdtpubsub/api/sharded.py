@@ -16,7 +16,7 @@ from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, 
 from crdtpubsub.api.waits import wait_until_seen, wait_until_seen_here
 from crdtpubsub.api.watch import Change, Snapshot, Watch
 from crdtpubsub.concurrency.waits import give_way, wait_until
-from crdtpubsub.crdt.intervals import Runs, from_births
+from crdtpubsub.crdt.intervals import Ranges, from_births
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.messaging.routes import Route
@@ -233,7 +233,7 @@ class ShardedScope(Scope):
         await self._follow(channel, _ANSWER_S)
         engine = runtime.core.engine
         here: list[tuple[NodeId, list[int]]] = []
-        elsewhere: list[tuple[NodeId, Runs]] = []
+        elsewhere: list[tuple[NodeId, Ranges]] = []
         asked = 0
         with runtime.core.lock:
             members = engine.set_of(scope)
@@ -253,7 +253,7 @@ class ShardedScope(Scope):
             await self._ask_to_remove(channel, elsewhere)
         return ended + asked
 
-    async def _ask_to_remove(self, channel: str, births: list[tuple[NodeId, Runs]]) -> None:
+    async def _ask_to_remove(self, channel: str, births: list[tuple[NodeId, Ranges]]) -> None:
         runtime, scope = self._runtime, self._scope
         event = ev.AskToRemove(scope, births)
 

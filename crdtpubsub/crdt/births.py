@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, compress, count, repeat
 from typing import Any, Final
 
-from crdtpubsub.crdt.intervals import Runs, pairs
+from crdtpubsub.crdt.intervals import Ranges, pairs
 
 __all__ = ["PAGE_BIRTHS", "Births", "mix", "mix_run"]
 
@@ -217,13 +217,13 @@ class Births:
                 self.sum = (self.sum + mixed) & _MASK
                 self._count += births
 
-    def entries(self, runs: Runs) -> dict[str, dict[str, int]]:
-        """Channel -> client -> birth of what is live inside `runs`, rising."""
-        if len(runs) == 2 and runs[1] - runs[0] == 1:  # a join
-            key = self.get(runs[0])
-            return {} if key is None else {key[0]: {key[1]: runs[0]}}
+    def entries(self, ranges: Ranges) -> dict[str, dict[str, int]]:
+        """Channel -> client -> birth of what is live inside `ranges`, rising."""
+        if len(ranges) == 2 and ranges[1] - ranges[0] == 1:  # a join
+            key = self.get(ranges[0])
+            return {} if key is None else {key[0]: {key[1]: ranges[0]}}
         found: dict[str, dict[str, int]] = {}
-        for number, lo, hi in self._touched(runs):
+        for number, lo, hi in self._touched(ranges):
             places, channels, clients = self._pages[number].rows(lo, hi)
             base = number << _SHIFT
             births = range(base + lo, base + hi) if len(places) == hi - lo else None
@@ -259,19 +259,19 @@ class Births:
         page.sum = (page.sum + moved) & _MASK
         self.sum = (self.sum + moved) & _MASK
 
-    def within(self, runs: Runs) -> Iterator[int]:
-        """The live births inside `runs`, rising. O(pages touched), never O(width of a run)."""
-        if len(runs) == 2 and runs[1] - runs[0] == 1:  # a join, a removal
-            return iter(runs[:1] if self.get(runs[0]) else ())
+    def within(self, ranges: Ranges) -> Iterator[int]:
+        """The live births inside `ranges`, rising. O(pages touched), never O(width of a run)."""
+        if len(ranges) == 2 and ranges[1] - ranges[0] == 1:  # a join, a removal
+            return iter(ranges[:1] if self.get(ranges[0]) else ())
         return chain.from_iterable(
             self._pages[number].births(number << _SHIFT, lo, hi)
-            for number, lo, hi in self._touched(runs)
+            for number, lo, hi in self._touched(ranges)
         )
 
-    def sum_within(self, runs: Runs, versions: Versions) -> int:
-        """The sum over the live births inside `runs`; `versions` names those not at 0."""
+    def sum_within(self, ranges: Ranges, versions: Versions) -> int:
+        """The sum over the live births inside `ranges`; `versions` names those not at 0."""
         total, edges = 0, list[int]()
-        for lo, hi in pairs(runs):
+        for lo, hi in pairs(ranges):
             first, beyond = (lo + _LOW) >> _SHIFT, hi >> _SHIFT
             if first < beyond:
                 total += sum([page.sum for page in self._whole(first, beyond)])
@@ -293,10 +293,10 @@ class Births:
             return filter(None, map(self._pages.get, range(first, beyond)))
         return (page for number, page in self._pages.items() if first <= number < beyond)
 
-    def _touched(self, runs: Runs) -> Iterator[tuple[int, int, int]]:
-        """`(page number, first, beyond last)` for every existing page that `runs` touch."""
+    def _touched(self, ranges: Ranges) -> Iterator[tuple[int, int, int]]:
+        """`(page number, first, beyond last)` for every existing page that `ranges` touch."""
         order: list[int] = []  # all pages, once: a peer may say many runs that are each very wide
-        for lo, hi in pairs(runs):
+        for lo, hi in pairs(ranges):
             first, last = lo >> _SHIFT, (hi - 1) >> _SHIFT
             numbers: Sequence[int] = range(first, last + 1)
             if last - first >= len(self._pages):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from crdtpubsub.crdt.intervals import Runs, intersection, pairs
+from crdtpubsub.crdt.intervals import Ranges, intersection, pairs
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
 
@@ -47,13 +47,13 @@ MemberRow = tuple[str, str, int, Extra]
 class Delta:
     """Owner `owner`, some births, and *every* one of them that is live.
 
-    A birth inside `runs` and not in `entries` was removed: that is the only way to say so.
+    A birth inside `ranges` and not in `entries` was removed: that is the only way to say so.
     Whoever sends a delta has seen all births of its runs. A cut of a delta is a delta.
     """
 
     owner: NodeId
-    runs: Runs
-    entries: dict[str, dict[str, int]]  # channel -> client id -> birth, all inside `runs`
+    ranges: Ranges
+    entries: dict[str, dict[str, int]]  # channel -> client id -> birth, all inside `ranges`
     extras: dict[int, Extra] = field(default_factory=dict)  # only what is not PLAIN
 
     def births(self) -> Iterator[int]:
@@ -61,9 +61,9 @@ class Delta:
         for clients in self.entries.values():
             yield from clients.values()
 
-    def cut(self, runs: Runs) -> Delta:
+    def cut(self, ranges: Ranges) -> Delta:
         """The same statement about fewer births."""
-        kept = intersection(self.runs, runs)
+        kept = intersection(self.ranges, ranges)
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, Extra] = {}
         for channel, clients in self.entries.items():
@@ -92,25 +92,25 @@ class Delta:
             for channel, clients in self.entries.items()
             for client, birth in clients.items()
         )
-        at, lower, end = 0, self.runs[0], self.runs[-1]
+        at, lower, end = 0, self.ranges[0], self.ranges[-1]
         while lower < end:
             upper = min(lower + wide, end)
             beyond = bisect_left(rows, (upper,), at)
             if beyond - at > births_max:
                 beyond = at + births_max
                 upper = rows[beyond][0]
-            if runs := intersection(self.runs, (lower, upper)):
+            if ranges := intersection(self.ranges, (lower, upper)):
                 entries: dict[str, dict[str, int]] = {}
                 for birth, channel, client in rows[at:beyond]:
                     entries.setdefault(channel, {})[client] = birth
                 extras = {b: self.extras[b] for b, _, _ in rows[at:beyond] if b in self.extras}
-                yield Delta(self.owner, runs, entries, extras)
+                yield Delta(self.owner, ranges, entries, extras)
             at, lower = beyond, upper
 
     @property
     def width(self) -> int:
         """How many numbers lie between its first and its last."""
-        return self.runs[-1] - self.runs[0] if self.runs else 0
+        return self.ranges[-1] - self.ranges[0] if self.ranges else 0
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from operator import mul
 
 from crdtpubsub.crdt.admission import admissible
 from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
-from crdtpubsub.crdt.intervals import EMPTY, Runs, contains, top, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, top, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import NO_CLIENTS, Owner, Roll
 from crdtpubsub.names import NodeId
@@ -61,13 +61,13 @@ def parts_of(
         first = end
 
 
-def narrowed(delta: Delta, channel: str, runs: Runs) -> Delta:
+def narrowed(delta: Delta, channel: str, ranges: Ranges) -> Delta:
     """Return what `delta` says of one channel, for more births of which none is live there."""
     clients = delta.entries.get(channel)
     if not clients:
-        return Delta(delta.owner, runs, {})
+        return Delta(delta.owner, ranges, {})
     extras = {birth: delta.extras[birth] for birth in delta.extras.keys() & clients.values()}
-    return Delta(delta.owner, runs, {channel: clients}, extras)
+    return Delta(delta.owner, ranges, {channel: clients}, extras)
 
 
 class Followed(MemberSet):
@@ -75,7 +75,7 @@ class Followed(MemberSet):
 
     def __init__(self, me: NodeId) -> None:
         super().__init__(me)
-        self._known: dict[str, dict[NodeId, Runs]] = {}
+        self._known: dict[str, dict[NodeId, Ranges]] = {}
         self._ended: list[tuple[Owner, str, list[int]]] = []  # to be swept
         self._midway = False
 
@@ -86,32 +86,32 @@ class Followed(MemberSet):
             return True
         return False
 
-    def known(self, channel: str, owner: NodeId) -> Runs:
+    def known(self, channel: str, owner: NodeId) -> Ranges:
         """Return the births of which it is known whether they are live in that channel."""
         return self._known.get(channel, {}).get(owner, EMPTY)
 
     def merge_in(self, channel: str, delta: Delta) -> Change:
-        """Take in which births of `delta.runs` are live in that channel; return what changed."""
+        """Take in which births of `delta.ranges` are live in that channel; return what changed."""
         held, owner = self.hold(delta.owner), delta.owner
         known = self.known(channel, owner)
-        runs = admissible(known, delta.runs)
+        ranges = admissible(known, delta.ranges)
         change = Change(owner)
         clients = delta.entries.get(channel, NO_CLIENTS)
         births = set(clients.values())
         try:
-            for birth in [b for b in held.births.within(runs) if b not in births]:
+            for birth in [b for b in held.births.within(ranges) if b not in births]:
                 key = held.births.get(birth)
                 if key is not None and key[0] == channel:
                     self._drop(held, birth, change)
             for client, birth in clients.items():
-                if contains(runs, birth):
+                if contains(ranges, birth):
                     extra = delta.extras.get(birth, PLAIN)
                     self._put(held, channel, client, birth, extra, change, known)
-            held.seen = (1, max(top(held.seen), top(runs)))
+            held.seen = (1, max(top(held.seen), top(ranges)))
         except BaseException:
             self._rebuild(held)
             raise
-        self._known.setdefault(channel, {})[owner] = union(known, runs)
+        self._known.setdefault(channel, {})[owner] = union(known, ranges)
         return change
 
     def _put(  # noqa: PLR0917  (a row, and where it goes)
@@ -122,7 +122,7 @@ class Followed(MemberSet):
         birth: int,
         extra: Extra,
         change: Change,
-        known: Runs,
+        known: Ranges,
     ) -> None:
         current = held.channels.get(channel, NO_CLIENTS).get(client)
         if current == birth:
@@ -219,9 +219,9 @@ class ShardedMembers(MemberSet):
             return super().unlisted(owner, channel)
         return self.followed.unlisted(owner, channel)
 
-    def has_some(self, owner: NodeId, runs: Runs) -> bool:
+    def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
         """As `MemberSet.has_some`."""
-        return super().has_some(owner, runs) or self.followed.has_some(owner, runs)
+        return super().has_some(owner, ranges) or self.followed.has_some(owner, ranges)
 
     def extra(self, owner: NodeId, birth: int) -> Extra:
         """As `MemberSet.extra`."""

@@ -1,6 +1,6 @@
 """Sets of births as runs: sorted, disjoint, half-open intervals that do not touch.
 
-`Runs` is one flat tuple `(lo, hi, lo, hi, ...)`, so that the usual case, one interval, is
+`Ranges` is one flat tuple `(lo, hi, lo, hi, ...)`, so that the usual case, one interval, is
 two ints, and equal sets are equal tuples. Births start at 1.
 """
 
@@ -12,30 +12,30 @@ from typing import Final
 
 __all__ = [
     "EMPTY",
-    "Runs",
+    "Ranges",
     "contains",
     "count",
     "difference",
     "from_births",
     "intersection",
-    "is_runs",
+    "is_ranges",
     "pairs",
     "top",
     "union",
 ]
 
-Runs = tuple[int, ...]
+Ranges = tuple[int, ...]
 
-EMPTY: Final[Runs] = ()
+EMPTY: Final[Ranges] = ()
 
 
-def pairs(runs: Runs) -> Iterator[tuple[int, int]]:
+def pairs(ranges: Ranges) -> Iterator[tuple[int, int]]:
     """The intervals one by one: `(lo, hi)` stands for births lo .. hi - 1."""
-    flat = iter(runs)
+    flat = iter(ranges)
     return zip(flat, flat, strict=True)
 
 
-def is_runs(flat: tuple[int, ...]) -> bool:
+def is_ranges(flat: tuple[int, ...]) -> bool:
     """Whether `flat` is well formed: even length, strictly rising, from 1 on."""
     if len(flat) % 2:
         return False
@@ -47,24 +47,24 @@ def is_runs(flat: tuple[int, ...]) -> bool:
     return True
 
 
-def contains(runs: Runs, birth: int) -> bool:
+def contains(ranges: Ranges, birth: int) -> bool:
     """Whether `birth` lies in one of the runs. O(log runs)."""
-    if len(runs) == 2:  # the usual case
-        return runs[0] <= birth < runs[1]
-    return bisect_right(runs, birth) % 2 == 1
+    if len(ranges) == 2:  # the usual case
+        return ranges[0] <= birth < ranges[1]
+    return bisect_right(ranges, birth) % 2 == 1
 
 
-def count(runs: Runs) -> int:
+def count(ranges: Ranges) -> int:
     """How many births the runs hold."""
-    return sum(runs[1::2]) - sum(runs[0::2])
+    return sum(ranges[1::2]) - sum(ranges[0::2])
 
 
-def top(runs: Runs) -> int:
+def top(ranges: Ranges) -> int:
     """The first birth beyond all runs; 1 if there are none."""
-    return runs[-1] if runs else 1
+    return ranges[-1] if ranges else 1
 
 
-def from_births(births: Iterable[int]) -> Runs:
+def from_births(births: Iterable[int]) -> Ranges:
     """The runs that hold exactly `births`, given in any order, repeats allowed."""
     flat: list[int] = []
     for birth in sorted(births):
@@ -76,7 +76,7 @@ def from_births(births: Iterable[int]) -> Runs:
     return tuple(flat)
 
 
-def union(a: Runs, b: Runs) -> Runs:
+def union(a: Ranges, b: Ranges) -> Ranges:
     """Births in either. O(a + b); O(1) when one extends or holds the other's single run."""
     if not b:
         return a
@@ -94,7 +94,7 @@ def union(a: Runs, b: Runs) -> Runs:
     return tuple(flat)
 
 
-def intersection(a: Runs, b: Runs) -> Runs:
+def intersection(a: Ranges, b: Ranges) -> Ranges:
     """Births in both. O(a + b)."""
     if len(a) == 2 and len(b) == 2:  # the usual case
         lo, hi = max(a[0], b[0]), min(a[1], b[1])
@@ -112,7 +112,7 @@ def intersection(a: Runs, b: Runs) -> Runs:
     return tuple(flat)
 
 
-def difference(a: Runs, b: Runs) -> Runs:
+def difference(a: Ranges, b: Ranges) -> Ranges:
     """Births in `a` and not in `b`. O(a + b)."""
     if len(b) == 2 and a and b[0] <= a[0] and a[-1] <= b[1]:
         return EMPTY  # the usual case

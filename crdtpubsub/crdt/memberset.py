@@ -11,12 +11,12 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from crdtpubsub import fast
-from crdtpubsub.crdt.admission import BIRTHS_END, JUMP_MAX, RUNS_MAX, admissible, in_a_row
+from crdtpubsub.crdt.admission import BIRTHS_END, JUMP_MAX, RANGES_MAX, admissible, in_a_row
 from crdtpubsub.crdt.births import Births
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Change, Delta, Extra
 from crdtpubsub.crdt.intervals import (
     EMPTY,
-    Runs,
+    Ranges,
     contains,
     count,
     difference,
@@ -29,7 +29,7 @@ from crdtpubsub.crdt.owner import NO_CLIENTS, NO_GROUPS, Clients, Owner, Roll
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.names import DECLARATION, NodeId
 
-__all__ = ["RUNS_MAX", "Claimed", "MemberSet", "Owner"]
+__all__ = ["RANGES_MAX", "Claimed", "MemberSet", "Owner"]
 
 
 class Claimed(Exception):
@@ -98,7 +98,7 @@ class MemberSet:
             owner, Owner(owner, self.patterns)
         )
 
-    def seen(self, owner: NodeId) -> Runs:
+    def seen(self, owner: NodeId) -> Ranges:
         """The births of `owner` seen here; empty if it is not held."""
         held = self._owners.get(owner)
         return EMPTY if held is None else held.seen
@@ -115,19 +115,19 @@ class MemberSet:
         """The order-free 64-bit sum over the live `(birth, version)` of `owner`."""
         return self.tally(owner)[2]
 
-    def tallies(self) -> list[tuple[NodeId, Runs, int]]:
+    def tallies(self) -> list[tuple[NodeId, Ranges, int]]:
         """`(owner, seen, sum)` of every life held: who changed says another one."""
         return [(owner, held.seen, held.births.sum) for owner, held in self._owners.items()]
 
-    def tally(self, owner: NodeId) -> tuple[Runs, int, int]:
+    def tally(self, owner: NodeId) -> tuple[Ranges, int, int]:
         """`(seen, size, sum)` of one owner."""
         held = self._owners.get(owner)
         return (EMPTY, 0, 0) if held is None else (held.seen, len(held.births), held.births.sum)
 
-    def sum_within(self, owner: NodeId, runs: Runs) -> int:
-        """The same over the live births inside `runs`."""
+    def sum_within(self, owner: NodeId, ranges: Ranges) -> int:
+        """The same over the live births inside `ranges`."""
         held = self._owners.get(owner)
-        return 0 if held is None else held.births.sum_within(runs, held.extras)
+        return 0 if held is None else held.births.sum_within(ranges, held.extras)
 
     def channel_names(self) -> Iterable[str]:
         """Every channel that somebody held is in or has declared."""
@@ -196,10 +196,10 @@ class MemberSet:
         held = self._owners.get(owner)
         return () if held is None else held.channels.keys()
 
-    def has_some(self, owner: NodeId, runs: Runs) -> bool:
+    def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
         """Whether one of these births of `owner` is live here."""
         held = self._owners.get(owner)
-        return held is not None and next(held.births.within(runs), None) is not None
+        return held is not None and next(held.births.within(ranges), None) is not None
 
     def extra(self, owner: NodeId, birth: int) -> Extra:
         """Version, group and metadata of a live birth."""
@@ -213,20 +213,20 @@ class MemberSet:
 
     # ---------------------------------------------------------------- telling others
 
-    def delta(self, owner: NodeId, runs: Runs) -> Delta:
-        """What is known here about those of `runs` that were seen."""
+    def delta(self, owner: NodeId, ranges: Ranges) -> Delta:
+        """What is known here about those of `ranges` that were seen."""
         held = self._owners.get(owner)
-        return Delta(owner, EMPTY, {}) if held is None else held.delta(runs)
+        return Delta(owner, EMPTY, {}) if held is None else held.delta(ranges)
 
-    def live(self, owner: NodeId, runs: Runs) -> tuple[Runs, dict[int, int]]:
+    def live(self, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
         """The same without bodies: the runs seen, and birth -> version of what is live in them."""
         held = self._owners.get(owner)
-        return (EMPTY, {}) if held is None else held.live(runs)
+        return (EMPTY, {}) if held is None else held.live(ranges)
 
-    def prefix(self, owner: NodeId, runs: Runs, live_max: int) -> Runs:
-        """As much of `runs`, from the lowest on, as holds at most `live_max` live births here."""
+    def prefix(self, owner: NodeId, ranges: Ranges, live_max: int) -> Ranges:
+        """As much of `ranges`, from the lowest on, as holds at most `live_max` live births here."""
         held = self._owners.get(owner)
-        return runs if held is None else held.prefix(runs, live_max)
+        return ranges if held is None else held.prefix(ranges, live_max)
 
     # ---------------------------------------------------------------- lives
 
@@ -255,7 +255,7 @@ class MemberSet:
 
     def join(
         self, channel: str, client: str, *, group: str = "", meta: bytes | None = None
-    ) -> tuple[Change, Runs]:
+    ) -> tuple[Change, Ranges]:
         """Make my `client` a member of `channel`; the births to push are returned beside it.
 
         If it is one already this is an update: same birth, next version, so that it loses to
@@ -297,7 +297,7 @@ class MemberSet:
 
     def add_many(
         self, rows: Iterable[tuple[str, str]], *, group: str = "", meta: bytes = b""
-    ) -> tuple[Change, Runs]:
+    ) -> tuple[Change, Ranges]:
         """`add` for each `(channel, client)`, table by table: their births are one run to push.
 
         Who is a member there already, or is named twice, is passed over.
@@ -343,7 +343,7 @@ class MemberSet:
 
     def _update(
         self, held: Owner, channel: str, client: str, birth: int, group: str, meta: bytes | None
-    ) -> tuple[Change, Runs]:
+    ) -> tuple[Change, Ranges]:
         version, old_group, old_meta = held.extras.get(birth, PLAIN)
         if meta is None or not UNLISTED.isdisjoint((meta, old_meta)):  # a mark stays to the end
             meta = old_meta
@@ -358,8 +358,8 @@ class MemberSet:
             raise
         return change, (birth, birth + 1)
 
-    def remove(self, owner: NodeId, runs: Runs) -> tuple[Change, Runs]:
-        """End every membership of `owner` among `runs` that is live here.
+    def remove(self, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+        """End every membership of `owner` among `ranges` that is live here.
 
         Anyone may. Only dots observed here end: runs are cut to what was seen. Returned
         beside the change: the births that did end, to push.
@@ -367,12 +367,12 @@ class MemberSet:
         held = self._owners.get(owner)
         if held is None:
             return Change(owner), EMPTY
-        ended = from_births(held.births.within(intersection(runs, held.seen)))
+        ended = from_births(held.births.within(intersection(ranges, held.seen)))
         if not ended:
             return Change(owner), EMPTY
         return self.merge(Delta(owner, ended, {})), ended
 
-    def skip(self, beyond: int) -> Runs:
+    def skip(self, beyond: int) -> Ranges:
         """Mint no birth below `beyond`: others were told lies about them. Returned: what to push.
 
         At most `JUMP_MAX` are skipped at a time, which others follow; then call it again.
@@ -406,22 +406,22 @@ class MemberSet:
         if held is None:
             return Change(delta.owner)
         mine = delta.owner == self.me
-        if mine and top(delta.runs) > self._next:
-            raise Claimed(top(delta.runs), self._next - 1)
+        if mine and top(delta.ranges) > self._next:
+            raise Claimed(top(delta.ranges), self._next - 1)
         if self._by_table and not mine and (run := in_a_row(held.seen, delta)) is not None:
             fresh = self._merge_in_a_row(held, delta, run)
             if fresh is not None:
                 return fresh
-        runs = admissible(held.seen, delta.runs)
+        ranges = admissible(held.seen, delta.ranges)
         seen_before = held.seen
-        seen = union(seen_before, runs)
+        seen = union(seen_before, ranges)
         change = Change(delta.owner, touched=seen != seen_before)
         listed = set(delta.births())
         try:
-            for birth in [b for b in held.births.within(runs) if b not in listed]:
+            for birth in [b for b in held.births.within(ranges) if b not in listed]:
                 self._drop(held, birth, change)
             if not mine:
-                self._merge_entries(held, delta, runs, change)
+                self._merge_entries(held, delta, ranges, change)
             held.seen = seen
         except BaseException:
             self._rebuild(held)
@@ -445,8 +445,8 @@ class MemberSet:
 
     def _put_in_a_row(self, held: Owner, delta: Delta, run: list[str | None]) -> Change:
         """All of `delta`, of which nobody is a member there yet; `run`: see `in_a_row`."""
-        first, extras, told = delta.runs[0], delta.extras, self.told
-        seen = union(held.seen, delta.runs)
+        first, extras, told = delta.ranges[0], delta.extras, self.told
+        seen = union(held.seen, delta.ranges)
         change = Change(held.node, touched=True)
         for birth, extra in extras.items():  # first, as for one by one
             at = 2 * (birth - first)
@@ -465,8 +465,8 @@ class MemberSet:
         held.seen = seen
         return change
 
-    def _merge_entries(self, held: Owner, delta: Delta, runs: Runs, change: Change) -> None:
-        whole = runs == delta.runs
+    def _merge_entries(self, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+        whole = ranges == delta.ranges
         frontier = top(held.seen)
         for channel, clients in delta.entries.items():
             mine = held.channels.get(channel, NO_CLIENTS)
@@ -477,7 +477,7 @@ class MemberSet:
                     if extra[0] > held.extras.get(birth, PLAIN)[0]:
                         self._reversion(held, channel, client, birth, extra, change)
                     continue
-                if not whole and not contains(runs, birth):
+                if not whole and not contains(ranges, birth):
                     continue  # its run was not admitted: it comes again
                 if birth < frontier and contains(held.seen, birth):
                     continue  # seen and not live: it was removed here
@@ -491,9 +491,9 @@ class MemberSet:
                 mine = held.channels[channel]
 
     def merge_live(
-        self, owner: NodeId, runs: Runs, listed: Mapping[int, int]
-    ) -> tuple[Change, Runs, Runs]:
-        """Merge a delta without bodies: of `runs`, exactly `listed` is live there.
+        self, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
+    ) -> tuple[Change, Ranges, Ranges]:
+        """Merge a delta without bodies: of `ranges`, exactly `listed` is live there.
 
         `listed` is birth -> version.
 
@@ -506,11 +506,11 @@ class MemberSet:
         if held is None:
             return Change(owner), EMPTY, EMPTY
         if owner == self.me:
-            runs = intersection(runs, (1, self._next)) if self._next > 1 else EMPTY
+            ranges = intersection(ranges, (1, self._next)) if self._next > 1 else EMPTY
         tell: list[int] = []
         pull: list[int] = []
         for birth, version in listed.items():
-            if not contains(runs, birth):
+            if not contains(ranges, birth):
                 continue
             if not contains(held.seen, birth):
                 pull.append(birth)
@@ -522,7 +522,7 @@ class MemberSet:
                     tell.append(birth)
                 elif here < version and owner != self.me:
                     pull.append(birth)
-        unlisted = difference(runs, from_births(listed))
+        unlisted = difference(ranges, from_births(listed))
         return self.merge(Delta(owner, unlisted, {})), from_births(tell), from_births(pull)
 
     # ---------------------------------------------------------------- the only hands on entries
@@ -617,5 +617,5 @@ class MemberSet:
             held.check()
             for channel, clients in held.channels.items():
                 assert self._by_channel[channel][node] is clients, "index out of step"
-            assert len(held.seen) <= 2 * RUNS_MAX, "too many runs"
+            assert len(held.seen) <= 2 * RANGES_MAX, "too many runs"
         assert count(self._owners[self.me].seen) == self._next - 1, "own births have a gap"

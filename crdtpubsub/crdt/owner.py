@@ -10,7 +10,7 @@ from typing import Final
 
 from crdtpubsub.crdt.births import Births
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Delta, Extra, MemberRow
-from crdtpubsub.crdt.intervals import EMPTY, Runs, contains, count, intersection
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, count, intersection
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.names import DECLARATION, NodeId
 
@@ -75,7 +75,7 @@ class Owner:
     def __init__(self, node: NodeId, patterns: Patterns) -> None:
         self.node = node
         self.patterns = patterns  # of all owners
-        self.seen: Runs = EMPTY
+        self.seen: Ranges = EMPTY
         self.channels: dict[str, Clients] = {}
         self.extras: dict[int, Extra] = {}
         # Derived from the three above; MemberSet._rebuild can make them anew.
@@ -143,9 +143,9 @@ class Owner:
         channels = {name: c.copy() for name, c in held if name.startswith(prefix)}
         return Roll(channels, self.extras.copy())
 
-    def delta(self, runs: Runs) -> Delta:
-        """What is known here about those of `runs` that were seen."""
-        said = intersection(runs, self.seen)
+    def delta(self, ranges: Ranges) -> Delta:
+        """What is known here about those of `ranges` that were seen."""
+        said = intersection(ranges, self.seen)
         entries = self.births.entries(said)
         extras: dict[int, Extra] = {}
         if held := self.extras:
@@ -153,20 +153,20 @@ class Owner:
                 extras.update([(b, held[b]) for b in clients.values() if b in held])
         return Delta(self.node, said, entries, extras)
 
-    def live(self, runs: Runs) -> tuple[Runs, dict[int, int]]:
+    def live(self, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
         """The same without bodies: the runs seen, and birth -> version of what is live in them."""
-        said = intersection(runs, self.seen)
+        said = intersection(ranges, self.seen)
         extras = self.extras
         return said, {b: extras.get(b, PLAIN)[0] for b in self.births.within(said)}
 
-    def prefix(self, runs: Runs, live_max: int) -> Runs:
-        """As much of `runs`, from the lowest on, as holds at most `live_max` live births."""
-        if count(runs) <= live_max:
-            return runs
-        for number, birth in enumerate(self.births.within(runs)):
+    def prefix(self, ranges: Ranges, live_max: int) -> Ranges:
+        """As much of `ranges`, from the lowest on, as holds at most `live_max` live births."""
+        if count(ranges) <= live_max:
+            return ranges
+        for number, birth in enumerate(self.births.within(ranges)):
             if number == live_max:
-                return intersection(runs, (1, birth))
-        return runs
+                return intersection(ranges, (1, birth))
+        return ranges
 
     def check(self) -> None:
         """Assert that the derived fields are what their recomputation gives."""

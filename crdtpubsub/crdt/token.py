@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Self
 
-from crdtpubsub.crdt.intervals import EMPTY, Runs, difference, from_births, is_runs, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_births, is_ranges, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, is_name
@@ -32,12 +32,12 @@ class Writes:
 
     owner: NodeId
     top: int
-    written: Runs
-    removed: Runs
+    written: Ranges
+    removed: Ranges
     updates: tuple[tuple[int, int], ...]
 
     @property
-    def births(self) -> Runs:
+    def births(self) -> Ranges:
         """Every birth named here; `top` names none."""
         updated = from_births(birth for birth, _ in self.updates)
         return union(union(self.written, self.removed), updated)
@@ -115,15 +115,15 @@ def _seen(part: Writes, members: MemberSet) -> bool:
 
 def _text(part: Writes) -> str:
     updates = ".".join(f"{birth}-{version}" for birth, version in part.updates)
-    runs = [".".join(map(str, some)) for some in (part.written, part.removed)]
-    return f"{part.owner},{part.top},{runs[0]},{runs[1]},{updates}"
+    ranges = [".".join(map(str, some)) for some in (part.written, part.removed)]
+    return f"{part.owner},{part.top},{ranges[0]},{ranges[1]},{updates}"
 
 
 def _parsed(text: str) -> Writes:
-    owner, top, *runs, updates = text.split(",")
+    owner, top, *ranges, updates = text.split(",")
     if len(bytes.fromhex(owner)) != 16 or len(owner) != 32:
         raise ValueError(owner)
-    written, removed = [tuple([int(n) for n in part.split(".") if n]) for part in runs]
+    written, removed = [tuple([int(n) for n in part.split(".") if n]) for part in ranges]
     pairs = [part.split("-") for part in updates.split(".") if part]
     updated = tuple([(int(birth), int(version)) for birth, version in pairs])
     number = int(top)
@@ -131,6 +131,6 @@ def _parsed(text: str) -> Writes:
     if not all(0 < n <= 2**62 + 1 for n in limits):  # runs end one beyond the last birth
         raise ValueError(limits)
     births = [birth for birth, _ in updated]
-    if not (is_runs(written) and is_runs(removed)) or sorted(set(births)) != births:
+    if not (is_ranges(written) and is_ranges(removed)) or sorted(set(births)) != births:
         raise ValueError(text)
     return Writes(NodeId(owner.lower()), number, written, removed, updated)

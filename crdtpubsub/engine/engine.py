@@ -13,7 +13,7 @@ from typing import assert_never
 
 from crdtpubsub import fast
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.engine import events as ev
@@ -540,7 +540,7 @@ class Engine:
         """Whether all owners have told of their members there; None: it is not followed."""
         return self._replication.followed(scope, channel)
 
-    def not_removed(self, scope: str, births: Iterable[tuple[NodeId, Runs]]) -> list[NodeId]:
+    def not_removed(self, scope: str, births: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
         """Those of these owners of whom one of these memberships is still listed here."""
         members = self.set_of(scope)
         return [owner for owner, some in births if members.has_some(owner, some)]

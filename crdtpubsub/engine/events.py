@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
@@ -111,7 +111,9 @@ class DeleteChannel:
 
     scope: str
     channel: str
-    births: Sequence[tuple[NodeId, Runs]] | None = None  # of a long one, a part by owner; None: all
+    births: Sequence[tuple[NodeId, Ranges]] | None = (
+        None  # of a long one, a part by owner; None: all
+    )
 
 
 @light
@@ -134,7 +136,7 @@ class AskToRemove:
     """Ask nodes of a sharded scope to end these memberships of theirs."""
 
     scope: str
-    births: Sequence[tuple[NodeId, Runs]]
+    births: Sequence[tuple[NodeId, Ranges]]
 
 
 @light

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from crdtpubsub.crdt.intervals import Runs, pairs
+from crdtpubsub.crdt.intervals import Ranges, pairs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Changed, Effect, Exited, PeerChanged, Send
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
@@ -47,9 +47,9 @@ class Violation(AssertionError):
         self.now = now
 
 
-def _mask(runs: Runs) -> int:
+def _mask(ranges: Ranges) -> int:
     mask = 0
-    for lo, hi in pairs(runs):
+    for lo, hi in pairs(ranges):
         mask |= (1 << hi) - (1 << lo)
     return mask
 
@@ -66,7 +66,7 @@ class Checks:
         self.hidden: dict[NodeId, set[NodeId]] = {}  # whom a node holds down or left
         self.suspicions = Suspicions(world)
         self.refused = self.suspicions.refused
-        self._marks: dict[tuple[str, NodeId], dict[NodeId, tuple[NodeId, Runs, int]]] = {}
+        self._marks: dict[tuple[str, NodeId], dict[NodeId, tuple[NodeId, Ranges, int]]] = {}
         self._steps: dict[NodeId, int] = {}  # until all that a node holds is recomputed
 
     def fail(self, text: str) -> NoReturn:
@@ -256,11 +256,11 @@ class Checks:
         else:
             tallies = [(o, members.seen(o), members.sum(o)) for o in among if members.holds(o)]
         for tally in tallies:
-            owner, runs, _ = tally
+            owner, ranges, _ = tally
             if marks.get(owner) == tally and not every:
                 continue
             marks[owner] = tally
-            seen = _mask(runs)
+            seen = _mask(ranges)
             live = self._live(members, owner)
             history = self.journal.history(scope, owner)
             if bad := (seen & ~history.added) | (live & ~seen):

@@ -8,7 +8,7 @@ from random import Random
 from typing import ClassVar, Final
 
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.intervals import EMPTY, Runs, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
 from crdtpubsub.engine.events import (
     CloseScope,
     Declare,
@@ -187,7 +187,7 @@ class World(Medium):
     def gap_shared(self, life: NodeId) -> bool:
         """Return whether the running nodes lack some joins of that node, but know later ones."""
         sets = [p.engine.set_of(DEFAULT_SCOPE) for p in self.running() if p.node != life]
-        seen: Runs = EMPTY
+        seen: Ranges = EMPTY
         for members in sets:
             seen = union(seen, members.seen(life))
         return len(seen) > 2

@@ -112,7 +112,7 @@ class Answers:
 
     table: int
     stamp: int
-    runs: tuple[tuple[int, int, int], ...]
+    ranges: tuple[tuple[int, int, int], ...]
 
 
 Counted = Addressed | Request | Reply | Invite

@@ -67,8 +67,8 @@ def terms(record: tuple[Any, ...]) -> Terms:
 
 def answers(record: tuple[Any, ...]) -> Answers:
     """Answers."""
-    _, table, stamp, packed_runs = record
-    flat = fields.u64s(packed_runs)
+    _, table, stamp, packed_ranges = record
+    flat = fields.u64s(packed_ranges)
     if len(flat) % 3:
         refuse("answers do not come in threes")
     if sum(flat[1::3]) > ANSWERS_MAX:

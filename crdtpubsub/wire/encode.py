@@ -193,8 +193,8 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.ADDRESSED, counter, scope, channel, client, payload, headers, but
         case Terms(table, lowest, stamp):
             return Kind.TERMS, table, lowest, stamp
-        case Answers(table, stamp, runs):
-            return Kind.ANSWERS, table, stamp, _u64s(tuple(chain.from_iterable(runs)))
+        case Answers(table, stamp, ranges):
+            return Kind.ANSWERS, table, stamp, _u64s(tuple(chain.from_iterable(ranges)))
         case Rows(scope, root, rows, reply, stamp):
             told = None if rows is None else _chunks([_row(row) for row in rows])
             return Kind.ROWS, scope, root, told, reply, stamp
@@ -208,11 +208,11 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.FOLLOW, scope, channel, _row(row), groups_only
         case Members(scope, channel, delta, more):
             return Kind.MEMBERS, scope, channel, _delta(delta), more
-        case Pull(scope, owner, runs, id_):
-            return Kind.PULL, scope, bytes.fromhex(owner), _u64s(runs), id_
-        case Sums(scope, owner, runs, sums):
-            return Kind.SUMS, scope, bytes.fromhex(owner), _u64s(runs), _u64s(sums)
-        case Live(scope, owner, runs, births):
+        case Pull(scope, owner, ranges, id_):
+            return Kind.PULL, scope, bytes.fromhex(owner), _u64s(ranges), id_
+        case Sums(scope, owner, ranges, sums):
+            return Kind.SUMS, scope, bytes.fromhex(owner), _u64s(ranges), _u64s(sums)
+        case Live(scope, owner, ranges, births):
             rising = sorted(births)
             updated = [x for birth in rising if (x := births[birth])]
             where = [birth for birth in rising if births[birth]]
@@ -221,7 +221,7 @@ def _record(message: Message) -> tuple[object, ...]:
                 Kind.LIVE,
                 scope,
                 bytes.fromhex(owner),
-                _u64s(runs),
+                _u64s(ranges),
                 _u64s(tuple(rising)),
                 versions,
             )
@@ -242,7 +242,7 @@ def _delta(delta: Delta) -> tuple[object, ...]:
     for birth, extra in delta.extras.items():
         flat += (birth, *extra)
     entries = flat_entries(delta.entries)
-    return bytes.fromhex(delta.owner), _u64s(delta.runs), _chunks(entries), _chunks(flat)
+    return bytes.fromhex(delta.owner), _u64s(delta.ranges), _chunks(entries), _chunks(flat)
 
 
 def _writes(part: Writes) -> tuple[object, ...]:
@@ -252,7 +252,7 @@ def _writes(part: Writes) -> tuple[object, ...]:
 
 
 def _row(row: DigestEntry) -> tuple[object, ...]:
-    return bytes.fromhex(row.owner), _u64s(row.runs), row.count, row.sum
+    return bytes.fromhex(row.owner), _u64s(row.ranges), row.count, row.sum
 
 
 def _u64s(numbers: tuple[int, ...]) -> bytes:

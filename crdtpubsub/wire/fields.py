@@ -9,7 +9,7 @@ from itertools import chain
 from struct import unpack
 from typing import Any
 
-from crdtpubsub.crdt.intervals import Runs, is_runs, pairs
+from crdtpubsub.crdt.intervals import Ranges, is_ranges, pairs
 from crdtpubsub.names import NodeId, is_name
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.header import NOBODY, node_id_of
@@ -25,7 +25,7 @@ __all__ = [
     "node_ids",
     "nonce",
     "number",
-    "runs",
+    "ranges",
     "u64s",
     "unchunked",
 ]
@@ -89,10 +89,10 @@ def u64s(packed: object) -> tuple[int, ...]:
     return unpack(f">{len(packed) // 8}Q", packed)
 
 
-def runs(packed: object) -> Runs:
+def ranges(packed: object) -> Ranges:
     """Runs of births, well formed."""
     flat = u64s(packed)
-    if not is_runs(flat) or (flat and flat[-1] > BIRTH_MAX + 1):
+    if not is_ranges(flat) or (flat and flat[-1] > BIRTH_MAX + 1):
         refuse("malformed runs")
     return flat
 
@@ -103,14 +103,14 @@ def check_types(what: str, values: Collection[object], expected: type) -> None:
         refuse(f"something among others is no {what}")
 
 
-def check_inside(births: Sequence[int], runs: Runs) -> None:
-    """Whether all `births`, which are sorted, lie in `runs`."""
+def check_inside(births: Sequence[int], ranges: Ranges) -> None:
+    """Whether all `births`, which are sorted, lie in `ranges`."""
     if not births:
         return
-    if len(runs) == 2:
-        inside = births[0] >= runs[0] and births[-1] < runs[1]
+    if len(ranges) == 2:
+        inside = births[0] >= ranges[0] and births[-1] < ranges[1]
     else:
-        found = sum(bisect_left(births, hi) - bisect_left(births, lo) for lo, hi in pairs(runs))
+        found = sum(bisect_left(births, hi) - bisect_left(births, lo) for lo, hi in pairs(ranges))
         inside = found == len(births)
     if not inside:
         refuse("a birth outside of the runs")

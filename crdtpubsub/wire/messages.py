@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
@@ -245,7 +245,7 @@ class DigestEntry:
     """One owner in a nutshell: the births seen, and count and sum of what is live."""
 
     owner: NodeId
-    runs: Runs
+    ranges: Ranges
     count: int
     sum: int
 
@@ -271,7 +271,7 @@ class Pull:
 
     scope: str
     owner: NodeId
-    runs: Runs
+    ranges: Ranges
     id: int
 
 
@@ -281,17 +281,17 @@ class Sums:
 
     scope: str
     owner: NodeId
-    runs: Runs
-    sums: tuple[int, ...]  # of `runs` inside each segment that `runs` touch, rising
+    ranges: Ranges
+    sums: tuple[int, ...]  # of `ranges` inside each segment that `ranges` touch, rising
 
 
 @light
 class Live:
-    """A delta without bodies: of `runs`, exactly `births` (birth -> version) is live here."""
+    """A delta without bodies: of `ranges`, exactly `births` (birth -> version) is live here."""
 
     scope: str
     owner: NodeId
-    runs: Runs
+    ranges: Ranges
     births: dict[int, int]
 
 

@@ -28,8 +28,8 @@ def read_writes(part: object) -> Writes:
     return Writes(
         fields.node_id(owner),
         max(1, fields.number("top", top, BIRTH_MAX)),
-        fields.runs(written),
-        fields.runs(removed),
+        fields.ranges(written),
+        fields.ranges(removed),
         tuple(zip(births, flat[1::2], strict=True)),
     )
 
@@ -38,11 +38,11 @@ def read_digest_entry(row: object) -> DigestEntry:
     """One owner in a nutshell."""
     if type(row) is not tuple or len(row) != 4:
         bad("row", row)
-    owner, packed_runs, live, sum_ = row
-    runs = fields.runs(packed_runs)
+    owner, packed_ranges, live, sum_ = row
+    ranges = fields.ranges(packed_ranges)
     return DigestEntry(
         fields.node_id(owner),
-        runs,
-        fields.number("count of live births", live, count(runs)),
+        ranges,
+        fields.number("count of live births", live, count(ranges)),
         fields.number("sum", sum_, U64_MAX),
     )

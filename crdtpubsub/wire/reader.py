@@ -302,27 +302,30 @@ class _Reader:
         return replace(said, group=self._name("queue group", group), after=ahead)
 
     def pull(self, record: tuple[Any, ...]) -> Pull:
-        _, scope, owner, runs, id_ = record
+        _, scope, owner, ranges, id_ = record
         return Pull(
             self._name("scope", scope),
             fields.node_id(owner),
-            fields.runs(runs),
+            fields.ranges(ranges),
             fields.number("pull id", id_, U64_MAX),
         )
 
     def sums(self, record: tuple[Any, ...]) -> Sums:
-        _, scope, owner, runs, sums = record
+        _, scope, owner, ranges, sums = record
         return Sums(
-            self._name("scope", scope), fields.node_id(owner), fields.runs(runs), fields.u64s(sums)
+            self._name("scope", scope),
+            fields.node_id(owner),
+            fields.ranges(ranges),
+            fields.u64s(sums),
         )
 
     def live(self, record: tuple[Any, ...]) -> Live:
-        _, scope, owner, packed_runs, packed_births, packed_versions = record
-        runs = fields.runs(packed_runs)
+        _, scope, owner, packed_ranges, packed_births, packed_versions = record
+        ranges = fields.ranges(packed_ranges)
         births = fields.u64s(packed_births)
         if not all(map(lt, births, births[1:])):
             refuse("live births do not rise")
-        fields.check_inside(births, runs)
+        fields.check_inside(births, ranges)
         live = dict.fromkeys(births, 0)
         versions = fields.u64s(packed_versions)
         if len(versions) % 2 or not all(map(lt, versions[0::2], versions[2::2])):
@@ -333,7 +336,7 @@ class _Reader:
             if not 0 < version <= U32_MAX:
                 bad("version to tell", version)
             live[birth] = version
-        return Live(self._name("scope", scope), fields.node_id(owner), runs, live)
+        return Live(self._name("scope", scope), fields.node_id(owner), ranges, live)
 
     # ---------------------------------------------------------------- parts
 
@@ -348,7 +351,7 @@ class _Reader:
 
     def _info(self, info: object) -> NodeInfo:
         if type(info) is not tuple or len(info) != 5:
-            bad("info", info)
+            bad("node info", info)
         node, name, endpoint, incarnation, scopes = info
         if type(scopes) is not tuple or len(scopes) > SCOPES_MAX:
             bad("tuple of scopes", scopes)
@@ -380,8 +383,8 @@ class _Reader:
     def _delta(self, delta: object) -> Delta:
         if type(delta) is not tuple or len(delta) != 4:
             bad("delta", delta)
-        owner, packed_runs, packed_entries, packed_extras = delta
-        runs = fields.runs(packed_runs)
+        owner, packed_ranges, packed_entries, packed_extras = delta
+        ranges = fields.ranges(packed_ranges)
         entries, births = (
             read_entries(fields.unchunked(packed_entries)) if packed_entries else ({}, [])
         )
@@ -389,10 +392,10 @@ class _Reader:
         if len(live) != len(births):
             refuse("a birth is listed twice")
         births.sort()  # they come sorted within a channel: cheaper than `min` and `max`
-        fields.check_inside(births, runs)
+        fields.check_inside(births, ranges)
         extras = fields.unchunked(packed_extras)
         return Delta(
-            fields.node_id(owner), runs, entries, self._extras(extras, live) if extras else {}
+            fields.node_id(owner), ranges, entries, self._extras(extras, live) if extras else {}
         )
 
     def _extras(self, flat: list[Any], live: set[int]) -> dict[int, Extra]:

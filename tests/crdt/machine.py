@@ -9,7 +9,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multip
 
 from crdtpubsub.crdt import admission, memberset
 from crdtpubsub.crdt.delta import Change, Delta, Extra
-from crdtpubsub.crdt.intervals import Runs, contains, difference
+from crdtpubsub.crdt.intervals import Ranges, contains, difference
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import DECLARATION, NodeId
 from tests.crdt import strategies as some
@@ -34,7 +34,7 @@ class SentLive:
 
     sender: NodeId
     owner: NodeId
-    runs: Runs
+    ranges: Ranges
     listed: dict[int, int]
     meaning: Meaning
 
@@ -78,13 +78,13 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     def join_or_update(
         self, at: NodeId, channel: str, client: str, group: str, meta: bytes | None
     ) -> Sent:
-        change, runs = self.real[at].join(channel, client, group=group, meta=meta)
+        change, ranges = self.real[at].join(channel, client, group=group, meta=meta)
         meaning = self.textbook[at].join(channel, client, group, meta)
         self.minted |= {add[:2] for add in meaning.adds}
         self.watch(at, change)
         if self.follows_textbook:
-            assert expand(runs) == {add[1] for add in meaning.adds}
-        return Sent(self.real[at].delta(at, runs), meaning)
+            assert expand(ranges) == {add[1] for add in meaning.adds}
+        return Sent(self.real[at].delta(at, ranges), meaning)
 
     @rule(
         target=messages,
@@ -106,12 +106,12 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         assert len(expand(births)) == len(new)
         return Sent(real.delta(at, births), book.tell(at, expand(births)))
 
-    @rule(target=messages, at=some.nodes, owner=some.nodes, runs=some.asked_runs)
-    def remove(self, at: NodeId, owner: NodeId, runs: Runs) -> Sent:
+    @rule(target=messages, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
+    def remove(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
         """Q5: exactly what is live here ends, whatever the runs say."""
         live = {birth for _, _, birth, _ in entries(self.real[at], owner)}
-        expected = {birth for birth in live if contains(runs, birth)}
-        return self._removal(at, owner, runs, expected)
+        expected = {birth for birth in live if contains(ranges, birth)}
+        return self._removal(at, owner, ranges, expected)
 
     @rule(target=messages, at=some.nodes, channel=some.channels, client=some.clients)
     def leave(self, at: NodeId, channel: str, client: str) -> Sent:
@@ -142,8 +142,8 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         )
         return multiple(*sent)
 
-    def _removal(self, at: NodeId, owner: NodeId, runs: Runs, expected: set[int]) -> Sent:
-        change, ended = self.real[at].remove(owner, runs)
+    def _removal(self, at: NodeId, owner: NodeId, ranges: Ranges, expected: set[int]) -> Sent:
+        change, ended = self.real[at].remove(owner, ranges)
         assert expand(ended) == expected, "a removal ends the observed dots and nothing else"
         meaning = self.textbook[at].remove(owner, expected)
         self.ended |= {(owner, birth) for birth in expected}
@@ -152,28 +152,28 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
     # -------------------------------------------------------------- the network
 
-    @rule(target=messages, at=some.nodes, owner=some.nodes, runs=some.asked_runs)
-    def tell(self, at: NodeId, owner: NodeId, runs: Runs) -> Sent:
+    @rule(target=messages, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
+    def tell(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
         """Anti-entropy, whole or any part; a relay tells of others too."""
-        delta = self.real[at].delta(owner, runs)
-        known = {b for b in self.textbook[at].known(owner) if contains(runs, b)}
+        delta = self.real[at].delta(owner, ranges)
+        known = {b for b in self.textbook[at].known(owner) if contains(ranges, b)}
         if self.follows_textbook:
-            assert expand(delta.runs) == known, "a delta names what its sender has seen"
-        return Sent(delta, self.textbook[at].tell(owner, expand(delta.runs)))
+            assert expand(delta.ranges) == known, "a delta names what its sender has seen"
+        return Sent(delta, self.textbook[at].tell(owner, expand(delta.ranges)))
 
     @rule(target=messages, at=some.nodes, owner=some.nodes, births_max=st.integers(1, 3))
     def tell_in_slices(self, at: NodeId, owner: NodeId, births_max: int) -> object:
         """Each slice is a message of its own: lost, repeated, overtaken like any other."""
         whole = self.real[at].delta(owner, (1, TOP))
-        meaning = self.textbook[at].tell(owner, expand(whole.runs))
+        meaning = self.textbook[at].tell(owner, expand(whole.ranges))
         slices = list(whole.slices(births_max))
-        assert sorted(b for s in slices for b in expand(s.runs)) == sorted(expand(whole.runs))
-        return multiple(*(Sent(s, meaning.cut(expand(s.runs))) for s in slices))
+        assert sorted(b for s in slices for b in expand(s.ranges)) == sorted(expand(whole.ranges))
+        return multiple(*(Sent(s, meaning.cut(expand(s.ranges))) for s in slices))
 
-    @rule(target=messages, sent=messages, runs=some.some_runs)
-    def split_on_the_way(self, sent: Sent, runs: Runs) -> Sent:
-        cut = sent.delta.cut(runs)
-        return Sent(cut, sent.meaning.cut(expand(cut.runs)))
+    @rule(target=messages, sent=messages, ranges=some.some_ranges)
+    def split_on_the_way(self, sent: Sent, ranges: Ranges) -> Sent:
+        cut = sent.delta.cut(ranges)
+        return Sent(cut, sent.meaning.cut(expand(cut.ranges)))
 
     @rule(to=some.nodes, sent=messages)
     def deliver(self, to: NodeId, sent: Sent) -> None:
@@ -183,9 +183,9 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         self.watch(to, change)
         assert change.touched == (canonical(self.real[to]) != before)
 
-    @rule(target=node_ids, at=some.nodes, owner=some.nodes, runs=some.asked_runs)
-    def assert_live(self, at: NodeId, owner: NodeId, runs: Runs) -> SentLive:
-        said, listed = self.real[at].live(owner, runs)
+    @rule(target=node_ids, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
+    def assert_live(self, at: NodeId, owner: NodeId, ranges: Ranges) -> SentLive:
+        said, listed = self.real[at].live(owner, ranges)
         meaning = self.textbook[at].tell(owner, expand(said))
         return SentLive(at, owner, said, listed, Meaning(owner, tombs=meaning.tombs))
 
@@ -194,7 +194,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """Late as it may be. What comes of it, the pulled and the told, is sent, not delivered."""
         here, book = self.real[to], self.textbook[to]
         known, alive = book.known(live.owner), book.live(live.owner)
-        change, tell, pull = here.merge_live(live.owner, live.runs, live.listed)
+        change, tell, pull = here.merge_live(live.owner, live.ranges, live.listed)
         book.learn(live.meaning)
         self.watch(to, change)
         if not here.holds(live.owner):
@@ -209,7 +209,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             assert expand(tell) == ahead
             assert expand(pull) == behind
         answers = [(to, tell), (live.sender, pull)]
-        return multiple(*(self.tell(at, live.owner, runs) for at, runs in answers))
+        return multiple(*(self.tell(at, live.owner, ranges) for at, ranges in answers))
 
     # -------------------------------------------------------------- forgetting a life
 
@@ -349,12 +349,12 @@ class ClippedAgainstJournal(MembersAgainstTextbook):
     """The same with room for three runs of births: a set that lags still never lies."""
 
     follows_textbook = False
-    runs_max = 3
+    ranges_max = 3
 
     def __init__(self) -> None:
-        self._runs_max = admission.RUNS_MAX
+        self._ranges_max = admission.RANGES_MAX
         for module in (admission, memberset):  # who reads it, and who checks it
-            module.RUNS_MAX = self.runs_max  # type: ignore[attr-defined]
+            module.RANGES_MAX = self.ranges_max  # type: ignore[attr-defined]
         super().__init__()
 
     def teardown(self) -> None:
@@ -365,4 +365,4 @@ class ClippedAgainstJournal(MembersAgainstTextbook):
 
     def undo(self) -> None:
         for module in (admission, memberset):
-            module.RUNS_MAX = self._runs_max  # type: ignore[attr-defined]
+            module.RANGES_MAX = self._ranges_max  # type: ignore[attr-defined]

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from crdtpubsub.crdt import births
 from crdtpubsub.crdt import memberset as module
 from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
-from crdtpubsub.crdt.intervals import Runs, contains, from_births, intersection, pairs, union
+from crdtpubsub.crdt.intervals import Ranges, contains, from_births, intersection, pairs, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import NodeId
 
@@ -50,11 +50,11 @@ Patches = list[tuple[Any, str, Any]]
 def _context_ignored() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, held: Owner, delta: Delta, runs: Runs, change: Change) -> None:
+    def wrong(self: MemberSet, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
         live = from_births(held.births.within((1, 1 << 40)))
         seen, held.seen = held.seen, live
         try:
-            right(self, held, delta, runs, change)
+            right(self, held, delta, ranges, change)
         finally:
             held.seen = union(seen, held.seen)
 
@@ -65,11 +65,11 @@ def _context_ignored() -> Patches:
 def _wide_context() -> Patches:
     right = MemberSet.delta
 
-    def wrong(self: MemberSet, owner: NodeId, runs: Runs) -> Delta:
-        delta = right(self, owner, runs)
-        if not delta.runs:
+    def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> Delta:
+        delta = right(self, owner, ranges)
+        if not delta.ranges:
             return delta
-        return Delta(owner, (delta.runs[0], delta.runs[-1]), delta.entries, delta.extras)
+        return Delta(owner, (delta.ranges[0], delta.ranges[-1]), delta.entries, delta.extras)
 
     return [(MemberSet, "delta", wrong)]
 
@@ -80,7 +80,7 @@ def _entry_dropped() -> Patches:
 
     def wrong(self: Delta, births_max: int) -> Iterator[Delta]:
         for number, part in enumerate(right(self, births_max)):
-            yield Delta(part.owner, part.runs, {}) if number == 1 else part
+            yield Delta(part.owner, part.ranges, {}) if number == 1 else part
 
     return [(Delta, "slices", wrong)]
 
@@ -91,7 +91,7 @@ def _slice_of_the_whole() -> Patches:
 
     def wrong(self: Delta, births_max: int) -> Iterator[Delta]:
         for part in right(self, births_max):
-            yield Delta(part.owner, self.runs, part.entries, part.extras)
+            yield Delta(part.owner, self.ranges, part.entries, part.extras)
 
     return [(Delta, "slices", wrong)]
 
@@ -101,12 +101,12 @@ def _seen_too_early() -> Patches:
     right = MemberSet.merge_live
 
     def wrong(
-        self: MemberSet, owner: NodeId, runs: Runs, listed: Mapping[int, int]
-    ) -> tuple[Change, Runs, Runs]:
-        result = right(self, owner, runs, listed)
+        self: MemberSet, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
+    ) -> tuple[Change, Ranges, Ranges]:
+        result = right(self, owner, ranges, listed)
         if owner != self.me and self.holds(owner):
             held = self.hold(owner)
-            held.seen = union(held.seen, runs)
+            held.seen = union(held.seen, ranges)
         return result
 
     return [(MemberSet, "merge_live", wrong)]
@@ -116,7 +116,7 @@ def _seen_too_early() -> Patches:
 def _birth_reused() -> Patches:
     right = MemberSet.join
 
-    def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Runs]:
+    def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Ranges]:
         held = self.hold(self.me)
         if self._next > 1 and held.births.get(self._next - 1) is None:
             self._next -= 1
@@ -136,10 +136,10 @@ def _removal_by_key() -> Patches:
                 keys[delta.owner, birth] = (channel, client)
         if self.holds(delta.owner) and not delta.entries:
             held = self.hold(delta.owner)
-            removed = (b for b in range(1, 100) if contains(delta.runs, b))
+            removed = (b for b in range(1, 100) if contains(delta.ranges, b))
             named = [keys[delta.owner, b] for b in removed if (delta.owner, b) in keys]
             now = [held.channels.get(channel, {}).get(client) for channel, client in named]
-            wider = union(delta.runs, from_births(b for b in now if b is not None))
+            wider = union(delta.ranges, from_births(b for b in now if b is not None))
             delta = Delta(delta.owner, wider, {})
         return right(self, delta)
 
@@ -148,11 +148,11 @@ def _removal_by_key() -> Patches:
 
 @planted("a removal ends dots that were never observed")
 def _unobserved() -> Patches:
-    def wrong(self: MemberSet, owner: NodeId, runs: Runs) -> tuple[Change, Runs]:
+    def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
         if not self.holds(owner):
             return Change(owner), ()
-        runs = intersection(runs, (1, self._next if owner == self.me else 12))
-        return self.merge(Delta(owner, runs, {})), runs
+        ranges = intersection(ranges, (1, self._next if owner == self.me else 12))
+        return self.merge(Delta(owner, ranges, {})), ranges
 
     return [(MemberSet, "remove", wrong)]
 
@@ -161,8 +161,8 @@ def _unobserved() -> Patches:
 def _live_too_wide() -> Patches:
     right = MemberSet.live
 
-    def wrong(self: MemberSet, owner: NodeId, runs: Runs) -> tuple[Runs, dict[int, int]]:
-        said, listed = right(self, owner, runs)
+    def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
+        said, listed = right(self, owner, ranges)
         return (said and (said[0], said[-1] + 1)), listed
 
     return [(MemberSet, "live", wrong)]
@@ -173,9 +173,9 @@ def _live_ends_too_much() -> Patches:
     right = MemberSet.merge_live
 
     def wrong(
-        self: MemberSet, owner: NodeId, runs: Runs, listed: Mapping[int, int]
-    ) -> tuple[Change, Runs, Runs]:
-        return right(self, owner, union(runs, self.seen(owner)), listed)
+        self: MemberSet, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
+    ) -> tuple[Change, Ranges, Ranges]:
+        return right(self, owner, union(ranges, self.seen(owner)), listed)
 
     return [(MemberSet, "merge_live", wrong)]
 
@@ -214,12 +214,12 @@ def _last_wins() -> Patches:
 def _update_is_new() -> Patches:
     def wrong(
         self: MemberSet, held: Owner, channel: str, client: str, birth: int, *extra: Any
-    ) -> tuple[Change, Runs]:
+    ) -> tuple[Change, Ranges]:
         group, meta = extra
-        change, runs = self.remove(self.me, (birth, birth + 1))
+        change, ranges = self.remove(self.me, (birth, birth + 1))
         joined, fresh = self.join(channel, client, group=group, meta=meta)
         change.joined.extend(joined.joined)
-        return change, union(runs, fresh)
+        return change, union(ranges, fresh)
 
     return [(MemberSet, "_update", wrong)]
 
@@ -228,14 +228,14 @@ def _update_is_new() -> Patches:
 def _smaller_stays() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, held: Owner, delta: Delta, runs: Runs, change: Change) -> None:
+    def wrong(self: MemberSet, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
         kept = {
             channel: {
                 c: b for c, b in clients.items() if held.channels.get(channel, {}).get(c, b) >= b
             }
             for channel, clients in delta.entries.items()
         }
-        right(self, held, Delta(delta.owner, delta.runs, kept, delta.extras), runs, change)
+        right(self, held, Delta(delta.owner, delta.ranges, kept, delta.extras), ranges, change)
 
     return [(MemberSet, "_merge_entries", wrong)]
 
@@ -257,7 +257,7 @@ def _sum_without_version() -> Patches:
 @planted("a purge forgets what is live and keeps what was seen")
 def _purge_keeps_seen() -> Patches:
     detach, hold = MemberSet.detach, MemberSet.hold
-    kept: dict[tuple[int, NodeId], Runs] = {}
+    kept: dict[tuple[int, NodeId], Ranges] = {}
 
     def wrong_detach(self: MemberSet, owner: NodeId) -> Owner | None:
         gone = detach(self, owner)
@@ -289,16 +289,16 @@ def _sweep_by_name() -> Patches:
 
 @planted("what opens one run too many is taken all the same")
 def _unbounded_runs() -> Patches:
-    return [(module, "admissible", lambda seen, runs: runs)]
+    return [(module, "admissible", lambda seen, ranges: ranges)]
 
 
 @planted("no place is kept for the first part of a repair")
 def _no_place_kept() -> Patches:
-    def wrong(seen: Runs, runs: Runs) -> Runs:
-        kept: Runs = ()
-        for lo, hi in pairs(runs):
+    def wrong(seen: Ranges, ranges: Ranges) -> Ranges:
+        kept: Ranges = ()
+        for lo, hi in pairs(ranges):
             grown = union(seen, (lo, hi))
-            if len(grown) <= 2 * module.RUNS_MAX:
+            if len(grown) <= 2 * module.RANGES_MAX:
                 seen, kept = grown, (*kept, lo, hi)
         return kept
 

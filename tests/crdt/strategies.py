@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from crdtpubsub.crdt.delta import HIDDEN, PATTERN, Delta, Extra
-from crdtpubsub.crdt.intervals import Runs, pairs
+from crdtpubsub.crdt.intervals import Ranges, pairs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import DECLARATION, NodeId
 
@@ -26,16 +26,16 @@ groups = st.sampled_from(("", "g", "h"))
 metas = st.sampled_from((None, b"", b"1", b"2", HIDDEN, PATTERN))
 
 
-def flatten(births: set[int]) -> Runs:
+def flatten(births: set[int]) -> Ranges:
     """The runs of a set, the slow way: `b` opens a run if b-1 is missing, closes it if b+1 is."""
     opens = [b for b in births if b - 1 not in births]
     closes = [b + 1 for b in births if b + 1 not in births]
     return tuple(sorted(opens + closes))
 
 
-def expand(runs: Runs) -> set[int]:
+def expand(ranges: Ranges) -> set[int]:
     """The births of some runs, one by one."""
-    return {birth for lo, hi in pairs(runs) for birth in range(lo, hi)}
+    return {birth for lo, hi in pairs(ranges) for birth in range(lo, hi)}
 
 
 def birth_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
@@ -48,8 +48,8 @@ def birth_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
     return st.one_of(loose, spans, several, st.tuples(loose, spans).map(lambda p: p[0] ^ p[1]))
 
 
-some_runs = birth_sets().map(flatten)
-asked_runs = st.one_of(
+some_ranges = birth_sets().map(flatten)
+asked_ranges = st.one_of(
     st.just((1, 1 << 20)),
     st.integers(2, 12).map(lambda hi: (1, hi)),
     st.integers(1, 12).map(lambda lo: (lo, lo + 1)),
@@ -58,7 +58,7 @@ asked_runs = st.one_of(
 """What an anti-entropy asks for: everything, a prefix, one birth, a patchwork."""
 
 Entry = tuple[str, str, int, Extra]
-Canonical = dict[NodeId, tuple[Runs, frozenset[Entry]]]
+Canonical = dict[NodeId, tuple[Ranges, frozenset[Entry]]]
 
 
 def entries(of: MemberSet, owner: NodeId) -> frozenset[Entry]:
@@ -129,21 +129,21 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
         if kind == "join":
             serial += 1
             client = draw(clients) if rejoin else f"c{serial}"
-            _, runs = at.join(draw(channels), client, group=draw(groups), meta=draw(metas))
-            sent.append(at.delta(at.me, runs))
+            _, ranges = at.join(draw(channels), client, group=draw(groups), meta=draw(metas))
+            sent.append(at.delta(at.me, ranges))
         elif kind == "update":
             rows = sorted(at.roll(at.me))
             if rows:
                 channel, client, _, _ = draw(st.sampled_from(rows))
-                _, runs = at.join(channel, client, meta=draw(metas))
-                sent.append(at.delta(at.me, runs))
+                _, ranges = at.join(channel, client, meta=draw(metas))
+                sent.append(at.delta(at.me, ranges))
         elif kind == "remove":
-            _, runs = at.remove(owner := draw(nodes), draw(asked_runs))
-            sent.append(at.delta(owner, runs))
+            _, ranges = at.remove(owner := draw(nodes), draw(asked_ranges))
+            sent.append(at.delta(owner, ranges))
         elif kind == "hear" and sent:
             at.merge(draw(st.sampled_from(sent)))
         elif kind == "tell":
-            sent.append(at.delta(draw(nodes), draw(asked_runs)))
+            sent.append(at.delta(draw(nodes), draw(asked_ranges)))
     return History(replicas, sent)
 
 
@@ -165,14 +165,14 @@ def members(of: MemberSet, channel: str) -> set[tuple[str, str]]:
 
 def join(at: MemberSet, channel: str, client: str, **extra: Any) -> Delta:
     """Let a client join at its owner and return the delta."""
-    _, runs = at.join(channel, client, **extra)
-    return at.delta(at.me, runs)
+    _, ranges = at.join(channel, client, **extra)
+    return at.delta(at.me, ranges)
 
 
 def remove(at: MemberSet, owner: str, delta: Delta) -> Delta:
     """Remove at one replica what a delta added, and return the delta of the removal."""
-    _, runs = at.remove(delta.owner, delta.runs)
-    return at.delta(delta.owner, runs)
+    _, ranges = at.remove(delta.owner, delta.ranges)
+    return at.delta(delta.owner, ranges)
 
 
 def sequential_joins() -> tuple[MemberSet, MemberSet, Delta]:

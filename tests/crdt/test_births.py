@@ -36,18 +36,18 @@ def recount(live: dict[int, int]) -> int:
 
 
 def compare(births: Births, live: dict[int, int], asked: set[int]) -> None:
-    runs = flatten(asked)
+    ranges = flatten(asked)
     extras = {b: (v, "", b"") for b, v in live.items() if v}
     assert len(births) == len(live)
     assert births.sum == recount(live)
-    assert list(births.within(runs)) == sorted(asked & live.keys())
-    assert births.sum_within(runs, extras) == recount({b: live[b] for b in asked & live.keys()})
+    assert list(births.within(ranges)) == sorted(asked & live.keys())
+    assert births.sum_within(ranges, extras) == recount({b: live[b] for b in asked & live.keys()})
     assert births.sum_within((1, 1 << 62), extras) == births.sum
     entries = dict[str, dict[str, int]]()
-    for birth in births.within(runs):
+    for birth in births.within(ranges):
         channel, client = births.get(birth) or ("", "")
         entries.setdefault(channel, {})[client] = birth
-    assert births.entries(runs) == entries
+    assert births.entries(ranges) == entries
 
 
 @given(st.integers(1, (1 << 62) - PAGE_BIRTHS), st.integers(1, PAGE_BIRTHS))

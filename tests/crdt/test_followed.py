@@ -39,7 +39,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
             changed.append(hers.end(channel, client) or hers.next_birth)
         elif step == "tell":  # what a change brings
             news = hers.delta(HER, from_births({b for b in changed if b < hers.next_birth}))
-            mail += [(name, narrowed(news, name, news.runs)) for name in "ab"]
+            mail += [(name, narrowed(news, name, news.ranges)) for name in "ab"]
             changed.clear()
         elif step == "list":
             parts = parts_of(hers.hold(HER), channel, 1, hers.next_birth, 1 + len(mail) % 3)

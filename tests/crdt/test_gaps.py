@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crdtpubsub.crdt.intervals import contains, difference
-from crdtpubsub.crdt.memberset import RUNS_MAX, MemberSet
+from crdtpubsub.crdt.memberset import RANGES_MAX, MemberSet
 from tests.crdt.strategies import (
     A,
     B,
@@ -16,12 +16,12 @@ from tests.crdt.strategies import (
 def test_set_with_too_many_gaps_stays_bounded() -> None:
     owner, late = MemberSet(A), MemberSet(B)
     late.hold(A)
-    deltas = [join(owner, "x", f"u{n}") for n in range(3 * RUNS_MAX)]
+    deltas = [join(owner, "x", f"u{n}") for n in range(3 * RANGES_MAX)]
     for delta in deltas[2::2]:
         late.merge(delta)
         late.check()
-    assert len(late.seen(A)) <= 2 * RUNS_MAX
-    assert late.size(A) == RUNS_MAX - 1
+    assert len(late.seen(A)) <= 2 * RANGES_MAX
+    assert late.size(A) == RANGES_MAX - 1
     assert all(contains(late.seen(A), b) for _, _, b, _ in entries(late, A))
     late.merge(owner.delta(A, owner.seen(A)))
     assert canonical(late)[A] == canonical(owner)[A]

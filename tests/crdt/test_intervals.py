@@ -13,12 +13,12 @@ births = birth_sets()
 
 @given(births)
 def test_ranges_represent_their_set(a: set[int]) -> None:
-    runs = flatten(a)
-    assert intervals.is_runs(runs)
-    assert expand(runs) == a
-    assert intervals.count(runs) == len(a)
-    assert intervals.top(runs) == max(a, default=0) + 1
-    assert [b for b in range(45) if intervals.contains(runs, b)] == sorted(a)
+    ranges = flatten(a)
+    assert intervals.is_ranges(ranges)
+    assert expand(ranges) == a
+    assert intervals.count(ranges) == len(a)
+    assert intervals.top(ranges) == max(a, default=0) + 1
+    assert [b for b in range(45) if intervals.contains(ranges, b)] == sorted(a)
 
 
 @given(st.lists(st.integers(1, 40)))
@@ -44,4 +44,4 @@ def test_equal_sets_are_equal_tuples_however_they_were_made(a: set[int], b: set[
 @given(st.lists(st.integers(-2, 20), max_size=6))
 def test_only_sorted_pairs_are_valid_ranges(flat: list[int]) -> None:
     shaped = len(flat) % 2 == 0 and flat == sorted(set(flat)) and all(n >= 1 for n in flat)
-    assert intervals.is_runs(tuple(flat)) == shaped
+    assert intervals.is_ranges(tuple(flat)) == shaped

@@ -7,7 +7,7 @@ import copy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crdtpubsub.crdt.intervals import Runs, contains, difference
+from crdtpubsub.crdt.intervals import Ranges, contains, difference
 from crdtpubsub.crdt.memberset import MemberSet
 from tests.crdt import strategies as some
 from tests.crdt.strategies import REPLICAS, A, B, C, D, History, absorb, canonical, check_indexes
@@ -68,10 +68,10 @@ def test_merging_a_delta_equals_merging_the_write(
     history: History, channel: str, client: str, meta: bytes | None
 ) -> None:
     before, after = history.replicas[A], copy.deepcopy(history.replicas[A])
-    _, runs = after.join(channel, client, meta=meta)
+    _, ranges = after.join(channel, client, meta=meta)
     for other in (history.replicas[B], history.replicas[C]):
         by_delta = copy.deepcopy(other)
-        by_delta.merge(after.delta(A, runs))
+        by_delta.merge(after.delta(A, ranges))
         assert canonical(absorb(by_delta, after)) == canonical(absorb(other, after))
         assert canonical(absorb(by_delta, before)) == canonical(
             absorb(absorb(other, before), after)
@@ -102,7 +102,7 @@ def test_slices_in_any_order_are_the_whole(history: History, births_max: int) ->
         whole.merge(delta)
         for part in slices:
             assert len(list(part.births())) <= births_max
-            assert set(part.births()) <= some.expand(part.runs)
+            assert set(part.births()) <= some.expand(part.ranges)
             assert set(part.extras) <= set(part.births())
             sliced.merge(part)
         for part in reversed(slices):
@@ -110,25 +110,25 @@ def test_slices_in_any_order_are_the_whole(history: History, births_max: int) ->
     assert canonical(whole) == canonical(sliced) == canonical(backwards)
 
 
-@given(plain, some.some_runs)
-def test_both_parts_of_a_cut_delta_make_the_whole(history: History, runs: Runs) -> None:
+@given(plain, some.some_ranges)
+def test_both_parts_of_a_cut_delta_make_the_whole(history: History, ranges: Ranges) -> None:
     a, b = history.replicas[A], history.replicas[B]
     whole, cut = copy.deepcopy(b), copy.deepcopy(b)
     for owner in REPLICAS:
         delta = a.delta(owner, a.seen(owner))
         whole.merge(delta)
-        cut.merge(delta.cut(difference(delta.runs, runs)))
-        cut.merge(delta.cut(runs))
+        cut.merge(delta.cut(difference(delta.ranges, ranges)))
+        cut.merge(delta.cut(ranges))
     assert canonical(whole) == canonical(cut)
 
 
-@given(some.histories(), some.asked_runs, st.integers(1, 3))
+@given(some.histories(), some.asked_ranges, st.integers(1, 3))
 def test_a_prefix_holds_no_more_than_asked_and_is_the_lowest(
-    history: History, runs: Runs, live_max: int
+    history: History, ranges: Ranges, live_max: int
 ) -> None:
     a = history.replicas[A]
     for owner in REPLICAS:
-        part = a.prefix(owner, runs, live_max)
-        live = set(a.delta(owner, runs).births())
+        part = a.prefix(owner, ranges, live_max)
+        live = set(a.delta(owner, ranges).births())
         inside = {b for b in live if contains(part, b)}
         assert inside == set(sorted(live)[:live_max])

@@ -103,7 +103,7 @@ def test_old_removal_keeps_a_new_membership() -> None:
     delete = remove(sets[B], A, old)
     remove(sets[A], A, old)
     new = join(sets[A], "x", "u")
-    assert new.runs == (2, 3)
+    assert new.ranges == (2, 3)
     for late in _every_order([old, delete, new]):
         assert entries(late, A) == {("x", "u", 2, (0, "", b""))}
     sets[A].merge(delete)

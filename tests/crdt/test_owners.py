@@ -44,7 +44,7 @@ def test_reopened_scope_continues_the_sequence_numbers() -> None:
     again = MemberSet(A, first_birth=old.next_birth)
     again.merge(delta)  # a late echo of the closed scope
     assert not members(again, "x")
-    assert join(again, "x", "u").runs == (2, 3)
+    assert join(again, "x", "u").ranges == (2, 3)
     again.check()
     other = MemberSet(B)
     other.hold(A)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.intervals import Ranges
 from tests.crdt.machine import MembersAgainstTextbook
 from tests.crdt.strategies import CHANNELS, CLIENTS, REPLICAS, flatten
 
@@ -30,7 +30,7 @@ WEIGHTS = {
 }
 
 
-def asked(rng: random.Random) -> Runs:
+def asked(rng: random.Random) -> Ranges:
     """Everything, a prefix, one birth, a patchwork."""
     lo = rng.randint(1, 10)
     patchwork = flatten({rng.randint(1, 12) for _ in range(rng.randint(1, 6))})
@@ -70,7 +70,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
                 case "tell_in_slices":
                     arguments = {**whom, "births_max": rng.randint(1, 3)}
                 case "remove" | "tell" | "assert_live":
-                    arguments = {**whom, "runs": asked(rng)}
+                    arguments = {**whom, "ranges": asked(rng)}
                 case "purge" | "admit":
                     arguments = whom
                 case "sweep_a_slice":
@@ -81,7 +81,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
                     late = rng.random() < 0.3
                     arguments = {"to": at, "sent": rng.choice(messages if late else messages[-4:])}
                 case "split_on_the_way" if messages:
-                    arguments = {"sent": rng.choice(messages), "runs": asked(rng)}
+                    arguments = {"sent": rng.choice(messages), "ranges": asked(rng)}
                 case _:
                     continue
             result = getattr(machine, name)(**arguments)

@@ -45,12 +45,12 @@ def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     (sums,) = compared.messages
     assert isinstance(sums, msg.Sums)
     assert 0 < len(sums.sums) <= SEGMENTS_MAX
-    assert segment_count(sums.runs) == len(sums.sums)
+    assert segment_count(sums.ranges) == len(sums.sums)
 
 
 def test_segments_are_counted_as_they_are_cut() -> None:
-    for runs in [(), (1, 2), (1, 4096), (1, 4097), (1, 10, 20, 4097), (4095, 4097, 9000, 9001)]:
-        assert segment_count(runs) == len(segments(runs))
+    for ranges in [(), (1, 2), (1, 4096), (1, 4097), (1, 10, 20, 4097), (4095, 4097, 9000, 9001)]:
+        assert segment_count(ranges) == len(segments(ranges))
 
 
 def test_peer_with_an_equal_digest_is_not_asked_again() -> None:

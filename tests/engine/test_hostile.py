@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.admission import JUMP_MAX, RUNS_MAX
+from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX
 from crdtpubsub.crdt.births import Births
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine import effects as ef
@@ -494,8 +494,8 @@ def test_repeated_digest_entry_is_compared_once() -> None:
 def test_hashes_of_too_many_segments_are_refused() -> None:
     node = engine()
     two(node)
-    runs = (1, SEGMENT_BIRTHS * (SEGMENTS_MAX + 5))
-    sums = msg.Sums(DEFAULT_SCOPE, ME, runs, (1,) * segment_count(runs))
+    ranges = (1, SEGMENT_BIRTHS * (SEGMENTS_MAX + 5))
+    sums = msg.Sums(DEFAULT_SCOPE, ME, ranges, (1,) * segment_count(ranges))
     node.handle(said(HER, sums, seq=2), 0.3)
     assert node.counters["sums_misfit"] == 1
 
@@ -504,10 +504,10 @@ def test_endless_ranges_cost_no_more_than_their_size() -> None:
     """A range that does not fit is not compared with all known ones."""
     here = MemberSet(ME)
     here.hold(HIM)
-    here.merge(Delta(HIM, tuple(range(1, 4 * RUNS_MAX + 1, 2)), {}))
-    assert len(here.seen(HIM)) <= 2 * RUNS_MAX
+    here.merge(Delta(HIM, tuple(range(1, 4 * RANGES_MAX + 1, 2)), {}))
+    assert len(here.seen(HIM)) <= 2 * RANGES_MAX
     here.merge(Delta(HIM, tuple(range(1000, 400_000, 2)), {}))
-    assert len(here.seen(HIM)) <= 2 * RUNS_MAX
+    assert len(here.seen(HIM)) <= 2 * RANGES_MAX
     here.check()
 
 
@@ -577,9 +577,9 @@ def test_question_about_removals_stops_at_the_first_live_member(
     crowd(node, 3000)
     looked_at, within = 0, Births.within
 
-    def counted(births: Births, runs: Runs) -> Iterator[int]:
+    def counted(births: Births, ranges: Ranges) -> Iterator[int]:
         nonlocal looked_at
-        for birth in within(births, runs):
+        for birth in within(births, ranges):
             looked_at += 1
             yield birth
 
@@ -681,5 +681,5 @@ def test_difference_is_found_after_billions_of_skipped_numbers() -> None:
         node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
     (sums,) = asked(node, msg.Sums)
     assert isinstance(sums, msg.Sums)
-    assert sums.runs[0] <= birth < sums.runs[-1]
+    assert sums.ranges[0] <= birth < sums.ranges[-1]
     assert any(sums.sums)

@@ -31,7 +31,7 @@ def answers(effects: list[ef.Effect]) -> list[tuple[int, int, int]]:
         run
         for effect in effects
         if isinstance(effect, ef.Send) and isinstance(effect.message, msg.Answers)
-        for run in effect.message.runs
+        for run in effect.message.ranges
     ]
 
 

@@ -16,8 +16,8 @@ from random import Random
 from typing import Any, Final
 
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.admission import JUMP_MAX, RUNS_MAX
-from crdtpubsub.crdt.intervals import Runs
+from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
@@ -222,7 +222,7 @@ class Victim:
             }
             assert mine == {key for key in self.joined if key[0] == scope}
             for owner in members.owners():
-                assert len(members.seen(owner)) <= 2 * RUNS_MAX
+                assert len(members.seen(owner)) <= 2 * RANGES_MAX
                 assert owner == ME or owner in cluster_of(self.engine).peers, "an unknown writer"
         cluster, live = cluster_of(self.engine), liveness_of(self.engine)
         assert len(cluster.left) <= LEFT_MAX + CONFIG.peers_max
@@ -338,7 +338,7 @@ class Attacker:
             return self.node_id()
         return self.rng.choice(self.node_ids)
 
-    def bent_runs(self) -> Runs:
+    def bent_ranges(self) -> Ranges:
         """Births that were minted, some beyond, and at times all there are."""
         rng = self.rng
         top = max(self.victim.next_births.values())
@@ -352,12 +352,12 @@ class Attacker:
     def bend(self, value: Any) -> Any:
         """The same message about this node's own affairs."""
         if isinstance(value, msg.DigestEntry):
-            return replace(value, owner=self.bent_node_id(), runs=self.bent_runs(), count=1)
+            return replace(value, owner=self.bent_node_id(), ranges=self.bent_ranges(), count=1)
         if isinstance(value, msg.Live):
-            runs = self.bent_runs()
-            births = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in runs[::2][:50]}
+            ranges = self.bent_ranges()
+            births = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in ranges[::2][:50]}
             return replace(
-                value, scope=self.scope(), owner=self.bent_node_id(), runs=runs, births=births
+                value, scope=self.scope(), owner=self.bent_node_id(), ranges=ranges, births=births
             )
         if type(value).__name__ == "Delta":
             return self.bent_delta(value)
@@ -389,23 +389,25 @@ class Attacker:
             return rng.choice((held, SCOPES, (DEFAULT_SCOPE,)))
         if name == "channel":
             return rng.choice("abc")
-        if kind == "Runs":
-            return self.bent_runs()
+        if kind == "Ranges":
+            return self.bent_ranges()
         if isinstance(held, tuple):
             return tuple(self.bend(item) for item in held)
         return self.bend(held)
 
     def bent_delta(self, delta: Any) -> Any:
         """Removals mostly, phantoms at times; the births of entries stay inside the runs."""
-        runs = self.bent_runs()
+        ranges = self.bent_ranges()
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, tuple[int, str, bytes]] = {}
         if self.rng.getrandbits(1):
-            for number, birth in enumerate(runs[::2][:40]):
+            for number, birth in enumerate(ranges[::2][:40]):
                 entries.setdefault("abc"[number % 3], {})[f"c{number}"] = birth
                 if self.rng.getrandbits(2) == 0:
                     extras[birth] = (self.rng.choice((1, 2, 2**32 - 1)), "", b"\xc0")
-        return replace(delta, owner=self.bent_node_id(), runs=runs, entries=entries, extras=extras)
+        return replace(
+            delta, owner=self.bent_node_id(), ranges=ranges, entries=entries, extras=extras
+        )
 
     def scope(self) -> str:
         """Mostly an open one."""

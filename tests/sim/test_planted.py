@@ -15,7 +15,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.crdt import admission, memberset
 from crdtpubsub.crdt.delta import Change, Delta
-from crdtpubsub.crdt.intervals import Runs, top, union
+from crdtpubsub.crdt.intervals import Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
@@ -34,14 +34,14 @@ WORLDS: Final = 40
 
 
 def context_ignored_on_insert(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(memberset, "contains", lambda runs, birth: False)
+    patch.setattr(memberset, "contains", lambda ranges, birth: False)
 
 
 def context_wider_than_the_entries(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.delta
 
-    def delta(self: MemberSet, owner: NodeId, runs: Runs) -> Delta:
-        return replace(plain(self, owner, runs), runs=self.seen(owner))
+    def delta(self: MemberSet, owner: NodeId, ranges: Ranges) -> Delta:
+        return replace(plain(self, owner, ranges), ranges=self.seen(owner))
 
     patch.setattr(MemberSet, "delta", delta)
 
@@ -49,8 +49,8 @@ def context_wider_than_the_entries(patch: pytest.MonkeyPatch) -> None:
 def entry_dropped_from_a_chunk(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.delta
 
-    def delta(self: MemberSet, owner: NodeId, runs: Runs) -> Delta:
-        made = plain(self, owner, runs)
+    def delta(self: MemberSet, owner: NodeId, ranges: Ranges) -> Delta:
+        made = plain(self, owner, ranges)
         if len(made.entries) > 1:
             made.entries.popitem()
         return made
@@ -62,11 +62,11 @@ def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
     plain = AntiEntropy._pull
 
     def pull(
-        self: AntiEntropy, owner: NodeId, runs: Runs, peer: NodeId, now: float
+        self: AntiEntropy, owner: NodeId, ranges: Ranges, peer: NodeId, now: float
     ) -> list[Message]:
-        asked = plain(self, owner, runs, peer, now)
+        asked = plain(self, owner, ranges, peer, now)
         held = self.members.hold(owner)
-        held.seen = union(held.seen, runs)
+        held.seen = union(held.seen, ranges)
         return asked
 
     patch.setattr(AntiEntropy, "_pull", pull)
@@ -75,8 +75,8 @@ def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
 def unobserved_dots_removed(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.remove
 
-    def remove(self: MemberSet, owner: NodeId, runs: Runs) -> tuple[Change, Runs]:
-        change, ended = plain(self, owner, runs)
+    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+        change, ended = plain(self, owner, ranges)
         if ended and owner != self.me:
             beyond = (top(self.seen(owner)), top(self.seen(owner)) + 1)
             self.merge(Delta(owner, beyond, {}))
@@ -89,8 +89,8 @@ def unobserved_dots_removed(patch: pytest.MonkeyPatch) -> None:
 def live_beyond_its_runs(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.live
 
-    def live(self: MemberSet, owner: NodeId, runs: Runs) -> tuple[Runs, dict[int, int]]:
-        said, births = plain(self, owner, runs)
+    def live(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
+        said, births = plain(self, owner, ranges)
         return union(said, (1, top(said) + 2)), births
 
     patch.setattr(MemberSet, "live", live)
@@ -127,7 +127,7 @@ def hidden_owner_still_listed(patch: pytest.MonkeyPatch) -> None:
 def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.join
 
-    def join(self: MemberSet, channel: str, client: str, **kwargs: Any) -> tuple[Change, Runs]:
+    def join(self: MemberSet, channel: str, client: str, **kwargs: Any) -> tuple[Change, Ranges]:
         birth = self.clients(self.me, channel).get(client)
         if birth is not None:
             self.remove(self.me, (birth, birth + 1))
@@ -139,8 +139,8 @@ def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:
 def birth_reused(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.remove
 
-    def remove(self: MemberSet, owner: NodeId, runs: Runs) -> tuple[Change, Runs]:
-        answer = plain(self, owner, runs)
+    def remove(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
+        answer = plain(self, owner, ranges)
         if owner == self.me and answer[1] and top(answer[1]) == self._next:
             self._next -= 1
             self.hold(owner).seen = (1, self._next) if self._next > 1 else ()
@@ -168,7 +168,7 @@ def pull_mark_never_cleared(patch: pytest.MonkeyPatch) -> None:
 
 def live_purged_before_seen(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.hold
-    kept: dict[tuple[int, NodeId], Runs] = {}
+    kept: dict[tuple[int, NodeId], Ranges] = {}
     detach = MemberSet.detach
 
     def forgetful(self: MemberSet, owner: NodeId) -> Owner | None:
@@ -318,7 +318,7 @@ def test_a_planted_bug_is_noticed(plant: Plant, monkeypatch: pytest.MonkeyPatch)
     pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__} in scope {DEFAULT_SCOPE}")
 
 
-RUNS_MAX: Final = 16
+RANGES_MAX: Final = 16
 
 
 def a_gap_that_nobody_can_fill() -> None:
@@ -328,7 +328,7 @@ def a_gap_that_nobody_can_fill() -> None:
     """
     with pytest.MonkeyPatch.context() as patch:
         for module in (admission, memberset):  # a quarter, and so a quarter of the births
-            patch.setattr(module, "RUNS_MAX", RUNS_MAX)
+            patch.setattr(module, "RANGES_MAX", RANGES_MAX)
         _a_gap_that_nobody_can_fill()
 
 
@@ -339,8 +339,8 @@ def _a_gap_that_nobody_can_fill() -> None:
     world.run_until_quiet()
     world.cut((1, 2), 0, one_way=True)  # 0 speaks, and is asked for nothing again
     world.cut(1, 2)
-    for n in range(4 * RUNS_MAX + 8):
-        hears = 0 if n % 2 else 1 + (n > 2 * RUNS_MAX)
+    for n in range(4 * RANGES_MAX + 8):
+        hears = 0 if n % 2 else 1 + (n > 2 * RANGES_MAX)
         deaf = [(0, i) for i in (1, 2) if i != hears]
         world.network.cut(deaf, CutMode.DROP)
         world.join(0, "room", f"c{n}")

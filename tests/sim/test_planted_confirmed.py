@@ -73,7 +73,7 @@ def delivered_before_it_was(patch: pytest.MonkeyPatch) -> None:
         owner = self._owners.get(sender)
         if said.stamp and owner is not None and owner.open:
             first, last = min(owner.open), max(owner.open)
-            said = replace(said, runs=((first, last - first + 1, 1),))
+            said = replace(said, ranges=((first, last - first + 1, 1),))
         plain(self, said, sender, now, late=late)
 
     patch.setattr(ConfirmedSender, "answers", answers)

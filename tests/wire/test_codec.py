@@ -215,13 +215,13 @@ def test_frame_with_too_many_records_is_refused() -> None:
 def test_lists_longer_than_a_chunk(n: int) -> None:
     entries = {"c": {str(i): i + 1 for i in range(n)}}
     extras = {i + 1: (i, "g", b"m") for i in range(n)}
-    runs = tuple(range(1, 2 * n + 1))
+    ranges = tuple(range(1, 2 * n + 1))
     said: tuple[Message, ...] = (
         Facts((INFO,) * n),
         Deltas("s", (Delta(A, (1, n + 1), entries, extras),)),
         Deltas("s", (Delta(A, (1, 2), {}),) * n),
         Rows("s", 0, (DigestEntry(A, (1, 2), 1, 1),) * n, reply=True),
-        Pull("s", A, runs, 1),
+        Pull("s", A, ranges, 1),
         Live("s", A, (1, n + 1), {i + 1: i % 3 for i in range(n)}),
     )
     for message in said:

@@ -55,9 +55,9 @@ def cost(messages: Iterable[Message]) -> int:
         match message:
             case Deltas():
                 for delta in message.deltas:
-                    units += sum(map(len, delta.entries.values())) + len(delta.runs)
+                    units += sum(map(len, delta.entries.values())) + len(delta.ranges)
             case Live():
-                units += len(message.births) + len(message.runs)
+                units += len(message.births) + len(message.ranges)
             case Rows():
                 units += 1 if message.rows is None else 2 * len(message.rows)
             case Sums():

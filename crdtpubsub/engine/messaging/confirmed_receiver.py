@@ -133,7 +133,7 @@ class ConfirmedReceiver:
         counters = sorted(table.answers if table.reply else set(table.fresh))
         stamp = table.stamp if table.reply else 0
         table.fresh, table.reply = [], False
-        self._cluster.send([asker], Answers(table.id, stamp, _runs(counters, table.answers)))
+        self._cluster.send([asker], Answers(table.id, stamp, _ranges(counters, table.answers)))
 
     # ---------------------------------------------------------------- the cluster tells
 
@@ -155,11 +155,11 @@ class ConfirmedReceiver:
         self._due.pop(node_id, None)
 
 
-def _runs(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:
+def _ranges(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:
     """The same as runs of counters with one answer."""
     told = [(c, answers[c]) for c in counters if answers.get(c, UNDECIDED) != UNDECIDED]
-    runs: list[tuple[int, int, int]] = []
+    ranges: list[tuple[int, int, int]] = []
     for (_, answer), group in groupby(enumerate(told), lambda x: (x[1][0] - x[0], x[1][1])):
         first, *rest = [counter for _, (counter, _) in group]
-        runs.append((first, 1 + len(rest), answer))
-    return tuple(runs)
+        ranges.append((first, 1 + len(rest), answer))
+    return tuple(ranges)

@@ -182,7 +182,7 @@ class ConfirmedSender:
             for counter in [c for c, question in owner.open.items() if question.stamp != UNSAID]:
                 self._settle(sender, owner, counter, Outcome.UNKNOWN)
             owner.table = answers.table
-        for first, count, answer in answers.runs:
+        for first, count, answer in answers.ranges:
             for counter in range(first, first + count):
                 if counter in owner.open:
                     owner.poll_s = POLL_S

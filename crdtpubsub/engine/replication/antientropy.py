@@ -16,7 +16,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import Change, Delta
 from crdtpubsub.crdt.intervals import (
     EMPTY,
-    Runs,
+    Ranges,
     count,
     difference,
     intersection,
@@ -50,17 +50,17 @@ SEGMENTS_MAX: Final = 8192
 DIFFERING_MAX: Final = 64
 """Segments of one peer that wait for a LIVE each: a quarter of a million births."""
 
-RUNS_SAID_MAX: Final = 8192
+RANGES_SENT_MAX: Final = 8192
 """Runs in one delta: of a removal scattered more widely, the rest follows in the next."""
 
 STUBBORN_ROUNDS: Final = 10
 """Rows that stay unequal so often are compared over what both have seen."""
 
 
-def segments(runs: Runs) -> list[Runs]:
-    """`runs` cut at multiples of `SEGMENT_BIRTHS`, empty segments left out, rising."""
+def segments(ranges: Ranges) -> list[Ranges]:
+    """`ranges` cut at multiples of `SEGMENT_BIRTHS`, empty segments left out, rising."""
     cut: dict[int, list[int]] = {}
-    for lo, hi in pairs(runs):
+    for lo, hi in pairs(ranges):
         while lo < hi:
             number = lo // SEGMENT_BIRTHS
             end = min(hi, (number + 1) * SEGMENT_BIRTHS)
@@ -69,10 +69,10 @@ def segments(runs: Runs) -> list[Runs]:
     return [tuple(flat) for _, flat in sorted(cut.items())]
 
 
-def segment_count(runs: Runs) -> int:
-    """`len(segments(runs))`, in O(runs): what a stranger says may be 2**62 births wide."""
+def segment_count(ranges: Ranges) -> int:
+    """`len(segments(ranges))`, in O(runs): what a stranger says may be 2**62 births wide."""
     total, last = 0, -1
-    for lo, hi in pairs(runs):
+    for lo, hi in pairs(ranges):
         first, last_here = max(lo // SEGMENT_BIRTHS, last + 1), (hi - 1) // SEGMENT_BIRTHS
         total += last_here + 1 - first
         last = last_here
@@ -83,7 +83,7 @@ def segment_count(runs: Runs) -> int:
 class _Pulling:
     id: int
     peer: NodeId
-    runs: Runs
+    ranges: Ranges
     progress_at: float
 
 
@@ -113,7 +113,7 @@ class AntiEntropy:
         self._config = config
         self._rng = rng
         self._count_path = count_path
-        self._pending: dict[NodeId, Runs] = {}
+        self._pending: dict[NodeId, Ranges] = {}
         self._pulls: dict[NodeId, _Pulling] = {}
         self._next_pull = 1
         # owner -> (what differed, when it was first seen): hearsay waits for a second look
@@ -124,7 +124,7 @@ class AntiEntropy:
             [],
             int.from_bytes(blake2b(digest_size=8).digest()),
         )
-        self.differing: dict[NodeId, deque[tuple[NodeId, Runs]]] = {}  # peer -> owner, segment
+        self.differing: dict[NodeId, deque[tuple[NodeId, Ranges]]] = {}  # peer -> owner, segment
         # down owner -> peers that have not yet said that they agree about it
         self._dirty: dict[NodeId, set[NodeId]] = {}
 
@@ -141,7 +141,7 @@ class AntiEntropy:
         return sum(map(count, self._pending.values()))
 
     @property
-    def unpushed(self) -> Mapping[NodeId, Runs]:
+    def unpushed(self) -> Mapping[NodeId, Ranges]:
         """What does. Live."""
         return self._pending
 
@@ -150,17 +150,17 @@ class AntiEntropy:
         """Whether an answer to a PULL is awaited."""
         return bool(self._pulls)
 
-    def push(self, owner: NodeId, runs: Runs) -> None:
+    def push(self, owner: NodeId, ranges: Ranges) -> None:
         """These births of `owner` changed by a write of mine; runs only, read when sent."""
-        if runs:
-            self._pending[owner] = union(self._pending.get(owner, EMPTY), runs)
+        if ranges:
+            self._pending[owner] = union(self._pending.get(owner, EMPTY), ranges)
 
     def flush(self) -> list[Message]:
         """Everything pending, as messages of bounded size. Join and leave in one batch: a run."""
         messages: list[Message] = []
         small: list[Delta] = []
-        for owner, runs in sorted(self._pending.items()):
-            for delta in self._deltas(owner, runs):
+        for owner, ranges in sorted(self._pending.items()):
+            for delta in self._deltas(owner, ranges):
                 if len(small) >= 64:
                     messages.append(Deltas(self.scope, tuple(small)))
                     small = []
@@ -182,30 +182,30 @@ class AntiEntropy:
         me = self.members.me
         return [Deltas(self.scope, (d,)) for d in self._deltas(me, self.members.seen(me))]
 
-    def _deltas(self, owner: NodeId, runs: Runs) -> Iterable[Delta]:
-        while runs:
-            part = self.members.prefix(owner, runs, self._config.transfer_births)
-            part = part[: 2 * RUNS_SAID_MAX]
+    def _deltas(self, owner: NodeId, ranges: Ranges) -> Iterable[Delta]:
+        while ranges:
+            part = self.members.prefix(owner, ranges, self._config.transfer_births)
+            part = part[: 2 * RANGES_SENT_MAX]
             if not part:
                 break
             yield self.members.delta(owner, part)
-            runs = difference(runs, part)
+            ranges = difference(ranges, part)
 
     # ---------------------------------------------------------------- rows
 
     def row(self, owner: NodeId) -> DigestEntry:
         """One owner in a nutshell."""
-        runs, count, total = self.members.tally(owner)
+        ranges, count, total = self.members.tally(owner)
         row = self._rows.get(owner)
-        if row is None or row.runs != runs or row.count != count or row.sum != total:
-            row = self._rows[owner] = DigestEntry(owner, runs, count, total)
+        if row is None or row.ranges != ranges or row.count != count or row.sum != total:
+            row = self._rows[owner] = DigestEntry(owner, ranges, count, total)
         return row
 
     def root(self, covered: Sequence[NodeId]) -> int:
         """A hash over the rows of the lives held up, in their order as strings."""
         rows = list(map(self.row, covered))
         if rows != self._rooted[0]:
-            text = "".join([f"{r.owner} {r.runs} {r.count} {r.sum};" for r in rows])
+            text = "".join([f"{r.owner} {r.ranges} {r.count} {r.sum};" for r in rows])
             root = int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
             self._rooted = (rows, root)
         return self._rooted[1]
@@ -270,7 +270,7 @@ class AntiEntropy:
             if row.owner in up:
                 equal = False
             if row.owner == self.members.me:
-                claimed = top(row.runs)
+                claimed = top(row.ranges)
             first_hand = row.owner == sender and gap_free
             messages += self._difference(mine, row, sender, now, first_hand=first_hand)
         return Compared(tuple(messages), tuple(strangers), equal, claimed)
@@ -279,8 +279,8 @@ class AntiEntropy:
         self, mine: DigestEntry, row: DigestEntry, sender: NodeId, now: float, *, first_hand: bool
     ) -> list[Message]:
         owner = row.owner
-        missing = EMPTY if owner == self.members.me else difference(row.runs, mine.runs)
-        common = intersection(mine.runs, row.runs)
+        missing = EMPTY if owner == self.members.me else difference(row.ranges, mine.ranges)
+        common = intersection(mine.ranges, row.ranges)
         what: object = missing[0] if missing else (common, mine.sum)
         stubborn = self._stubborn[owner] = self._stubborn.get(owner, 0) + 1
         if not first_hand:
@@ -293,59 +293,59 @@ class AntiEntropy:
         if missing:
             pull = self._pull(owner, missing, sender, now)
             return pull + self._compare_common(owner, common, stubborn)
-        if mine.runs == row.runs:
+        if mine.ranges == row.ranges:
             return self._compare(owner, common)
         return self._compare_common(owner, common, stubborn)
 
-    def _compare_common(self, owner: NodeId, common: Runs, stubborn: int) -> list[Message]:
+    def _compare_common(self, owner: NodeId, common: Ranges, stubborn: int) -> list[Message]:
         """Runs that do not become equal must not keep removals from being repaired."""
         if not common or stubborn % STUBBORN_ROUNDS:
             return []
         self._count_path("stubborn")
         return self._compare(owner, common)
 
-    def _compare(self, owner: NodeId, runs: Runs) -> list[Message]:
-        if count(runs) > self._config.sums_births:
+    def _compare(self, owner: NodeId, ranges: Ranges) -> list[Message]:
+        if count(ranges) > self._config.sums_births:
             self._count_path("sums")
-            if segment_count(runs) > SEGMENTS_MAX:
+            if segment_count(ranges) > SEGMENTS_MAX:
                 # What differs is live on one side. Each looks where it has something itself: of
                 # 2**32 births that were passed over, chance finds the few that matter too late.
                 width = SEGMENTS_MAX * SEGMENT_BIRTHS
-                birth = self.members.hold(owner).births.some(self._rng.random()) or runs[0]
+                birth = self.members.hold(owner).births.some(self._rng.random()) or ranges[0]
                 start = birth - birth % SEGMENT_BIRTHS
-                runs = intersection(runs, (max(start, 1), start + width)) or intersection(
-                    runs, (runs[0], runs[0] + width - SEGMENT_BIRTHS)
+                ranges = intersection(ranges, (max(start, 1), start + width)) or intersection(
+                    ranges, (ranges[0], ranges[0] + width - SEGMENT_BIRTHS)
                 )
-            sums = tuple(self.members.sum_within(owner, part) for part in segments(runs))
-            return [Sums(self.scope, owner, runs, sums)]
-        return [self._live(owner, runs)]
+            sums = tuple(self.members.sum_within(owner, part) for part in segments(ranges))
+            return [Sums(self.scope, owner, ranges, sums)]
+        return [self._live(owner, ranges)]
 
-    def _live(self, owner: NodeId, runs: Runs) -> Live:
+    def _live(self, owner: NodeId, ranges: Ranges) -> Live:
         self._count_path("live")
-        said, births = self.members.live(owner, runs)
+        said, births = self.members.live(owner, ranges)
         return Live(self.scope, owner, said, births)
 
     # ---------------------------------------------------------------- pulling
 
-    def _pull(self, owner: NodeId, runs: Runs, peer: NodeId, now: float) -> list[Message]:
+    def _pull(self, owner: NodeId, ranges: Ranges, peer: NodeId, now: float) -> list[Message]:
         if owner in self._pulls:
             return []  # one in flight per life
-        pulling = _Pulling(self._next_pull, peer, runs, now)
+        pulling = _Pulling(self._next_pull, peer, ranges, now)
         self._next_pull = self._next_pull % 0xFFFFFFFF + 1
         self._pulls[owner] = pulling
-        return [Pull(self.scope, owner, runs, pulling.id)]
+        return [Pull(self.scope, owner, ranges, pulling.id)]
 
     def answer(self, pull: Pull) -> list[Message]:
         """The births asked for, in a few frames; what is left is asked for again."""
-        runs = intersection(pull.runs, self.members.seen(pull.owner))
+        ranges = intersection(pull.ranges, self.members.seen(pull.owner))
         frames: list[Delta] = []
-        while runs and len(frames) < PULL_FRAMES:
-            part = self.members.prefix(pull.owner, runs, self._config.transfer_births)
+        while ranges and len(frames) < PULL_FRAMES:
+            part = self.members.prefix(pull.owner, ranges, self._config.transfer_births)
             if not part:
                 break
             frames.append(self.members.delta(pull.owner, part))
-            runs = difference(runs, part)
-        if len(frames) > 1 or runs:
+            ranges = difference(ranges, part)
+        if len(frames) > 1 or ranges:
             self._count_path("pull_many_frames")
         if not frames:
             return [Deltas(self.scope, (), answers=pull.id)]
@@ -365,9 +365,9 @@ class AntiEntropy:
         pulling.progress_at = now
         if deltas.more:
             return []  # the rest of the answer is on its way
-        left = difference(pulling.runs, self.members.seen(owner))
+        left = difference(pulling.ranges, self.members.seen(owner))
         del self._pulls[owner]
-        if left and left != pulling.runs:
+        if left and left != pulling.ranges:
             return self._pull(owner, left, sender, now)
         return []
 
@@ -379,7 +379,7 @@ class AntiEntropy:
                 continue
             del self._pulls[owner]
             others = [node_id for node_id in live if node_id != pulling.peer]
-            left = difference(pulling.runs, self.members.seen(owner))
+            left = difference(pulling.ranges, self.members.seen(owner))
             if left and others and self.members.holds(owner):
                 self._count_path("pull_moved")
                 peer = self._rng.choice(others)
@@ -390,11 +390,11 @@ class AntiEntropy:
 
     def on_sums(self, sums: Sums, sender: NodeId) -> None:
         """Note every segment whose sum differs here, for `say_live`."""
-        if not segment_count(sums.runs) == len(sums.sums) <= SEGMENTS_MAX:
+        if not segment_count(sums.ranges) == len(sums.sums) <= SEGMENTS_MAX:
             self._count_path("sums_misfit")
             return
         waiting = self.differing.get(sender) or deque()
-        for part, theirs in zip(segments(sums.runs), sums.sums, strict=True):
+        for part, theirs in zip(segments(sums.ranges), sums.sums, strict=True):
             if len(waiting) >= DIFFERING_MAX:
                 break  # the next round finds the rest
             seen = intersection(part, self.members.seen(sums.owner))
@@ -410,14 +410,14 @@ class AntiEntropy:
         """
         peer = next(iter(self.differing))
         waiting = self.differing.pop(peer)
-        owner, runs = waiting.popleft()
+        owner, ranges = waiting.popleft()
         if waiting:
             self.differing[peer] = waiting
-        return peer, self._live(owner, runs)
+        return peer, self._live(owner, ranges)
 
     def on_live(self, live: Live, sender: NodeId, now: float) -> tuple[Change, list[Message]]:
         """Merge a delta without bodies; tell what is newer here, pull what is missing."""
-        change, tell, pull = self.members.merge_live(live.owner, live.runs, live.births)
+        change, tell, pull = self.members.merge_live(live.owner, live.ranges, live.births)
         messages: list[Message] = []
         messages += [Deltas(self.scope, (delta,)) for delta in self._deltas(live.owner, tell)]
         if pull:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from crdtpubsub.crdt.intervals import EMPTY, Runs, difference, from_births, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_births, union
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes
 from crdtpubsub.names import NodeId
 
@@ -19,25 +19,25 @@ _PAGE_NUMBERS_MAX: Final = TOKEN_NUMBERS_MAX // 2 - 2 * _LOOSE_MAX
 class _Births:
     """Births one after the other, as runs: gathered, since one by one is quadratic."""
 
-    __slots__ = ("_loose", "_runs")
+    __slots__ = ("_loose", "_ranges")
 
     def __init__(self) -> None:
-        self._runs: Runs = EMPTY
+        self._ranges: Ranges = EMPTY
         self._loose: list[int] = []
 
-    def add(self, runs: Runs) -> None:
-        if len(runs) == 2 and runs[1] == runs[0] + 1 and self._runs[1:] != runs[:1]:
-            self._loose.append(runs[0])
+    def add(self, ranges: Ranges) -> None:
+        if len(ranges) == 2 and ranges[1] == ranges[0] + 1 and self._ranges[1:] != ranges[:1]:
+            self._loose.append(ranges[0])
             if len(self._loose) >= _LOOSE_MAX:
-                self.runs()
+                self.ranges()
         else:
-            self._runs = union(self._runs, runs)
+            self._ranges = union(self._ranges, ranges)
 
-    def runs(self) -> Runs:
+    def ranges(self) -> Ranges:
         if self._loose:
-            self._runs = union(self._runs, from_births(self._loose))
+            self._ranges = union(self._ranges, from_births(self._loose))
             self._loose.clear()
-        return self._runs
+        return self._ranges
 
 
 class _Page:
@@ -59,7 +59,7 @@ class _Page:
 
     def check_size(self) -> None:
         tables = [*self.written.values(), *self.removed.values()]
-        size = sum([len(births.runs()) for births in tables]) + 2 * sum(
+        size = sum([len(births.ranges()) for births in tables]) + 2 * sum(
             map(len, self.updates.values())
         )
         if size > _PAGE_NUMBERS_MAX:
@@ -95,7 +95,7 @@ class Ledger:
         """Whether there was more than a token can say."""
         return self._fresh.full or self._sealed.full
 
-    def wrote(self, owner: NodeId, births: Runs, *, removed: bool, version: int) -> None:
+    def wrote(self, owner: NodeId, births: Ranges, *, removed: bool, version: int) -> None:
         """Something was joined, updated to that version, or removed."""
         page = self._fresh
         if page.full:
@@ -133,9 +133,9 @@ class Ledger:
             updates: dict[int, int] = {}
             for page in pages:
                 if owner in page.written:
-                    written = union(written, page.written[owner].runs())
+                    written = union(written, page.written[owner].ranges())
                 if owner in page.removed:
-                    removed = union(removed, page.removed[owner].runs())
+                    removed = union(removed, page.removed[owner].ranges())
                 updates.update(page.updates.get(owner, {}))
             top = next_birth if owner == me else 1
             rising = [(b, v) for b, v in sorted(updates.items()) if difference((b, b + 1), removed)]

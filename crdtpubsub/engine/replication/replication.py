@@ -8,7 +8,7 @@ from typing import Final, assert_never
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import UNLISTED, Change, Delta
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.intervals import Runs, count, from_births
+from crdtpubsub.crdt.intervals import Ranges, count, from_births
 from crdtpubsub.crdt.memberset import Claimed, MemberSet, Owner
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.effects import Agreed, Cause, Changed, Deliver, Exited
@@ -178,7 +178,7 @@ class Replication:
         if isinstance(state := self.scopes[scope], ShardedState):
             state.follow(channel, now)
 
-    def ask_to_remove(self, scope: str, births: Sequence[tuple[NodeId, Runs]]) -> None:
+    def ask_to_remove(self, scope: str, births: Sequence[tuple[NodeId, Ranges]]) -> None:
         """Ask owners to end these memberships."""
         for owner, some in births:
             self.cluster.send([owner], msg.Deltas(scope, (Delta(owner, some, {}),)))
@@ -656,7 +656,7 @@ class Replication:
     def _end(
         self,
         state: ScopeState,
-        births: Sequence[tuple[NodeId, Runs]],
+        births: Sequence[tuple[NodeId, Ranges]],
         now: float,
         *,
         by_client: bool = False,

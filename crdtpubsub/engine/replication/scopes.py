@@ -8,7 +8,7 @@ from typing import Final
 
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import Runs, difference, from_births
+from crdtpubsub.crdt.intervals import Ranges, difference, from_births
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.crdt.token import Writes
@@ -110,7 +110,7 @@ class ScopeState:
         del owner
         return 1
 
-    def wrote(self, owner: NodeId, births: Runs, *, removed: bool = False) -> None:
+    def wrote(self, owner: NodeId, births: Ranges, *, removed: bool = False) -> None:
         """I have joined, updated or removed these; a token shall say so."""
         if births:
             version = 0 if removed else self.members.live(owner, births)[1].get(births[0], 0)
@@ -123,15 +123,15 @@ class ScopeState:
         """
         me = self.members.me
         if self.fresh:
-            runs: Runs = (self.fresh, self.members.next_birth)
-            if runs[0] < runs[1]:
-                self.gossip.push(me, runs)
-                self.ledger.wrote(me, runs, removed=False, version=0)
+            ranges: Ranges = (self.fresh, self.members.next_birth)
+            if ranges[0] < ranges[1]:
+                self.gossip.push(me, ranges)
+                self.ledger.wrote(me, ranges, removed=False, version=0)
             self.fresh = 0
         if self.ended:
-            runs = from_births(self.ended)
-            self.gossip.push(me, runs)
-            self.ledger.wrote(me, runs, removed=True, version=0)
+            ranges = from_births(self.ended)
+            self.gossip.push(me, ranges)
+            self.ledger.wrote(me, ranges, removed=True, version=0)
             self.ended = []
 
     def agreed(self, peer: NodeId, peers: Iterable[Peer], covered: Sequence[NodeId]) -> None:
@@ -142,7 +142,7 @@ class ScopeState:
             node_ids = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
             self.ledger.equal(peer, held, node_ids)
 
-    def observed(self, channel: str) -> list[tuple[NodeId, Runs]]:
+    def observed(self, channel: str) -> list[tuple[NodeId, Ranges]]:
         """The births of a channel by owner, of down ones too, sorted."""
         return [
             (owner, from_births(clients.values()))
@@ -154,7 +154,7 @@ class ScopeState:
         members, owner = self.members, delta.owner
         if not delta.entries or not members.holds(owner) or members.size(owner) < members_max:
             return False
-        return bool(difference(delta.runs, members.seen(owner)))  # else updates and removals
+        return bool(difference(delta.ranges, members.seen(owner)))  # else updates and removals
 
     def clients_for(self, publication: Publication | Publications | Addressed) -> tuple[str, ...]:
         """My clients that it is for; of a queue group one, in the order to try them."""

@@ -96,7 +96,7 @@ class SeenTokens:
         """What this node knows of all that is named there."""
         members = self._replication.scopes[token.scope].members
         deltas = [members.delta(part.owner, part.births) for part in token.writes]
-        return tuple([delta for delta in deltas if delta.runs])
+        return tuple([delta for delta in deltas if delta.ranges])
 
     # ---------------------------------------------------------------- asking
 
@@ -161,8 +161,8 @@ class SeenTokens:
         # A removal of somebody else's member is hearsay in my rows: say it outright. The rest
         # is about myself, and rows are believed.
         for part in asked.token.writes:
-            runs = intersection(part.removed, state.members.seen(part.owner))
-            if runs and part.owner != state.members.me:
-                delta = state.members.delta(part.owner, runs)
+            ranges = intersection(part.removed, state.members.seen(part.owner))
+            if ranges and part.owner != state.members.me:
+                delta = state.members.delta(part.owner, ranges)
                 self._replication.cluster.send([sender], Deltas(answer.scope, (delta,)))
         self._replication.say_rows(state, self._replication.cluster.peers[sender])

@@ -10,7 +10,7 @@ from typing import Final
 
 from crdtpubsub.crdt.delta import Change, Delta
 from crdtpubsub.crdt.followed import Followed, narrowed, parts_of, tally_of
-from crdtpubsub.crdt.intervals import EMPTY, Runs, top, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import DigestEntry, Follow, Members
@@ -117,7 +117,7 @@ class Follows:
         if follow is None or delta.owner != sender:
             return None
         known = self._members.known(told.channel, sender)
-        complete = not delta.runs or delta.runs[0] <= top(known)
+        complete = not delta.ranges or delta.ranges[0] <= top(known)
         change = self._members.merge_in(told.channel, delta)
         if not complete:  # something before it was lost
             self.look_again((told.channel,), sender)
@@ -167,8 +167,10 @@ class Follows:
     def _row(self, channel: str, owner: NodeId) -> DigestEntry:
         """Return what is known without a gap: the owner goes on from there."""
         known = self._members.known(channel, owner)
-        runs = known[:2] if known[:1] == (1,) else EMPTY
-        return DigestEntry(owner, runs, *tally_of(self._members.hold(owner), channel, top(runs)))
+        ranges = known[:2] if known[:1] == (1,) else EMPTY
+        return DigestEntry(
+            owner, ranges, *tally_of(self._members.hold(owner), channel, top(ranges))
+        )
 
     def _put(self, channel: str, at: float) -> None:
         if self._due.get(channel) != at:
@@ -208,7 +210,7 @@ class Followers:
             self._told[channel] = members.next_birth
         self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
         held = members.hold(members.me)
-        first = row.runs[1] if len(row.runs) == 2 and row.runs[0] == 1 else 1
+        first = row.ranges[1] if len(row.ranges) == 2 and row.ranges[0] == 1 else 1
         if first > members.next_birth or tally_of(held, channel, first) != (row.count, row.sum):
             first = 1  # something that it knows is not so
         self._lists = deque([one for one in self._lists if one[:2] != (sender, channel)])
@@ -239,7 +241,7 @@ class Followers:
         if more:
             self._lists.append((peer, channel, parts))
 
-    def tell(self, touched: Container[str], changed: Runs, now: float) -> None:
+    def tell(self, touched: Container[str], changed: Ranges, now: float) -> None:
         """Members in these channels came and went, by these births: tell who follows them."""
         beyond, news = self._members.next_birth, None
         for channel in [channel for channel in self._until if channel in touched]:
@@ -253,8 +255,8 @@ class Followers:
                 news = self._members.delta(self._members.me, changed)
             # What joined since the last time and is not in `changed` is in other channels.
             first, self._told[channel] = self._told[channel], beyond
-            runs = union(news.runs, (first, beyond) if first < beyond else EMPTY)
-            self._send(followers, Members(self._scope, channel, narrowed(news, channel, runs)))
+            ranges = union(news.ranges, (first, beyond) if first < beyond else EMPTY)
+            self._send(followers, Members(self._scope, channel, narrowed(news, channel, ranges)))
 
     def forget(self, peer: NodeId) -> None:
         """That node follows nothing any more."""

@@ -15,7 +15,7 @@ from typing import Final
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.intervals import EMPTY, Runs, from_births, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_births, union
 from crdtpubsub.crdt.marks import PATTERNS, OwnMarks, mark_of
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Agreed, Cause, Changed
@@ -140,7 +140,7 @@ class ShardedState(ScopeState):
         part, send = config.transfer_births, cluster.send
         self._followers = Followers(self.second, members, part, send)
         self._news: dict[str, None] = {}  # channels of which followers are to be told something
-        self._changed: Runs = EMPTY  # the joins that began or ended there
+        self._changed: Ranges = EMPTY  # the joins that began or ended there
         self._marked: dict[int, str] = {}  # the marks of followed channels
         self._patterns = self._routes.patterns = SharedPatterns(
             members.me, self.second, part, self._pattern_owners, send
@@ -401,11 +401,11 @@ class ShardedState(ScopeState):
 
     def _row_of(self, peer: NodeId) -> DigestEntry:
         told = self.interests.peers.get(peer, Told())
-        runs: Runs = (1, told.version + 1) if told.version else EMPTY
-        return DigestEntry(peer, runs, told.count, told.sum & _U64)
+        ranges: Ranges = (1, told.version + 1) if told.version else EMPTY
+        return DigestEntry(peer, ranges, told.count, told.sum & _U64)
 
     def _root(self, peer: NodeId) -> int:
-        text = " ".join([f"{r.runs} {r.count} {r.sum}" for r in self._both(peer)])
+        text = " ".join([f"{r.ranges} {r.count} {r.sum}" for r in self._both(peer)])
         return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
 
     def _both(self, peer: NodeId) -> Sequence[DigestEntry]:
@@ -437,7 +437,7 @@ class ShardedState(ScopeState):
                 self._rows_in(message, sender, now)
             case Pull() if self._cluster.allows(sender, now):
                 self.update(now)
-                since = message.runs[0] - 1 if message.runs else 0
+                since = message.ranges[0] - 1 if message.ranges else 0
                 self._cluster.send([sender], self._marks_since(since))
             case Follow() if self._cluster.allows(sender, now):
                 self.pushed(now)
@@ -459,7 +459,7 @@ class ShardedState(ScopeState):
         if not equal and rows.rows is not None:
             for row in rows.rows:
                 if row.owner == sender and row != self._row_of(sender):
-                    self._ask(sender, now, whole=row.runs == self._row_of(sender).runs)
+                    self._ask(sender, now, whole=row.ranges == self._row_of(sender).ranges)
         if rows.rows is None:
             if not equal:
                 self.say_versions(sender)
