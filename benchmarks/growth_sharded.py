@@ -53,8 +53,8 @@ async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) ->
     cpu_s = 0.0
     for number in range(1, nodes):
         entries: dict[str, dict[str, int]] = {}
-        for birth in range(1, each + 1):
-            entries.setdefault(rng.choice(names), {})[f"client-{number}-{birth}"] = birth
+        for seq in range(1, each + 1):
+            entries.setdefault(rng.choice(names), {})[f"client-{number}-{seq}"] = seq
         members.hold(_node(number))
         began_s = process_time()
         members.merge(Delta(_node(number), (1, each + 1), entries))

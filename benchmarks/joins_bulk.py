@@ -127,7 +127,7 @@ async def node_watcher(pipe: Pipe, endpoint: str, case: str, joins: int, traced:
 
 async def bare_joiner(pipe: Pipe, endpoint: str, case: str, joins: int, many: bool) -> None:
     socket, batch = dialled(endpoint), BATCH if many else 1
-    rows = [(*row, birth) for birth, row in enumerate(memberships(case, joins))]
+    rows = [(*row, seq) for seq, row in enumerate(memberships(case, joins))]
     pipe.tell("ready")
     pipe.hear()
     started_at = monotonic()
@@ -151,8 +151,8 @@ async def bare_watcher(pipe: Pipe, case: str, joins: int, traced: bool) -> None:
     while left:
         rows = unpack(socket.recv())
         left -= len(rows)
-        for channel, name, birth in rows:
-            members.setdefault(channel, {})[name] = birth
+        for channel, name, seq in rows:
+            members.setdefault(channel, {})[name] = seq
     at, cpu_s = monotonic(), process_time() - cpu_at
     missing = sum(n - len(members[channel]) for channel, n in counts.items())
     grown = allocated(traced=traced) - before

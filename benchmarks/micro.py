@@ -77,8 +77,8 @@ def dict_insert() -> tuple[float, int]:
     table: dict[str, int] = {}
 
     def work() -> None:
-        for birth, name in enumerate(names):
-            table[name] = birth  # noqa: PERF403  (a comprehension is not what a set does)
+        for seq, name in enumerate(names):
+            table[name] = seq  # noqa: PERF403  (a comprehension is not what a set does)
 
     return timed(work, len(names))
 
@@ -89,13 +89,13 @@ def set_join(channels: int, members: int) -> tuple[float, int]:
 
 def set_leave() -> tuple[float, int]:
     made = joins(1, few(20_000))
-    births = list(made.clients(OTHER, "channel-00000").values())
+    seqs = list(made.clients(OTHER, "channel-00000").values())
 
     def work() -> None:
-        for birth in births:
-            made.remove(OTHER, (birth, birth + 1))
+        for seq in seqs:
+            made.remove(OTHER, (seq, seq + 1))
 
-    return timed(work, len(births))
+    return timed(work, len(seqs))
 
 
 def set_merge(channels: int, members: int, slice_births: int) -> tuple[float, int]:
@@ -162,17 +162,15 @@ def publication_decode(batch: int) -> tuple[float, int]:
     return timed(work, turns * batch)
 
 
-def deltas_of(births: int) -> tuple[list[Delta], int]:
-    n = few(min(30_000, 3000 * births))
+def deltas_of(seqs: int) -> tuple[list[Delta], int]:
+    n = few(min(30_000, 3000 * seqs))
     theirs = joins(100, few(300))
-    return [
-        theirs.delta(OTHER, (low, min(low + births, n + 1))) for low in range(1, n + 1, births)
-    ], n
+    return [theirs.delta(OTHER, (low, min(low + seqs, n + 1))) for low in range(1, n + 1, seqs)], n
 
 
-def delta_encode(births: int) -> tuple[float, int]:
+def delta_encode(seqs: int) -> tuple[float, int]:
     encoder = Encoder()
-    deltas, n = deltas_of(births)
+    deltas, n = deltas_of(seqs)
 
     def work() -> None:
         for delta in deltas:
@@ -181,9 +179,9 @@ def delta_encode(births: int) -> tuple[float, int]:
     return timed(work, n)
 
 
-def delta_decode(births: int) -> tuple[float, int]:
+def delta_decode(seqs: int) -> tuple[float, int]:
     encoder, decoder = Encoder(), Decoder(TAG)
-    deltas, n = deltas_of(births)
+    deltas, n = deltas_of(seqs)
     frames = [
         frame(encoder.header(HEADER), [encoder.message(Deltas(DEFAULT_SCOPE, (delta,)))])
         for delta in deltas

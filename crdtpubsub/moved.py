@@ -27,6 +27,7 @@ MOVED: Final = {
     "cli.demo_story": "cli.demo.story",
     "cli.joining": "cli.session",
     "client": "api.client",
+    "crdt.births": "crdt.seq_index",
     "crdt.holding": "crdt.memberset",
     "engine.addresses": "engine.membership.addresses",
     "engine.allowance": "engine.membership.allowance",

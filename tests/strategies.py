@@ -67,7 +67,7 @@ __all__ = [
     "u64s",
 ]
 
-BIRTH_MAX = 2**62
+SEQ_MAX = 2**62
 
 u32s = st.integers(0, 2**32 - 1)
 u64s = st.integers(0, 2**64 - 1)
@@ -89,7 +89,7 @@ def ranges(draw: st.DrawFn) -> Ranges:
     bounds = draw(
         st.one_of(
             st.sets(st.integers(1, 60), max_size=8),
-            st.sets(st.integers(1, BIRTH_MAX + 1), max_size=4),
+            st.sets(st.integers(1, SEQ_MAX + 1), max_size=4),
         )
     )
     flat = sorted(bounds)
@@ -112,9 +112,9 @@ def deltas(draw: st.DrawFn) -> Delta:
     """Deltas with and without bodies, removals, declarations and metadata."""
     said = draw(ranges())
     entries: dict[str, dict[str, int]] = {}
-    for birth in draw(_inside(said)):
-        entries.setdefault(draw(names), {})[draw(clients)] = birth
-    live = [birth for held in entries.values() for birth in held.values()]
+    for seq in draw(_inside(said)):
+        entries.setdefault(draw(names), {})[draw(clients)] = seq
+    live = [seq for held in entries.values() for seq in held.values()]
     told = draw(st.dictionaries(st.sampled_from(live), extras, max_size=3)) if live else {}
     return Delta(draw(node_ids), said, entries, told)
 
@@ -141,8 +141,8 @@ def _rows(draw: st.DrawFn) -> DigestEntry:
 
 @st.composite
 def _writes(draw: st.DrawFn) -> Writes:
-    updates = draw(st.dictionaries(st.integers(1, BIRTH_MAX), st.integers(1, 9), max_size=3))
-    top = draw(st.integers(1, BIRTH_MAX))
+    updates = draw(st.dictionaries(st.integers(1, SEQ_MAX), st.integers(1, 9), max_size=3))
+    top = draw(st.integers(1, SEQ_MAX))
     return Writes(
         draw(node_ids), top, draw(ranges()), draw(ranges()), tuple(sorted(updates.items()))
     )
@@ -155,13 +155,13 @@ tokens = st.builds(Token, names, st.lists(_writes(), max_size=3).map(tuple))
 def _node_ids(draw: st.DrawFn) -> Live:
     said = draw(ranges())
     versions = st.one_of(st.just(0), u32s)
-    held = {birth: draw(versions) for birth in draw(_inside(said))}
+    held = {seq: draw(versions) for seq in draw(_inside(said))}
     return Live(draw(names), draw(node_ids), said, held)
 
 
 @st.composite
 def _marks(draw: st.DrawFn) -> Marks:
-    version = draw(st.integers(1, BIRTH_MAX))
+    version = draw(st.integers(1, SEQ_MAX))
     since = draw(st.just(0) | st.integers(0, version - 1))
     packed = st.lists(st.binary(min_size=4, max_size=4), max_size=5).map(b"".join)
     return Marks(draw(names), since, version, draw(packed), draw(packed) if since else b"")
@@ -170,9 +170,9 @@ def _marks(draw: st.DrawFn) -> Marks:
 @st.composite
 def _members(draw: st.DrawFn) -> Members:
     delta, channel = draw(deltas()), draw(names)
-    clients = {client: birth for some in delta.entries.values() for client, birth in some.items()}
+    clients = {client: seq for some in delta.entries.values() for client, seq in some.items()}
     entries = {channel: clients} if clients else {}
-    extras = {birth: e for birth, e in delta.extras.items() if birth in clients.values()}
+    extras = {seq: e for seq, e in delta.extras.items() if seq in clients.values()}
     one = Delta(delta.owner, delta.ranges, entries, extras)
     return Members(draw(names), channel, one, draw(st.booleans()))
 

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from crdtpubsub.concurrency.waits import give_way
-from crdtpubsub.crdt.intervals import Ranges, from_births
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, check_channel
 
@@ -26,19 +26,19 @@ _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 
 
 def parts(
-    births: Iterable[tuple[NodeId, list[int]]], batch_size: int
+    seqs: Iterable[tuple[NodeId, list[int]]], batch_size: int
 ) -> Iterator[list[tuple[NodeId, Ranges]]]:
     """All of these births, by owner and rising, at most `batch_size` at a time."""
     part: list[tuple[NodeId, Ranges]] = []
     room = batch_size
-    for owner, theirs in sorted(births):
+    for owner, theirs in sorted(seqs):
         theirs.sort()
         for at in range(0, len(theirs), batch_size):
             some = theirs[at : at + batch_size]
             if len(some) > room:
                 yield part
                 part, room = [], batch_size
-            part.append((owner, from_births(some)))
+            part.append((owner, from_seqs(some)))
             room -= len(some)
     if part:
         yield part

@@ -130,9 +130,9 @@ class Overlay:
         runtime.check()
         with runtime.core.lock:
             by_owner = runtime.core.engine.set_of(scope).by_owner(channel)
-            births = [(owner, [*clients.values()]) for owner, clients in by_owner.items()]
+            seqs = [(owner, [*clients.values()]) for owner, clients in by_owner.items()]
         ended = 0
-        for number, some in enumerate(parts(births, runtime.config.transfer_births)):
+        for number, some in enumerate(parts(seqs, runtime.config.transfer_births)):
             if number:
                 await give_way()
             ended += runtime.write(ev.DeleteChannel(scope, channel, some))
@@ -577,7 +577,7 @@ class Overlay:
             if confirm is not None:
                 check_seconds("confirm", confirm)
             await wait_until_seen_here(self._runtime, after, confirm)
-            named = sum([count(part.births) for part in after.writes])
+            named = sum([count(part.seqs) for part in after.writes])
             if confirm is not None or named > _AHEAD_MAX:
                 await wait_until_seen(self._runtime, after, timeout_s=confirm, linked_only=True)
                 after = None

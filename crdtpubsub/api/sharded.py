@@ -16,7 +16,7 @@ from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, 
 from crdtpubsub.api.waits import wait_until_seen, wait_until_seen_here
 from crdtpubsub.api.watch import Change, Snapshot, Watch
 from crdtpubsub.concurrency.waits import give_way, wait_until
-from crdtpubsub.crdt.intervals import Ranges, from_births
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.messaging.routes import Route
@@ -242,7 +242,7 @@ class ShardedScope(Scope):
                 if some and members.holds(owner):
                     here.append((owner, some))
                 elif some:
-                    elsewhere.append((owner, from_births(some)))
+                    elsewhere.append((owner, from_seqs(some)))
                     asked += len(some) - (DECLARATION in clients and whom is None)
         ended = 0
         for number, part in enumerate(parts(here, runtime.config.transfer_births)):
@@ -253,14 +253,14 @@ class ShardedScope(Scope):
             await self._ask_to_remove(channel, elsewhere)
         return ended + asked
 
-    async def _ask_to_remove(self, channel: str, births: list[tuple[NodeId, Ranges]]) -> None:
+    async def _ask_to_remove(self, channel: str, seqs: list[tuple[NodeId, Ranges]]) -> None:
         runtime, scope = self._runtime, self._scope
-        event = ev.AskToRemove(scope, births)
+        event = ev.AskToRemove(scope, seqs)
 
         def left() -> list[NodeId]:
             runtime.check()
             with runtime.core.lock:
-                return runtime.core.engine.not_removed(scope, births)
+                return runtime.core.engine.not_removed(scope, seqs)
 
         runtime.write(event)
         try:

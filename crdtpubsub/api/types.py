@@ -250,13 +250,13 @@ class Views:
         mended = list(found)
         for key in roster.touched:
             owner, client = key
-            birth = clients_of(owner, channel).get(client)
+            seq = clients_of(owner, channel).get(client)
             there: list[Member] = []
-            if birth is not None and engine.listed(owner):
-                version, group, meta = extra_of(owner, birth)
+            if seq is not None and engine.listed(owner):
+                version, group, meta = extra_of(owner, seq)
                 if meta not in UNLISTED:
                     place = channel, client, owner
-                    there = [self._member(*place, meta, False, group, birth, version)]
+                    there = [self._member(*place, meta, False, group, seq, version)]
             at = bisect_left(mended, key, key=_place)
             known = at < len(mended) and _place(mended[at]) == key
             mended[at : at + known] = there
@@ -283,17 +283,17 @@ class Views:
         extra_of = engine.set_of(self._scope).extra
         found: list[Member] = []
         member = self._member
-        for owner, client, birth in engine.members(self._scope, channel):
-            version, group, meta = extra_of(owner, birth)
-            found.append(member(channel, client, owner, meta, False, group, birth, version))
+        for owner, client, seq in engine.members(self._scope, channel):
+            version, group, meta = extra_of(owner, seq)
+            found.append(member(channel, client, owner, meta, False, group, seq, version))
         return tuple(found)
 
     def _found(self, rolls: Iterable[tuple[NodeId, bool, Roll]]) -> list[Member]:
         member = self._member
         return [
-            member(channel, client, owner, meta, down, group, birth, version)
+            member(channel, client, owner, meta, down, group, seq, version)
             for owner, down, roll in rolls
-            for channel, client, birth, (version, group, meta) in roll
+            for channel, client, seq, (version, group, meta) in roll
             if meta not in UNLISTED
         ]
 

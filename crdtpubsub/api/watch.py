@@ -207,9 +207,9 @@ class WatchReader:
         feed, member = self.feed, self._member
         if isinstance(rows, Roll) and feed.channel is not None:
             rows = rows.of(feed.channel)
-        for number, (channel, client, birth, (version, group, meta)) in enumerate(rows, 1):
+        for number, (channel, client, seq, (version, group, meta)) in enumerate(rows, 1):
             if feed.wants(channel) and meta not in UNLISTED:
-                members.append(member(channel, client, owner, meta, down, group, birth, version))
+                members.append(member(channel, client, owner, meta, down, group, seq, version))
             if number % _SLICE == 0:
                 yield
 

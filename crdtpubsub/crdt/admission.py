@@ -7,7 +7,7 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, intersection, pairs, top, union
 
-__all__ = ["BIRTHS_END", "JUMP_MAX", "RANGES_MAX", "admissible", "in_a_row"]
+__all__ = ["JUMP_MAX", "RANGES_MAX", "SEQS_END", "admissible", "in_a_row"]
 
 RANGES_MAX: Final = 64
 """Most runs of births remembered per owner. What would open one more is dropped: it only delays."""
@@ -19,7 +19,7 @@ So a lie about its counter takes 2**30 deltas to use up the numbers there are, a
 skip what was claimed (`MemberSet.skip`). Honest sets come to more in several merges.
 """
 
-BIRTHS_END: Final = 2**62
+SEQS_END: Final = 2**62
 """Births are below this (and the wire carries no more): nobody mints so many honestly."""
 
 ROW_MIN: Final = 8
@@ -58,17 +58,17 @@ def in_a_row(seen: Ranges, delta: Delta) -> list[str | None] | None:
     ranges = delta.ranges
     if len(ranges) != 2 or ranges[0] < top(seen) or len(seen) >= 2 * RANGES_MAX - 4:
         return None
-    births = sum(map(len, delta.entries.values()))
+    seqs = sum(map(len, delta.entries.values()))
     width = ranges[1] - ranges[0]
-    if births < ROW_MIN or width > 2 * births or ranges[1] > top(seen) + JUMP_MAX:
+    if seqs < ROW_MIN or width > 2 * seqs or ranges[1] > top(seen) + JUMP_MAX:
         return None
     run: list[str | None] = [None] * (2 * width)
     for channel, clients in delta.entries.items():
         if len(clients) == width and tuple(clients.values()) == tuple(range(*ranges)):
             run[0::2], run[1::2] = [channel] * width, list(clients)
             break
-        for client, birth in clients.items():
-            at = 2 * (birth - ranges[0])
+        for client, seq in clients.items():
+            at = 2 * (seq - ranges[0])
             run[at], run[at + 1] = channel, client
     return run
 

@@ -40,7 +40,7 @@ PARTS_MAX: Final = 256
 """A node that has run for months leaves gaps of millions, in which nothing is live anywhere."""
 
 MemberRow = tuple[str, str, int, Extra]
-"""`(channel, client id, birth, extra)`: one membership of an owner that is known from context."""
+"""`(channel, client id, seq, extra)`: one membership of an owner that is known from context."""
 
 
 @light
@@ -56,7 +56,7 @@ class Delta:
     entries: dict[str, dict[str, int]]  # channel -> client id -> birth, all inside `ranges`
     extras: dict[int, Extra] = field(default_factory=dict)  # only what is not PLAIN
 
-    def births(self) -> Iterator[int]:
+    def seqs(self) -> Iterator[int]:
         """The live births named here, in no particular order."""
         for clients in self.entries.values():
             yield from clients.values()
@@ -67,15 +67,15 @@ class Delta:
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, Extra] = {}
         for channel, clients in self.entries.items():
-            for client, birth in clients.items():
-                if any(lo <= birth < hi for lo, hi in pairs(kept)):
-                    entries.setdefault(channel, {})[client] = birth
-                    if birth in self.extras:
-                        extras[birth] = self.extras[birth]
+            for client, seq in clients.items():
+                if any(lo <= seq < hi for lo, hi in pairs(kept)):
+                    entries.setdefault(channel, {})[client] = seq
+                    if seq in self.extras:
+                        extras[seq] = self.extras[seq]
         return Delta(self.owner, kept, entries, extras)
 
-    def slices(self, births_max: int) -> Iterator[Delta]:
-        """The same statement in parts of at most `births_max` live births, lowest first.
+    def slices(self, seqs_max: int) -> Iterator[Delta]:
+        """The same statement in parts of at most `seqs_max` live births, lowest first.
 
         Nor is a part wider than `GAP` times as many, unless these were more than `PARTS_MAX`: each
         number without a member may be that of one which ends here. Merged one after the other they
@@ -83,26 +83,26 @@ class Delta:
         first.
         """
         count, width = sum(map(len, self.entries.values())), self.width
-        wide = max(GAP * births_max, width // PARTS_MAX + 1)
-        if count <= births_max and width <= wide:
+        wide = max(GAP * seqs_max, width // PARTS_MAX + 1)
+        if count <= seqs_max and width <= wide:
             yield self
             return
         rows = sorted(
-            (birth, channel, client)
+            (seq, channel, client)
             for channel, clients in self.entries.items()
-            for client, birth in clients.items()
+            for client, seq in clients.items()
         )
         at, lower, end = 0, self.ranges[0], self.ranges[-1]
         while lower < end:
             upper = min(lower + wide, end)
             beyond = bisect_left(rows, (upper,), at)
-            if beyond - at > births_max:
-                beyond = at + births_max
+            if beyond - at > seqs_max:
+                beyond = at + seqs_max
                 upper = rows[beyond][0]
             if ranges := intersection(self.ranges, (lower, upper)):
                 entries: dict[str, dict[str, int]] = {}
-                for birth, channel, client in rows[at:beyond]:
-                    entries.setdefault(channel, {})[client] = birth
+                for seq, channel, client in rows[at:beyond]:
+                    entries.setdefault(channel, {})[client] = seq
                 extras = {b: self.extras[b] for b, _, _ in rows[at:beyond] if b in self.extras}
                 yield Delta(self.owner, ranges, entries, extras)
             at, lower = beyond, upper
@@ -123,7 +123,7 @@ class Change:
     updated: list[MemberRow] = field(default_factory=list)
     channels: list[str] = field(default_factory=list)
     """Where others joined, who are not in `joined` since nobody is told: see `MemberSet.told`."""
-    births_met: int = 0
+    seqs_met: int = 0
     """How often a newer birth took the place of an older one of the same client."""
     touched: bool = False
     """Whether anything at all is different now: memberships, declarations or births seen."""

@@ -28,13 +28,13 @@ def tally_of(held: Owner, channel: str, below: int | None = None) -> tuple[int, 
     Of those who joined before `below`, or all. Squares: with plain numbers 1 and 4 would have the
     sum of 2 and 3. A millisecond for 20,000.
     """
-    births: Collection[int] = held.channels.get(channel, NO_CLIENTS).values()
+    seqs: Collection[int] = held.channels.get(channel, NO_CLIENTS).values()
     if below is not None:
-        births = [birth for birth in births if birth < below]
-    total = sum(map(mul, births, births))
+        seqs = [seq for seq in seqs if seq < below]
+    total = sum(map(mul, seqs, seqs))
     if held.extras:
-        total += sum([birth * held.extras[birth][0] for birth in held.extras.keys() & births])
-    return len(births), total & _U64
+        total += sum([seq * held.extras[seq][0] for seq in held.extras.keys() & seqs])
+    return len(seqs), total & _U64
 
 
 def parts_of(
@@ -46,15 +46,15 @@ def parts_of(
     what it tells of that holds, whichever comes first.
     """
     clients = held.channels.get(channel, NO_CLIENTS)
-    members = sorted([(birth, client) for client, birth in clients.items() if birth >= first])
+    members = sorted([(seq, client) for client, seq in clients.items() if seq >= first])
     extras = {b: held.extras[b] for b in held.extras.keys() & clients.values()}
     rows, left = iter(members), len(members)
     while True:
         part = list(islice(rows, size))
         left -= len(part)
         end = part[-1][0] + 1 if left else beyond
-        entries = {channel: {client: birth for birth, client in part}} if part else {}
-        some = {birth: extras[birth] for birth, _ in part if birth in extras}
+        entries = {channel: {client: seq for seq, client in part}} if part else {}
+        some = {seq: extras[seq] for seq, _ in part if seq in extras}
         yield Delta(held.node, (first, end) if first < end else EMPTY, entries, some), left > 0
         if not left:
             return
@@ -66,7 +66,7 @@ def narrowed(delta: Delta, channel: str, ranges: Ranges) -> Delta:
     clients = delta.entries.get(channel)
     if not clients:
         return Delta(delta.owner, ranges, {})
-    extras = {birth: delta.extras[birth] for birth in delta.extras.keys() & clients.values()}
+    extras = {seq: delta.extras[seq] for seq in delta.extras.keys() & clients.values()}
     return Delta(delta.owner, ranges, {channel: clients}, extras)
 
 
@@ -97,16 +97,16 @@ class Followed(MemberSet):
         ranges = admissible(known, delta.ranges)
         change = Change(owner)
         clients = delta.entries.get(channel, NO_CLIENTS)
-        births = set(clients.values())
+        seqs = set(clients.values())
         try:
-            for birth in [b for b in held.births.within(ranges) if b not in births]:
-                key = held.births.get(birth)
+            for seq in [b for b in held.seqs.within(ranges) if b not in seqs]:
+                key = held.seqs.get(seq)
                 if key is not None and key[0] == channel:
-                    self._drop(held, birth, change)
-            for client, birth in clients.items():
-                if contains(ranges, birth):
-                    extra = delta.extras.get(birth, PLAIN)
-                    self._put(held, channel, client, birth, extra, change, known)
+                    self._drop(held, seq, change)
+            for client, seq in clients.items():
+                if contains(ranges, seq):
+                    extra = delta.extras.get(seq, PLAIN)
+                    self._put(held, channel, client, seq, extra, change, known)
             held.seen = (1, max(top(held.seen), top(ranges)))
         except BaseException:
             self._rebuild(held)
@@ -119,21 +119,21 @@ class Followed(MemberSet):
         held: Owner,
         channel: str,
         client: str,
-        birth: int,
+        seq: int,
         extra: Extra,
         change: Change,
         known: Ranges,
     ) -> None:
         current = held.channels.get(channel, NO_CLIENTS).get(client)
-        if current == birth:
-            if extra[0] > held.extras.get(birth, PLAIN)[0]:
-                self._reversion(held, channel, client, birth, extra, change)
+        if current == seq:
+            if extra[0] > held.extras.get(seq, PLAIN)[0]:
+                self._reversion(held, channel, client, seq, extra, change)
             return
-        if contains(known, birth) or (current is not None and current > birth):
+        if contains(known, seq) or (current is not None and current > seq):
             return  # it has left since
         if current is not None:
             self._drop(held, current, change)
-        self._insert(held, channel, client, birth, extra, change)
+        self._insert(held, channel, client, seq, extra, change)
 
     def end_channel(self, channel: str) -> None:
         """Follow a channel no longer. Its members are gone at once, their memory is swept later."""
@@ -148,20 +148,20 @@ class Followed(MemberSet):
                 self._ended.append((held, channel, [*clients.values()]))
         self._midway = False
 
-    def sweep_ended(self, births_max: int | None = None) -> bool:
+    def sweep_ended(self, seqs_max: int | None = None) -> bool:
         """Sweep up to so many births, or all; return whether some are left.
 
         They must be gone before the same channel is followed again.
         """
         self._midway = bool(self._ended)
         while self._ended:
-            held, _, births = self._ended[-1]
-            for birth in births[-(births_max or len(births)) :]:
-                held.births.remove(birth, held.extras.pop(birth, PLAIN)[0])
-            del births[-(births_max or len(births)) :]
-            if not births:
+            held, _, seqs = self._ended[-1]
+            for seq in seqs[-(seqs_max or len(seqs)) :]:
+                held.seqs.remove(seq, held.extras.pop(seq, PLAIN)[0])
+            del seqs[-(seqs_max or len(seqs)) :]
+            if not seqs:
                 self._ended.pop()
-            if births_max is not None:
+            if seqs_max is not None:
                 break
         self._midway = False
         return bool(self._ended)
@@ -189,8 +189,8 @@ class ShardedMembers(MemberSet):
     what compares it with others, knows only these.
     """
 
-    def __init__(self, me: NodeId, *, first_birth: int = 1) -> None:
-        super().__init__(me, first_birth=first_birth)
+    def __init__(self, me: NodeId, *, first_seq: int = 1) -> None:
+        super().__init__(me, first_seq=first_seq)
         self.followed = Followed(me)
 
     def owners(self) -> Iterable[NodeId]:
@@ -223,11 +223,11 @@ class ShardedMembers(MemberSet):
         """As `MemberSet.has_some`."""
         return super().has_some(owner, ranges) or self.followed.has_some(owner, ranges)
 
-    def extra(self, owner: NodeId, birth: int) -> Extra:
+    def extra(self, owner: NodeId, seq: int) -> Extra:
         """As `MemberSet.extra`."""
         if owner in self._owners:
-            return super().extra(owner, birth)  # noqa: S610  (no Django)
-        return self.followed.extra(owner, birth)  # noqa: S610
+            return super().extra(owner, seq)  # noqa: S610  (no Django)
+        return self.followed.extra(owner, seq)  # noqa: S610
 
     def roll(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Roll:
         """As `MemberSet.roll`."""

@@ -16,7 +16,7 @@ __all__ = [
     "contains",
     "count",
     "difference",
-    "from_births",
+    "from_seqs",
     "intersection",
     "is_ranges",
     "pairs",
@@ -47,11 +47,11 @@ def is_ranges(flat: tuple[int, ...]) -> bool:
     return True
 
 
-def contains(ranges: Ranges, birth: int) -> bool:
-    """Whether `birth` lies in one of the runs. O(log runs)."""
+def contains(ranges: Ranges, seq: int) -> bool:
+    """Whether `seq` lies in one of the runs. O(log runs)."""
     if len(ranges) == 2:  # the usual case
-        return ranges[0] <= birth < ranges[1]
-    return bisect_right(ranges, birth) % 2 == 1
+        return ranges[0] <= seq < ranges[1]
+    return bisect_right(ranges, seq) % 2 == 1
 
 
 def count(ranges: Ranges) -> int:
@@ -64,15 +64,15 @@ def top(ranges: Ranges) -> int:
     return ranges[-1] if ranges else 1
 
 
-def from_births(births: Iterable[int]) -> Ranges:
-    """The runs that hold exactly `births`, given in any order, repeats allowed."""
+def from_seqs(seqs: Iterable[int]) -> Ranges:
+    """The runs that hold exactly `seqs`, given in any order, repeats allowed."""
     flat: list[int] = []
-    for birth in sorted(births):
-        if flat and birth <= flat[-1]:
-            if birth == flat[-1]:
-                flat[-1] = birth + 1
+    for seq in sorted(seqs):
+        if flat and seq <= flat[-1]:
+            if seq == flat[-1]:
+                flat[-1] = seq + 1
         else:
-            flat += (birth, birth + 1)
+            flat += (seq, seq + 1)
     return tuple(flat)
 
 

@@ -1,6 +1,6 @@
 """Who is in which channel, on every node: one observed-remove set per scope.
 
-Only the owner adds, so a birth is the owner's counter and a dot is `(owner, birth)`.
+Only the owner adds, so a birth is the owner's counter and a dot is `(owner, seq)`.
 Anyone removes. There are no tombstones and no log: per owner the set keeps the births it
 has *seen*, as runs, and the entries that are *live*; seen and not live means removed.
 """
@@ -11,8 +11,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from crdtpubsub import fast
-from crdtpubsub.crdt.admission import BIRTHS_END, JUMP_MAX, RANGES_MAX, admissible, in_a_row
-from crdtpubsub.crdt.births import Births
+from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX, SEQS_END, admissible, in_a_row
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Change, Delta, Extra
 from crdtpubsub.crdt.intervals import (
     EMPTY,
@@ -20,13 +19,14 @@ from crdtpubsub.crdt.intervals import (
     contains,
     count,
     difference,
-    from_births,
+    from_seqs,
     intersection,
     top,
     union,
 )
 from crdtpubsub.crdt.owner import NO_CLIENTS, NO_GROUPS, Clients, Owner, Roll
 from crdtpubsub.crdt.patterns import Patterns
+from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
 
 __all__ = ["RANGES_MAX", "Claimed", "MemberSet", "Owner"]
@@ -62,25 +62,25 @@ class MemberSet:
     Almeida, Shoker, Baquero, arXiv:1603.01529 (delta-state CRDTs and causal deltas).
     """
 
-    def __init__(self, me: NodeId, *, first_birth: int = 1) -> None:
-        """An empty set of node `me`, whose next join gets a birth of at least `first_birth`."""
+    def __init__(self, me: NodeId, *, first_seq: int = 1) -> None:
+        """An empty set of node `me`, whose next join gets a birth of at least `first_seq`."""
         self.me = me
         self._owners: dict[NodeId, Owner] = {}
         # channel -> owner -> that owner's own `channels[channel]`, the same object.
         self._by_channel: dict[str, dict[NodeId, Clients]] = {}
-        self._next = first_birth
+        self._next = first_seq
         self.patterns = Patterns()
         self._by_table = fast.enabled
         self.told: Container[str] | None = None
         """Of who joined other channels than these in a row, `Change.channels` tells; None: all."""
         # What a closed scope of the same life had minted is over.
         self._mine = self.hold(me)
-        self._mine.seen = (1, first_birth) if first_birth > 1 else EMPTY
+        self._mine.seen = (1, first_seq) if first_seq > 1 else EMPTY
 
     # ---------------------------------------------------------------- what it holds
 
     @property
-    def next_birth(self) -> int:
+    def next_seq(self) -> int:
         """The birth my next join will get."""
         return self._next
 
@@ -109,25 +109,25 @@ class MemberSet:
 
     def total(self) -> int:
         """How many entries are live here, of all owners."""
-        return sum([len(held.births) for held in self._owners.values()])
+        return sum([len(held.seqs) for held in self._owners.values()])
 
     def sum(self, owner: NodeId) -> int:
-        """The order-free 64-bit sum over the live `(birth, version)` of `owner`."""
+        """The order-free 64-bit sum over the live `(seq, version)` of `owner`."""
         return self.tally(owner)[2]
 
     def tallies(self) -> list[tuple[NodeId, Ranges, int]]:
         """`(owner, seen, sum)` of every life held: who changed says another one."""
-        return [(owner, held.seen, held.births.sum) for owner, held in self._owners.items()]
+        return [(owner, held.seen, held.seqs.sum) for owner, held in self._owners.items()]
 
     def tally(self, owner: NodeId) -> tuple[Ranges, int, int]:
         """`(seen, size, sum)` of one owner."""
         held = self._owners.get(owner)
-        return (EMPTY, 0, 0) if held is None else (held.seen, len(held.births), held.births.sum)
+        return (EMPTY, 0, 0) if held is None else (held.seen, len(held.seqs), held.seqs.sum)
 
     def sum_within(self, owner: NodeId, ranges: Ranges) -> int:
         """The same over the live births inside `ranges`."""
         held = self._owners.get(owner)
-        return 0 if held is None else held.births.sum_within(ranges, held.extras)
+        return 0 if held is None else held.seqs.sum_within(ranges, held.extras)
 
     def channel_names(self) -> Iterable[str]:
         """Every channel that somebody held is in or has declared."""
@@ -142,7 +142,7 @@ class MemberSet:
         members = 0
         for held in filter(None, map(self._owners.get, owners)):
             declared = sum([DECLARATION in clients for clients in held.channels.values()])
-            members += len(held.births) - declared - sum(map(len, held.unlisted.values()))
+            members += len(held.seqs) - declared - sum(map(len, held.unlisted.values()))
         return len(self.names(owners)), members
 
     def by_owner(self, channel: str) -> dict[NodeId, Mapping[str, int]]:
@@ -199,12 +199,12 @@ class MemberSet:
     def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
         """Whether one of these births of `owner` is live here."""
         held = self._owners.get(owner)
-        return held is not None and next(held.births.within(ranges), None) is not None
+        return held is not None and next(held.seqs.within(ranges), None) is not None
 
-    def extra(self, owner: NodeId, birth: int) -> Extra:
+    def extra(self, owner: NodeId, seq: int) -> Extra:
         """Version, group and metadata of a live birth."""
         held = self._owners.get(owner)
-        return PLAIN if held is None else held.extras.get(birth, PLAIN)
+        return PLAIN if held is None else held.extras.get(seq, PLAIN)
 
     def roll(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Roll:
         """Every membership of `owner`, or of one channel or a prefix; declarations left out."""
@@ -262,14 +262,14 @@ class MemberSet:
         a concurrent removal. `meta` None leaves the metadata as they are; if then nothing
         would differ, nothing is done.
         """
-        birth = self.add(channel, client, group=group, meta=meta or b"")
-        if not birth:
-            birth = self._mine.channels[channel][client]
-            return self._update(self._mine, channel, client, birth, group, meta)
+        seq = self.add(channel, client, group=group, meta=meta or b"")
+        if not seq:
+            seq = self._mine.channels[channel][client]
+            return self._update(self._mine, channel, client, seq, group, meta)
         change = Change(self.me, touched=True)
         if client != DECLARATION:
-            change.joined.append((channel, client, birth, (0, group, meta or b"")))
-        return change, (birth, birth + 1)
+            change.joined.append((channel, client, seq, (0, group, meta or b"")))
+        return change, (seq, seq + 1)
 
     def add(self, channel: str, client: str, *, group: str = "", meta: bytes = b"") -> int:
         """The same for one that is no member there: its birth. Of a member 0, and nothing is done.
@@ -280,20 +280,20 @@ class MemberSet:
         clients = held.channels.get(channel)
         if clients is not None and client in clients:
             return 0
-        birth = self._next
+        seq = self._next
         try:
-            self._next = birth + 1
-            held.seen = (1, birth + 1)  # my own births have no gap
+            self._next = seq + 1
+            held.seen = (1, seq + 1)  # my own births have no gap
             if clients is None:
                 clients = self._begin(held, channel)
             if group or meta:
-                held.put_extra(channel, client, birth, (0, group, meta))
-            clients[client] = birth
-            held.births.put(birth, (channel, client), 0)
+                held.put_extra(channel, client, seq, (0, group, meta))
+            clients[client] = seq
+            held.seqs.put(seq, (channel, client), 0)
         except BaseException:
             self._rebuild(held)
             raise
-        return birth
+        return seq
 
     def add_many(
         self, rows: Iterable[tuple[str, str]], *, group: str = "", meta: bytes = b""
@@ -303,7 +303,7 @@ class MemberSet:
         Who is a member there already, or is named twice, is passed over.
         """
         held, first = self._mine, self._next
-        birth, before, there = first, None, NO_CLIENTS
+        seq, before, there = first, None, NO_CLIENTS
         entries: dict[str, Clients] = {}
         clients: Clients = {}
         run: list[str | None] = []
@@ -312,19 +312,19 @@ class MemberSet:
                 before, there = channel, held.channels.get(channel, NO_CLIENTS)
                 clients = entries.setdefault(channel, {})
             if client not in there and client not in clients:
-                clients[client] = birth
+                clients[client] = seq
                 run += (before, client)
-                birth += 1
+                seq += 1
         if not all(entries.values()):
             entries = {channel: some for channel, some in entries.items() if some}
-        if birth == first:
+        if seq == first:
             return Change(self.me), EMPTY
         extra = (0, group, meta)
-        extras = dict.fromkeys(range(first, birth), extra) if extra != PLAIN else {}
-        births = (first, birth)
+        extras = dict.fromkeys(range(first, seq), extra) if extra != PLAIN else {}
+        seqs = (first, seq)
         try:
-            self._next = birth
-            return self._put_in_a_row(held, Delta(self.me, births, entries, extras), run), births
+            self._next = seq
+            return self._put_in_a_row(held, Delta(self.me, seqs, entries, extras), run), seqs
         except BaseException:
             self._rebuild(held)
             raise
@@ -332,19 +332,19 @@ class MemberSet:
     def end(self, channel: str, client: str) -> int:
         """My client is no member any more: the birth that ended, or 0 if it was none."""
         held = self._mine
-        birth = held.channels.get(channel, NO_CLIENTS).get(client, 0)
-        if birth:
+        seq = held.channels.get(channel, NO_CLIENTS).get(client, 0)
+        if seq:
             try:
-                self._take_out(held, channel, client, birth)
+                self._take_out(held, channel, client, seq)
             except BaseException:
                 self._rebuild(held)
                 raise
-        return birth
+        return seq
 
     def _update(
-        self, held: Owner, channel: str, client: str, birth: int, group: str, meta: bytes | None
+        self, held: Owner, channel: str, client: str, seq: int, group: str, meta: bytes | None
     ) -> tuple[Change, Ranges]:
-        version, old_group, old_meta = held.extras.get(birth, PLAIN)
+        version, old_group, old_meta = held.extras.get(seq, PLAIN)
         if meta is None or not UNLISTED.isdisjoint((meta, old_meta)):  # a mark stays to the end
             meta = old_meta
         extra = (version + 1, group or old_group, meta)
@@ -352,11 +352,11 @@ class MemberSet:
         if extra[1:] == (old_group, old_meta):
             return Change(self.me), EMPTY
         try:
-            self._reversion(held, channel, client, birth, extra, change)
+            self._reversion(held, channel, client, seq, extra, change)
         except BaseException:
             self._rebuild(held)
             raise
-        return change, (birth, birth + 1)
+        return change, (seq, seq + 1)
 
     def remove(self, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
         """End every membership of `owner` among `ranges` that is live here.
@@ -367,7 +367,7 @@ class MemberSet:
         held = self._owners.get(owner)
         if held is None:
             return Change(owner), EMPTY
-        ended = from_births(held.births.within(intersection(ranges, held.seen)))
+        ended = from_seqs(held.seqs.within(intersection(ranges, held.seen)))
         if not ended:
             return Change(owner), EMPTY
         return self.merge(Delta(owner, ended, {})), ended
@@ -377,7 +377,7 @@ class MemberSet:
 
         At most `JUMP_MAX` are skipped at a time, which others follow; then call it again.
         """
-        beyond = min(beyond, self._next + JUMP_MAX, BIRTHS_END)
+        beyond = min(beyond, self._next + JUMP_MAX, SEQS_END)
         if beyond <= self._next:
             return EMPTY
         skipped = (self._next, beyond)
@@ -416,10 +416,10 @@ class MemberSet:
         seen_before = held.seen
         seen = union(seen_before, ranges)
         change = Change(delta.owner, touched=seen != seen_before)
-        listed = set(delta.births())
+        listed = set(delta.seqs())
         try:
-            for birth in [b for b in held.births.within(ranges) if b not in listed]:
-                self._drop(held, birth, change)
+            for seq in [b for b in held.seqs.within(ranges) if b not in listed]:
+                self._drop(held, seq, change)
             if not mine:
                 self._merge_entries(held, delta, ranges, change)
             held.seen = seen
@@ -448,20 +448,20 @@ class MemberSet:
         first, extras, told = delta.ranges[0], delta.extras, self.told
         seen = union(held.seen, delta.ranges)
         change = Change(held.node, touched=True)
-        for birth, extra in extras.items():  # first, as for one by one
-            at = 2 * (birth - first)
-            held.put_extra(run[at] or "", run[at + 1] or "", birth, extra)
+        for seq, extra in extras.items():  # first, as for one by one
+            at = 2 * (seq - first)
+            held.put_extra(run[at] or "", run[at + 1] or "", seq, extra)
         for channel, clients in delta.entries.items():
             (held.channels.get(channel) or self._begin(held, channel)).update(clients)
             if told is not None and channel not in told:
                 change.channels.append(channel)
                 continue
             change.joined += [
-                (channel, client, birth, extras.get(birth, PLAIN))
-                for client, birth in clients.items()
+                (channel, client, seq, extras.get(seq, PLAIN))
+                for client, seq in clients.items()
                 if client != DECLARATION
             ]
-        held.births.put_run(first, run, extras)
+        held.seqs.put_run(first, run, extras)
         held.seen = seen
         return change
 
@@ -470,24 +470,24 @@ class MemberSet:
         frontier = top(held.seen)
         for channel, clients in delta.entries.items():
             mine = held.channels.get(channel, NO_CLIENTS)
-            for client, birth in clients.items():
+            for client, seq in clients.items():
                 current = mine.get(client)
-                if current == birth:
-                    extra = delta.extras.get(birth, PLAIN)
-                    if extra[0] > held.extras.get(birth, PLAIN)[0]:
-                        self._reversion(held, channel, client, birth, extra, change)
+                if current == seq:
+                    extra = delta.extras.get(seq, PLAIN)
+                    if extra[0] > held.extras.get(seq, PLAIN)[0]:
+                        self._reversion(held, channel, client, seq, extra, change)
                     continue
-                if not whole and not contains(ranges, birth):
+                if not whole and not contains(ranges, seq):
                     continue  # its run was not admitted: it comes again
-                if birth < frontier and contains(held.seen, birth):
+                if seq < frontier and contains(held.seen, seq):
                     continue  # seen and not live: it was removed here
                 if current is not None:
                     # The owner minted the larger one after the smaller had ended.
-                    if current > birth:
+                    if current > seq:
                         continue
-                    change.births_met += 1
+                    change.seqs_met += 1
                     self._drop(held, current, change)
-                self._insert(held, channel, client, birth, delta.extras.get(birth, PLAIN), change)
+                self._insert(held, channel, client, seq, delta.extras.get(seq, PLAIN), change)
                 mine = held.channels[channel]
 
     def merge_live(
@@ -509,21 +509,21 @@ class MemberSet:
             ranges = intersection(ranges, (1, self._next)) if self._next > 1 else EMPTY
         tell: list[int] = []
         pull: list[int] = []
-        for birth, version in listed.items():
-            if not contains(ranges, birth):
+        for seq, version in listed.items():
+            if not contains(ranges, seq):
                 continue
-            if not contains(held.seen, birth):
-                pull.append(birth)
-            elif held.births.get(birth) is None:
-                tell.append(birth)
+            if not contains(held.seen, seq):
+                pull.append(seq)
+            elif held.seqs.get(seq) is None:
+                tell.append(seq)
             else:
-                here = held.extras.get(birth, PLAIN)[0]
+                here = held.extras.get(seq, PLAIN)[0]
                 if here > version:
-                    tell.append(birth)
+                    tell.append(seq)
                 elif here < version and owner != self.me:
-                    pull.append(birth)
-        unlisted = difference(ranges, from_births(listed))
-        return self.merge(Delta(owner, unlisted, {})), from_births(tell), from_births(pull)
+                    pull.append(seq)
+        unlisted = difference(ranges, from_seqs(listed))
+        return self.merge(Delta(owner, unlisted, {})), from_seqs(tell), from_seqs(pull)
 
     # ---------------------------------------------------------------- the only hands on entries
 
@@ -533,7 +533,7 @@ class MemberSet:
         return clients
 
     def _insert(
-        self, held: Owner, channel: str, client: str, birth: int, extra: Extra, change: Change
+        self, held: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
     ) -> None:
         clients = held.channels.get(channel)
         if clients is None:
@@ -542,35 +542,35 @@ class MemberSet:
         # The extra first: an entry caught between the two without it would stay wrong for ever
         # (version 0 either way: no sum differs). An extra without its entry is swept up.
         if extra != PLAIN:
-            held.put_extra(channel, client, birth, extra)
-        clients[client] = birth
-        held.births.put(birth, (channel, client), extra[0])
+            held.put_extra(channel, client, seq, extra)
+        clients[client] = seq
+        held.seqs.put(seq, (channel, client), extra[0])
         if client != DECLARATION:
-            change.joined.append((channel, client, birth, extra))
+            change.joined.append((channel, client, seq, extra))
 
     def _reversion(
-        self, held: Owner, channel: str, client: str, birth: int, extra: Extra, change: Change
+        self, held: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
     ) -> None:
         change.touched = True
-        held.births.reversion(birth, held.extras.get(birth, PLAIN)[0], extra[0])
-        held.put_extra(channel, client, birth, extra)
+        held.seqs.reversion(seq, held.extras.get(seq, PLAIN)[0], extra[0])
+        held.put_extra(channel, client, seq, extra)
         if client != DECLARATION:
-            change.updated.append((channel, client, birth, extra))
+            change.updated.append((channel, client, seq, extra))
 
-    def _drop(self, held: Owner, birth: int, change: Change) -> None:
-        key = held.births.get(birth)
+    def _drop(self, held: Owner, seq: int, change: Change) -> None:
+        key = held.seqs.get(seq)
         assert key is not None, "only what is live is dropped"
         channel, client = key
         change.touched = True
-        extra = self._take_out(held, channel, client, birth)
+        extra = self._take_out(held, channel, client, seq)
         if client != DECLARATION:
-            change.removed.append((channel, client, birth, extra))
+            change.removed.append((channel, client, seq, extra))
 
-    def _take_out(self, held: Owner, channel: str, client: str, birth: int) -> Extra:
+    def _take_out(self, held: Owner, channel: str, client: str, seq: int) -> Extra:
         """Every removal there is. It goes by the *birth*: the key may have a newer one."""
         clients = held.channels[channel]
-        extra = held.extras.get(birth, PLAIN)
-        if clients.get(client) == birth:
+        extra = held.extras.get(seq, PLAIN)
+        if clients.get(client) == seq:
             del clients[client]
             if not clients:
                 del held.channels[channel]
@@ -581,8 +581,8 @@ class MemberSet:
                         del self._by_channel[channel]
         # The extra last: an entry that outlived it would have fallen back to version 0.
         if extra is not PLAIN:
-            held.drop_extra(channel, client, birth)
-        held.births.remove(birth, extra[0])
+            held.drop_extra(channel, client, seq)
+        held.seqs.remove(seq, extra[0])
         return extra
 
     def _rebuild(self, held: Owner) -> None:
@@ -591,22 +591,22 @@ class MemberSet:
         Called when an exception (a KeyboardInterrupt, say) broke into a commit. What is live
         and not marked as seen was in the middle of being added; to mark it is honest.
         """
-        births = Births()
+        seqs = SeqIndex()
         for channel, clients in list(held.channels.items()):
             if not clients:
                 del held.channels[channel]
                 continue
             self._by_channel.setdefault(channel, {})[held.node] = clients
-            for client, birth in clients.items():
-                births.put(birth, (channel, client), held.extras.get(birth, PLAIN)[0])
+            for client, seq in clients.items():
+                seqs.put(seq, (channel, client), held.extras.get(seq, PLAIN)[0])
         for channel, by_owner in list(self._by_channel.items()):
             if channel not in held.channels:
                 by_owner.pop(held.node, None)
             if not by_owner:
                 del self._by_channel[channel]
-        live = from_births(b for clients in held.channels.values() for b in clients.values())
+        live = from_seqs(b for clients in held.channels.values() for b in clients.values())
         held.extras = {b: extra for b, extra in held.extras.items() if contains(live, b)}
-        held.derive(births)
+        held.derive(seqs)
         held.seen = union(held.seen, live)
         if held.node == self.me and self._next > 1:
             held.seen = union(held.seen, (1, self._next))  # minted, never in: nobody will add it

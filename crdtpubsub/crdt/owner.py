@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from crdtpubsub.crdt.births import Births
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Delta, Extra, MemberRow
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, count, intersection
 from crdtpubsub.crdt.patterns import Patterns
+from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
 
 __all__ = ["NO_CLIENTS", "NO_GROUPS", "Clients", "Groups", "Owner", "Roll"]
@@ -53,8 +53,8 @@ class Roll:
             clients = self._channels[channel]
             for client in sorted(clients):
                 if client != DECLARATION:
-                    birth = clients[client]
-                    yield channel, client, birth, extras.get(birth, PLAIN)
+                    seq = clients[client]
+                    yield channel, client, seq, extras.get(seq, PLAIN)
 
     @property
     def channels(self) -> Mapping[str, Clients]:
@@ -70,7 +70,7 @@ class Roll:
 class Owner:
     """What is known of one life: what it joined (live), and which of its births were seen."""
 
-    __slots__ = ("births", "channels", "extras", "grouped", "node", "patterns", "seen", "unlisted")
+    __slots__ = ("channels", "extras", "grouped", "node", "patterns", "seen", "seqs", "unlisted")
 
     def __init__(self, node: NodeId, patterns: Patterns) -> None:
         self.node = node
@@ -79,20 +79,20 @@ class Owner:
         self.channels: dict[str, Clients] = {}
         self.extras: dict[int, Extra] = {}
         # Derived from the three above; MemberSet._rebuild can make them anew.
-        self.births = Births()
+        self.seqs = SeqIndex()
         self.grouped: dict[str, Groups] = {}  # by channel; nothing for one without queue groups
         self.unlisted: dict[str, dict[str, bytes]] = {}  # by channel: client id -> HIDDEN, PATTERN
 
-    def put_extra(self, channel: str, client: str, birth: int, extra: Extra) -> None:
+    def put_extra(self, channel: str, client: str, seq: int, extra: Extra) -> None:
         """That membership has this extra from now on."""
-        self.extras[birth] = extra
+        self.extras[seq] = extra
         self._group(channel, client, extra[1])
         if self.unlisted or extra[2] in UNLISTED:
             self._mark(channel, client, extra[2])
 
-    def drop_extra(self, channel: str, client: str, birth: int) -> None:
+    def drop_extra(self, channel: str, client: str, seq: int) -> None:
         """It is gone; unless a newer one of that client is there, so is its place in a group."""
-        extra = self.extras.pop(birth, PLAIN)
+        extra = self.extras.pop(seq, PLAIN)
         if extra[1] and client not in self.channels.get(channel, NO_CLIENTS):
             self._group(channel, client, "")
         if extra[2] in UNLISTED and client not in self.channels.get(channel, NO_CLIENTS):
@@ -125,11 +125,11 @@ class Owner:
         hidden = {c for c, some in self.unlisted.items() if len(some) == len(self.channels[c])}
         return self.channels.keys() - hidden
 
-    def derive(self, births: Births) -> None:
-        """`births` is made anew; the groups and marks are to be."""
-        self.births, self.grouped, self.unlisted = births, {}, {}
-        for birth, extra in self.extras.items():
-            if (extra[1] or extra[2] in UNLISTED) and (key := births.get(birth)) is not None:
+    def derive(self, seqs: SeqIndex) -> None:
+        """`seqs` is made anew; the groups and marks are to be."""
+        self.seqs, self.grouped, self.unlisted = seqs, {}, {}
+        for seq, extra in self.extras.items():
+            if (extra[1] or extra[2] in UNLISTED) and (key := seqs.get(seq)) is not None:
                 self._group(*key, extra[1])
                 self._mark(*key, extra[2])
 
@@ -146,7 +146,7 @@ class Owner:
     def delta(self, ranges: Ranges) -> Delta:
         """What is known here about those of `ranges` that were seen."""
         said = intersection(ranges, self.seen)
-        entries = self.births.entries(said)
+        entries = self.seqs.entries(said)
         extras: dict[int, Extra] = {}
         if held := self.extras:
             for clients in entries.values():
@@ -157,33 +157,33 @@ class Owner:
         """The same without bodies: the runs seen, and birth -> version of what is live in them."""
         said = intersection(ranges, self.seen)
         extras = self.extras
-        return said, {b: extras.get(b, PLAIN)[0] for b in self.births.within(said)}
+        return said, {b: extras.get(b, PLAIN)[0] for b in self.seqs.within(said)}
 
     def prefix(self, ranges: Ranges, live_max: int) -> Ranges:
         """As much of `ranges`, from the lowest on, as holds at most `live_max` live births."""
         if count(ranges) <= live_max:
             return ranges
-        for number, birth in enumerate(self.births.within(ranges)):
+        for number, seq in enumerate(self.seqs.within(ranges)):
             if number == live_max:
-                return intersection(ranges, (1, birth))
+                return intersection(ranges, (1, seq))
         return ranges
 
     def check(self) -> None:
         """Assert that the derived fields are what their recomputation gives."""
-        fresh = Births()
+        fresh = SeqIndex()
         for channel, clients in self.channels.items():
             assert clients, f"empty channel {channel!r} kept for {self.node}"
-            for client, birth in clients.items():
-                assert contains(self.seen, birth), f"live but unseen: {self.node}:{birth}"
-                assert self.births.get(birth) == (channel, client), "reverse index differs"
-                fresh.put(birth, (channel, client), self.extras.get(birth, PLAIN)[0])
-        assert fresh.sum == self.births.sum, f"sum of {self.node} differs from its recomputation"
-        assert len(fresh) == len(self.births), f"count of {self.node} differs"
-        assert all(self.births.get(b) for b in self.extras), "extra of something removed"
+            for client, seq in clients.items():
+                assert contains(self.seen, seq), f"live but unseen: {self.node}:{seq}"
+                assert self.seqs.get(seq) == (channel, client), "reverse index differs"
+                fresh.put(seq, (channel, client), self.extras.get(seq, PLAIN)[0])
+        assert fresh.sum == self.seqs.sum, f"sum of {self.node} differs from its recomputation"
+        assert len(fresh) == len(self.seqs), f"count of {self.node} differs"
+        assert all(self.seqs.get(b) for b in self.extras), "extra of something removed"
         grouped: dict[str, Groups] = {}
         unlisted: dict[str, dict[str, bytes]] = {}
-        for birth, (_, group, meta) in self.extras.items():
-            if (key := self.births.get(birth)) is None:
+        for seq, (_, group, meta) in self.extras.items():
+            if (key := self.seqs.get(seq)) is None:
                 continue
             if group:
                 grouped.setdefault(key[0], {})[key[1]] = group

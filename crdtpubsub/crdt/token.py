@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Self
 
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_births, is_ranges, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_seqs, is_ranges, union
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, is_name
@@ -27,7 +27,7 @@ class Writes:
         top: all of its births below this one must be seen; 1 asks for nothing.
         written: births of it that were joined.
         removed: births of it that were removed.
-        updates: `(birth, version)` of those that were updated, rising.
+        updates: `(seq, version)` of those that were updated, rising.
     """
 
     owner: NodeId
@@ -37,9 +37,9 @@ class Writes:
     updates: tuple[tuple[int, int], ...]
 
     @property
-    def births(self) -> Ranges:
+    def seqs(self) -> Ranges:
         """Every birth named here; `top` names none."""
-        updated = from_births(birth for birth, _ in self.updates)
+        updated = from_seqs(seq for seq, _ in self.updates)
         return union(union(self.written, self.removed), updated)
 
 
@@ -104,17 +104,17 @@ def _seen(part: Writes, members: MemberSet) -> bool:
     owner = part.owner
     if not members.holds(owner):
         return part.top <= 1 and not part.written and not part.updates
-    needed = union((1, part.top) if part.top > 1 else EMPTY, part.births)
+    needed = union((1, part.top) if part.top > 1 else EMPTY, part.seqs)
     if difference(needed, members.seen(owner)):
         return False
     if part.removed and members.prefix(owner, part.removed, 0) != part.removed:
         return False  # the first that is live says it: a few bytes may name all there are
-    live = members.live(owner, from_births(b for b, _ in part.updates))[1] if part.updates else {}
-    return all(live.get(birth, version) >= version for birth, version in part.updates)
+    live = members.live(owner, from_seqs(b for b, _ in part.updates))[1] if part.updates else {}
+    return all(live.get(seq, version) >= version for seq, version in part.updates)
 
 
 def _text(part: Writes) -> str:
-    updates = ".".join(f"{birth}-{version}" for birth, version in part.updates)
+    updates = ".".join(f"{seq}-{version}" for seq, version in part.updates)
     ranges = [".".join(map(str, some)) for some in (part.written, part.removed)]
     return f"{part.owner},{part.top},{ranges[0]},{ranges[1]},{updates}"
 
@@ -125,12 +125,12 @@ def _parsed(text: str) -> Writes:
         raise ValueError(owner)
     written, removed = [tuple([int(n) for n in part.split(".") if n]) for part in ranges]
     pairs = [part.split("-") for part in updates.split(".") if part]
-    updated = tuple([(int(birth), int(version)) for birth, version in pairs])
+    updated = tuple([(int(seq), int(version)) for seq, version in pairs])
     number = int(top)
     limits = (number, *written, *removed, *[n for pair in updated for n in pair])
     if not all(0 < n <= 2**62 + 1 for n in limits):  # runs end one beyond the last birth
         raise ValueError(limits)
-    births = [birth for birth, _ in updated]
-    if not (is_ranges(written) and is_ranges(removed)) or sorted(set(births)) != births:
+    seqs = [seq for seq, _ in updated]
+    if not (is_ranges(written) and is_ranges(removed)) or sorted(set(seqs)) != seqs:
         raise ValueError(text)
     return Writes(NodeId(owner.lower()), number, written, removed, updated)

@@ -43,7 +43,7 @@ LEAVING_TICK_S = 0.05
 
 
 MemberKey = tuple[NodeId, str, int]
-"""`(owner, client id, birth)` of one member of a channel known from context."""
+"""`(owner, client id, seq)` of one member of a channel known from context."""
 
 
 class Engine:
@@ -134,7 +134,7 @@ class Engine:
             case ev.Flush():
                 self._replication.flush_scope(event.scope, now)
             case ev.AskToRemove():
-                self._replication.ask_to_remove(event.scope, event.births)
+                self._replication.ask_to_remove(event.scope, event.seqs)
             case ev.FollowChannel():
                 self._replication.follow(event.scope, event.channel, now)
             case ev.OpenScope():
@@ -540,10 +540,10 @@ class Engine:
         """Whether all owners have told of their members there; None: it is not followed."""
         return self._replication.followed(scope, channel)
 
-    def not_removed(self, scope: str, births: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
+    def not_removed(self, scope: str, seqs: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
         """Those of these owners of whom one of these memberships is still listed here."""
         members = self.set_of(scope)
-        return [owner for owner, some in births if members.has_some(owner, some)]
+        return [owner for owner, some in seqs if members.has_some(owner, some)]
 
     def serve_readers(self, wanted: Callable[[str, str], bool]) -> None:
         """`wanted` tells whether somebody still reads the members of that scope and channel."""
@@ -583,11 +583,11 @@ class Engine:
         if state is None:
             return ()
         found = [
-            (owner, client, birth)
+            (owner, client, seq)
             for owner, clients in state.members.by_owner(channel).items()
             if include_down or self._cluster.listed(owner)
             for hidden in (state.members.unlisted(owner, channel),)
-            for client, birth in clients.items()
+            for client, seq in clients.items()
             if client != DECLARATION and client not in hidden
         ]
         return tuple(sorted(found))

@@ -111,9 +111,7 @@ class DeleteChannel:
 
     scope: str
     channel: str
-    births: Sequence[tuple[NodeId, Ranges]] | None = (
-        None  # of a long one, a part by owner; None: all
-    )
+    seqs: Sequence[tuple[NodeId, Ranges]] | None = None  # of a long one, a part by owner; None: all
 
 
 @light
@@ -136,7 +134,7 @@ class AskToRemove:
     """Ask nodes of a sharded scope to end these memberships of theirs."""
 
     scope: str
-    births: Sequence[tuple[NodeId, Ranges]]
+    seqs: Sequence[tuple[NodeId, Ranges]]
 
 
 @light

@@ -24,14 +24,14 @@ __all__ = ["slices"]
 
 COSTLY = frozenset({Rows, Pull, Sums, Live, Hello, ProbeFor})
 _LOOKED_AT = COSTLY | {Deltas}
-_DELTA_BIRTHS = 8
+_DELTA_SEQS = 8
 """To merge a delta costs at least as much as so many births."""
 _RUNS = frozenset({Publication, Publications})
 """Cheap in any number: they are taken together."""
 
 
-def slices(frame: Frame, births_max: int) -> Iterable[Frame]:
-    """The same frame as a sequence of frames with at most `births_max` births to merge each.
+def slices(frame: Frame, seqs_max: int) -> Iterable[Frame]:
+    """The same frame as a sequence of frames with at most `seqs_max` births to merge each.
 
     Nor are there more messages in one, but for publications in a row. What costs more than it
     weighs (a question that is answered at length) stands alone.
@@ -41,55 +41,55 @@ def slices(frame: Frame, births_max: int) -> Iterable[Frame]:
     """
     messages = frame.messages
     kinds = {*map(type, messages)}  # in C: hundreds of publications are in one frame
-    if len(messages) > births_max and not kinds <= _RUNS:
-        return _sliced(frame, births_max)
-    if _LOOKED_AT.isdisjoint(kinds) or not _is_big(messages, births_max):  # nearly always
+    if len(messages) > seqs_max and not kinds <= _RUNS:
+        return _sliced(frame, seqs_max)
+    if _LOOKED_AT.isdisjoint(kinds) or not _is_big(messages, seqs_max):  # nearly always
         return (frame,)
-    return _sliced(frame, births_max)
+    return _sliced(frame, seqs_max)
 
 
-def _sliced(frame: Frame, births_max: int) -> Iterator[Frame]:
+def _sliced(frame: Frame, seqs_max: int) -> Iterator[Frame]:
     gathered: list[Message] = []
     number = weight = 0
-    for message, births in _pieces(frame.messages, births_max):
-        if gathered and (weight + births > births_max or len(gathered) >= births_max):
+    for message, seqs in _pieces(frame.messages, seqs_max):
+        if gathered and (weight + seqs > seqs_max or len(gathered) >= seqs_max):
             yield Frame(frame.header, tuple(gathered), number)
             number += 1
             gathered, weight = [], 0
         gathered.append(message)
-        weight += births_max + 1 if message.__class__ in COSTLY else births
+        weight += seqs_max + 1 if message.__class__ in COSTLY else seqs
     if gathered:
         yield Frame(frame.header, tuple(gathered), number)
 
 
-def _pieces(messages: Iterable[Message], births_max: int) -> Iterator[tuple[Message, int]]:
+def _pieces(messages: Iterable[Message], seqs_max: int) -> Iterator[tuple[Message, int]]:
     """Each message and its births; one with too many in parts."""
     for message in messages:
-        births = _births(message) if isinstance(message, Deltas) else 0
-        if not isinstance(message, Deltas) or births <= births_max:
-            yield message, births
+        seqs = _seqs(message) if isinstance(message, Deltas) else 0
+        if not isinstance(message, Deltas) or seqs <= seqs_max:
+            yield message, seqs
             continue
-        parts = [part for delta in message.deltas for part in delta.slices(births_max)]
+        parts = [part for delta in message.deltas for part in delta.slices(seqs_max)]
         for part in parts[:-1]:
-            yield (piece := Deltas(message.scope, (part,))), _births(piece)
-        yield (piece := replace(message, deltas=(parts[-1],))), _births(piece)
+            yield (piece := Deltas(message.scope, (part,))), _seqs(piece)
+        yield (piece := replace(message, deltas=(parts[-1],))), _seqs(piece)
 
 
-def _is_big(messages: Sequence[Message], births_max: int) -> bool:
-    births = costly = 0
+def _is_big(messages: Sequence[Message], seqs_max: int) -> bool:
+    seqs = costly = 0
     for message in messages:
         if isinstance(message, Deltas):
-            births += _births(message)
+            seqs += _seqs(message)
         elif message.__class__ in COSTLY:
             costly += 1
-    return costly > 1 or births > births_max
+    return costly > 1 or seqs > seqs_max
 
 
-def _births(message: Deltas) -> int:
+def _seqs(message: Deltas) -> int:
     """How many are live in it, or may end; a delta with few or none counts as some."""
     return sum(
         [
-            max(_DELTA_BIRTHS, sum(map(len, delta.entries.values())), delta.width // GAP)
+            max(_DELTA_SEQS, sum(map(len, delta.entries.values())), delta.width // GAP)
             for delta in message.deltas
         ]
     )

@@ -34,8 +34,8 @@ def exits_due(
             due = sorted(mine, key=lambda row: clients_of(engine.me, row[0]).get(row[1], 0))
         case ev.DeleteChannel():
             clients = engine.set_of(event.scope).clients(engine.me, event.channel)
-            if event.births is not None:  # a part: no look at the others
-                part = dict(event.births).get(engine.me, ())
+            if event.seqs is not None:  # a part: no look at the others
+                part = dict(event.seqs).get(engine.me, ())
                 entries = engine.set_of(event.scope).delta(engine.me, part).entries
                 clients = entries.get(event.channel, {})
             due = [(event.channel, client) for client in clients]

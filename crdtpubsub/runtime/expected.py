@@ -31,9 +31,9 @@ def expected_changes(engine: Engine, event: ev.Event) -> int:
             clients_of = engine.set_of(event.scope).clients
             return sum([member not in clients_of(engine.me, name) for name, member in event.rows])
         case ev.DeleteChannel():
-            if event.births is None:
+            if event.seqs is None:
                 return engine.count(event.scope, event.channel)
-            return sum([count(some) for _, some in event.births])
+            return sum([count(some) for _, some in event.seqs])
         case _:
             return 0
 

@@ -278,10 +278,10 @@ class Requests:
         assert to.owner is not None
         with self._core.lock:
             members = self._core.engine.set_of(to.scope)
-            birth = members.clients(to.owner, to.channel).get(to.client)
-            if birth is None:
+            seq = members.clients(to.owner, to.channel).get(to.client)
+            if seq is None:
                 return None
-            return birth, *members.extra(to.owner, birth)  # noqa: S610  (no Django)
+            return seq, *members.extra(to.owner, seq)  # noqa: S610  (no Django)
 
     # ---------------------------------------------------------------- what becomes of it
 

@@ -106,7 +106,7 @@ class Checks:
         """Around a join: exactly one birth is minted, unless the client is a member."""
         history = self.journal.history(scope, process.node)
         members = process.engine.set_of(scope)
-        before = members.next_birth
+        before = members.next_seq
         live = self._live_at(members, process.node, channel).get(client)
         if client != DECLARATION and live != history.mine.get((channel, client)):
             self.fail(
@@ -116,7 +116,7 @@ class Checks:
             # Journalled first: the effects of the join are checked before it returns.
             history.minted(before, (channel, client))
         yield
-        minted = members.next_birth - before
+        minted = members.next_seq - before
         if minted != (live is None):
             self.fail(f"a join of {client} in {channel} minted {minted} births")
 
@@ -129,9 +129,9 @@ class Checks:
     ) -> None:
         """Before a removal: it ends what this node has seen."""
         members = process.engine.set_of(scope)
-        birth = self._live_at(members, owner, channel).get(client)
-        if birth is not None:
-            self.journal.removal(scope, owner, 1 << birth)
+        seq = self._live_at(members, owner, channel).get(client)
+        if seq is not None:
+            self.journal.removal(scope, owner, 1 << seq)
 
     def deleting(self, process: Process, scope: str, channel: str) -> None:
         """Before a deletion: it ends all this node has seen in the channel."""
@@ -207,16 +207,16 @@ class Checks:
     def _changed(self, process: Process, effect: Changed) -> None:
         view = self.listed[effect.scope, process.node].setdefault(effect.owner, {})
         history = self.journal.history(effect.scope, effect.owner)
-        for channel, client, birth, _ in effect.left:
-            if view.pop((channel, client), None) != birth:
-                self.fail(f"node {process.index} un-lists {client} in {channel}, birth {birth}")
-        for channel, client, birth, _ in effect.joined:
-            if not history.added >> birth & 1 or history.keys[birth] != (channel, client):
-                self.fail(f"phantom {client} in {channel}, birth {birth}, on node {process.index}")
-            if view.setdefault((channel, client), birth) != birth:
+        for channel, client, seq, _ in effect.left:
+            if view.pop((channel, client), None) != seq:
+                self.fail(f"node {process.index} un-lists {client} in {channel}, birth {seq}")
+        for channel, client, seq, _ in effect.joined:
+            if not history.added >> seq & 1 or history.keys[seq] != (channel, client):
+                self.fail(f"phantom {client} in {channel}, birth {seq}, on node {process.index}")
+            if view.setdefault((channel, client), seq) != seq:
                 self.fail(f"node {process.index} lists {client} in {channel} twice")
-        for channel, client, birth, _ in effect.updated:
-            if view.get((channel, client)) != birth:
+        for channel, client, seq, _ in effect.updated:
+            if view.get((channel, client)) != seq:
                 self.fail(f"node {process.index} updates {client} in {channel}, which it lists not")
 
     def _exited(self, process: Process, effect: Exited) -> None:
@@ -298,10 +298,10 @@ class Checks:
             told_of: dict[str, list[tuple[NodeId, str, int]]] = {}
             unlisted = process.engine.set_of(scope).unlisted
             for owner, members in view.items():
-                for (channel, client), birth in members.items():
+                for (channel, client), seq in members.items():
                     if client in unlisted(owner, channel):
                         continue
-                    told_of.setdefault(channel, []).append((owner, client, birth))
+                    told_of.setdefault(channel, []).append((owner, client, seq))
             for channel, told in sorted(told_of.items()):
                 told.sort()
                 held = [tuple(m)[:3] for m in process.engine.members(scope, channel)]

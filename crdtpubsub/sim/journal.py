@@ -40,12 +40,12 @@ class OwnerHistory:
     mine: dict[Key, int] = field(default_factory=dict)  # live at the owner, as Exits tell it
     open: bool = True
 
-    def minted(self, birth: int, key: Key) -> None:
+    def minted(self, seq: int, key: Key) -> None:
         """The owner joined a client."""
-        self.added |= 1 << birth
-        self.top = birth
-        self.keys[birth] = key
-        self.mine[key] = birth
+        self.added |= 1 << seq
+        self.top = seq
+        self.keys[seq] = key
+        self.mine[key] = seq
 
     def certain(self) -> int:
         """The births that must be live in the end."""
@@ -71,19 +71,19 @@ class Journal:
             found = self.histories[scope, node] = OwnerHistory()
         return found
 
-    def removal(self, scope: str, node: NodeId, births: int) -> None:
+    def removal(self, scope: str, node: NodeId, seqs: int) -> None:
         """Somebody who had seen them ended these births, not through the clients' handles."""
         history = self.history(scope, node)
-        history.removed |= births
-        history.by_others |= births
+        history.removed |= seqs
+        history.by_others |= seqs
 
     def own_removal(self, scope: str, node: NodeId, key: Key) -> None:
         """A client left through its own handle."""
         history = self.history(scope, node)
-        birth = history.mine.pop(key, None)
-        if birth is not None:
-            history.removed |= 1 << birth
-            history.own_end |= 1 << birth
+        seq = history.mine.pop(key, None)
+        if seq is not None:
+            history.removed |= 1 << seq
+            history.own_end |= 1 << seq
 
     def closed(self, scope: str, node: NodeId) -> None:
         """A life closed a scope: all it had there is over."""
@@ -96,13 +96,13 @@ class Journal:
     def exit(self, scope: str, node: NodeId, key: Key) -> str | None:
         """A client got an Exit; what is wrong with that, if anything."""
         history = self.history(scope, node)
-        birth = history.mine.pop(key, None)
-        if birth is None:
+        seq = history.mine.pop(key, None)
+        if seq is None:
             return f"Exit of {key}, which is no member (twice, or after its own leave)"
-        if not history.by_others >> birth & 1:
-            return f"Exit of {key}, birth {birth}, which nobody removed"
-        history.exited |= 1 << birth
-        history.own_end |= 1 << birth
+        if not history.by_others >> seq & 1:
+            return f"Exit of {key}, birth {seq}, which nobody removed"
+        history.exited |= 1 << seq
+        history.own_end |= 1 << seq
         return None
 
     def forgets(self, scope: str, observer: NodeId, owner: NodeId | None = None) -> None:

@@ -105,7 +105,7 @@ class Shards:
         """End all memberships of that channel that this node knows."""
         members = process.engine.set_of(SHARDED)
         elsewhere = [
-            (owner, tuple(x for birth in sorted(clients.values()) for x in (birth, birth + 1)))
+            (owner, tuple(x for seq in sorted(clients.values()) for x in (seq, seq + 1)))
             for owner, clients in members.by_owner(channel).items()
             if not members.holds(owner) and len(clients) == 1
         ]

@@ -27,7 +27,6 @@ from crdtpubsub.wire.errors import FrameError, Reason
 from crdtpubsub.wire.header import HEADER_BYTES, WIRE_VERSION, cluster_tag, peek
 from crdtpubsub.wire.kind import Kind
 from crdtpubsub.wire.limits import (
-    BIRTH_MAX,
     CHUNK,
     ENDPOINT_BYTES_MAX,
     FRAME_BYTES_MAX,
@@ -38,10 +37,10 @@ from crdtpubsub.wire.limits import (
     RECORD_BYTES_MAX,
     RECORDS_MAX,
     SCOPES_MAX,
+    SEQ_MAX,
 )
 
 __all__ = [
-    "BIRTH_MAX",
     "CHUNK",
     "ENDPOINT_BYTES_MAX",
     "FRAME_BYTES_MAX",
@@ -53,6 +52,7 @@ __all__ = [
     "RECORDS_MAX",
     "RECORD_BYTES_MAX",
     "SCOPES_MAX",
+    "SEQ_MAX",
     "WIRE_VERSION",
     "Assemblies",
     "Decoder",

@@ -212,10 +212,10 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.PULL, scope, bytes.fromhex(owner), _u64s(ranges), id_
         case Sums(scope, owner, ranges, sums):
             return Kind.SUMS, scope, bytes.fromhex(owner), _u64s(ranges), _u64s(sums)
-        case Live(scope, owner, ranges, births):
-            rising = sorted(births)
-            updated = [x for birth in rising if (x := births[birth])]
-            where = [birth for birth in rising if births[birth]]
+        case Live(scope, owner, ranges, seqs):
+            rising = sorted(seqs)
+            updated = [x for seq in rising if (x := seqs[seq])]
+            where = [seq for seq in rising if seqs[seq]]
             versions = _u64s(tuple(chain.from_iterable(zip(where, updated, strict=True))))
             return (
                 Kind.LIVE,
@@ -239,8 +239,8 @@ def _infos(infos: tuple[NodeInfo, ...]) -> list[Sequence[object]]:
 
 def _delta(delta: Delta) -> tuple[object, ...]:
     flat: list[object] = []
-    for birth, extra in delta.extras.items():
-        flat += (birth, *extra)
+    for seq, extra in delta.extras.items():
+        flat += (seq, *extra)
     entries = flat_entries(delta.entries)
     return bytes.fromhex(delta.owner), _u64s(delta.ranges), _chunks(entries), _chunks(flat)
 

@@ -54,7 +54,7 @@ def read_entries(flat: list[Any]) -> tuple[Entries, list[int]]:
     if len(_channels) > CHANNELS_MAX:
         _channels.clear()
     entries: Entries = {}
-    births: list[int] = []
+    seqs: list[int] = []
     at = 0
     while at < len(names):
         channel, first, end = names[at], at + 1, at + 1 + numbers[at]
@@ -63,11 +63,11 @@ def read_entries(flat: list[Any]) -> tuple[Entries, list[int]]:
         clients, born = names[first:end], numbers[first:end]
         shared = map(_clients.setdefault, clients, clients)
         entries[_channels.setdefault(channel, channel)] = dict(zip(shared, born, strict=True))
-        births += born
+        seqs += born
         at = end
-    if sum(map(len, entries.values())) != len(births):
+    if sum(map(len, entries.values())) != len(seqs):
         refuse("a client that comes twice in a channel")
-    return entries, births
+    return entries, seqs
 
 
 def _check_names(names: list[str]) -> None:

@@ -13,7 +13,7 @@ from crdtpubsub.crdt.intervals import Ranges, is_ranges, pairs
 from crdtpubsub.names import NodeId, is_name
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.header import NOBODY, node_id_of
-from crdtpubsub.wire.limits import BIRTH_MAX, HEADERS_MAX, PAIR, RELAYS_MAX, U64_MAX
+from crdtpubsub.wire.limits import HEADERS_MAX, PAIR, RELAYS_MAX, SEQ_MAX, U64_MAX
 
 __all__ = [
     "check_headers",
@@ -92,7 +92,7 @@ def u64s(packed: object) -> tuple[int, ...]:
 def ranges(packed: object) -> Ranges:
     """Runs of births, well formed."""
     flat = u64s(packed)
-    if not is_ranges(flat) or (flat and flat[-1] > BIRTH_MAX + 1):
+    if not is_ranges(flat) or (flat and flat[-1] > SEQ_MAX + 1):
         refuse("malformed runs")
     return flat
 
@@ -103,15 +103,15 @@ def check_types(what: str, values: Collection[object], expected: type) -> None:
         refuse(f"something among others is no {what}")
 
 
-def check_inside(births: Sequence[int], ranges: Ranges) -> None:
-    """Whether all `births`, which are sorted, lie in `ranges`."""
-    if not births:
+def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
+    """Whether all `seqs`, which are sorted, lie in `ranges`."""
+    if not seqs:
         return
     if len(ranges) == 2:
-        inside = births[0] >= ranges[0] and births[-1] < ranges[1]
+        inside = seqs[0] >= ranges[0] and seqs[-1] < ranges[1]
     else:
-        found = sum(bisect_left(births, hi) - bisect_left(births, lo) for lo, hi in pairs(ranges))
-        inside = found == len(births)
+        found = sum(bisect_left(seqs, hi) - bisect_left(seqs, lo) for lo, hi in pairs(ranges))
+        inside = found == len(seqs)
     if not inside:
         refuse("a birth outside of the runs")
 

@@ -7,7 +7,6 @@ from typing import Final
 
 __all__ = [
     "ANSWERS_MAX",
-    "BIRTH_MAX",
     "CHUNK",
     "ENDPOINT_BYTES_MAX",
     "FRAME_BYTES_MAX",
@@ -20,13 +19,14 @@ __all__ = [
     "RECORD_BYTES_MAX",
     "RELAYS_MAX",
     "SCOPES_MAX",
+    "SEQ_MAX",
     "U32_MAX",
     "U64_MAX",
 ]
 
 U32_MAX: Final = 2**32 - 1
 U64_MAX: Final = 2**64 - 1
-BIRTH_MAX: Final = 2**62
+SEQ_MAX: Final = 2**62
 PAYLOAD_BYTES_MAX: Final = 16 * 1024 * 1024
 RECORD_BYTES_MAX: Final = PAYLOAD_BYTES_MAX + 1024 * 1024
 """The longest payload, and the longest headers and names around it. Travels in chunks."""

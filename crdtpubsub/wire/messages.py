@@ -287,12 +287,12 @@ class Sums:
 
 @light
 class Live:
-    """A delta without bodies: of `ranges`, exactly `births` (birth -> version) is live here."""
+    """A delta without bodies: of `ranges`, exactly `seqs` (birth -> version) is live here."""
 
     scope: str
     owner: NodeId
     ranges: Ranges
-    births: dict[int, int]
+    seqs: dict[int, int]
 
 
 @light

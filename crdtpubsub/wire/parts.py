@@ -8,7 +8,7 @@ from crdtpubsub.crdt.intervals import count
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.wire import fields
 from crdtpubsub.wire.errors import bad, refuse
-from crdtpubsub.wire.limits import BIRTH_MAX, U32_MAX, U64_MAX
+from crdtpubsub.wire.limits import SEQ_MAX, U32_MAX, U64_MAX
 from crdtpubsub.wire.messages import DigestEntry
 
 __all__ = ["read_digest_entry", "read_writes"]
@@ -20,17 +20,17 @@ def read_writes(part: object) -> Writes:
         bad("part of a question", part)
     owner, top, written, removed, updates = part
     flat = fields.u64s(updates)
-    births = flat[0::2]
-    if len(flat) % 2 or not all(map(lt, births, births[1:])) or (births and births[0] < 1):
+    seqs = flat[0::2]
+    if len(flat) % 2 or not all(map(lt, seqs, seqs[1:])) or (seqs and seqs[0] < 1):
         refuse("updates are no rising births with one version each")
-    if max(births, default=1) > BIRTH_MAX or max(flat[1::2], default=0) > U32_MAX:
+    if max(seqs, default=1) > SEQ_MAX or max(flat[1::2], default=0) > U32_MAX:
         refuse("an update is out of range")
     return Writes(
         fields.node_id(owner),
-        max(1, fields.number("top", top, BIRTH_MAX)),
+        max(1, fields.number("top", top, SEQ_MAX)),
         fields.ranges(written),
         fields.ranges(removed),
-        tuple(zip(births, flat[1::2], strict=True)),
+        tuple(zip(seqs, flat[1::2], strict=True)),
     )
 
 

@@ -18,12 +18,12 @@ from crdtpubsub.wire.entries import read_entries
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.kind import Kind
 from crdtpubsub.wire.limits import (
-    BIRTH_MAX,
     ENDPOINT_BYTES_MAX,
     META_BYTES_MAX,
     RECORD_BYTES_MAX,
     RECORDS_MAX,
     SCOPES_MAX,
+    SEQ_MAX,
     U32_MAX,
     U64_MAX,
 )
@@ -266,7 +266,7 @@ class _Reader:
         for packed in (present, absent):
             if type(packed) is not bytes or len(packed) % 4:
                 bad("sequence of marks", packed)
-        fields.number("version", version, BIRTH_MAX)
+        fields.number("version", version, SEQ_MAX)
         if fields.number("version", since, version) == version or (absent and not since):
             refuse("marks that change nothing, or say twice what is absent")
         return Marks(self._name("scope", scope), since, version, present, absent)
@@ -320,22 +320,22 @@ class _Reader:
         )
 
     def live(self, record: tuple[Any, ...]) -> Live:
-        _, scope, owner, packed_ranges, packed_births, packed_versions = record
+        _, scope, owner, packed_ranges, packed_seqs, packed_versions = record
         ranges = fields.ranges(packed_ranges)
-        births = fields.u64s(packed_births)
-        if not all(map(lt, births, births[1:])):
+        seqs = fields.u64s(packed_seqs)
+        if not all(map(lt, seqs, seqs[1:])):
             refuse("live births do not rise")
-        fields.check_inside(births, ranges)
-        live = dict.fromkeys(births, 0)
+        fields.check_inside(seqs, ranges)
+        live = dict.fromkeys(seqs, 0)
         versions = fields.u64s(packed_versions)
         if len(versions) % 2 or not all(map(lt, versions[0::2], versions[2::2])):
             refuse("versions are no rising births with one each")
-        for birth, version in pairs(versions):
-            if birth not in live:
-                refuse(f"version of birth {birth}, which is not listed")
+        for seq, version in pairs(versions):
+            if seq not in live:
+                refuse(f"version of birth {seq}, which is not listed")
             if not 0 < version <= U32_MAX:
                 bad("version to tell", version)
-            live[birth] = version
+            live[seq] = version
         return Live(self._name("scope", scope), fields.node_id(owner), ranges, live)
 
     # ---------------------------------------------------------------- parts
@@ -385,14 +385,14 @@ class _Reader:
             bad("delta", delta)
         owner, packed_ranges, packed_entries, packed_extras = delta
         ranges = fields.ranges(packed_ranges)
-        entries, births = (
+        entries, seqs = (
             read_entries(fields.unchunked(packed_entries)) if packed_entries else ({}, [])
         )
-        live = set(births)
-        if len(live) != len(births):
+        live = set(seqs)
+        if len(live) != len(seqs):
             refuse("a birth is listed twice")
-        births.sort()  # they come sorted within a channel: cheaper than `min` and `max`
-        fields.check_inside(births, ranges)
+        seqs.sort()  # they come sorted within a channel: cheaper than `min` and `max`
+        fields.check_inside(seqs, ranges)
         extras = fields.unchunked(packed_extras)
         return Delta(
             fields.node_id(owner), ranges, entries, self._extras(extras, live) if extras else {}
@@ -401,12 +401,12 @@ class _Reader:
     def _extras(self, flat: list[Any], live: set[int]) -> dict[int, Extra]:
         if len(flat) % 4:
             refuse("extras do not come in fours")
-        births, versions, groups, metas = (flat[i::4] for i in range(4))
-        fields.check_types("birth", births, int)
+        seqs, versions, groups, metas = (flat[i::4] for i in range(4))
+        fields.check_types("seq", seqs, int)
         fields.check_types("version", versions, int)
         fields.check_types("queue group", groups, str)
         fields.check_types("metadata", metas, bytes)
-        if not live.issuperset(births):
+        if not live.issuperset(seqs):
             refuse("an extra of a birth that is not listed")
         if min(versions) < 0 or max(versions) > U32_MAX:
             refuse("a version is out of range")
@@ -414,8 +414,8 @@ class _Reader:
             refuse(f"metadata beyond {META_BYTES_MAX} bytes")
         known = {group: group and self._name("queue group", group) for group in set(groups)}
         told = zip(versions, map(known.__getitem__, groups), metas, strict=True)
-        extras: dict[int, Extra] = dict(zip(births, told, strict=True))
-        if len(extras) != len(births):
+        extras: dict[int, Extra] = dict(zip(seqs, told, strict=True))
+        if len(extras) != len(seqs):
             refuse("two extras of one birth")
         if PLAIN in extras.values():
             refuse("an extra that says nothing")

@@ -300,16 +300,16 @@ async def test_interrupt_anywhere_in_scope_close_allows_another_close() -> None:
     async with nodes(2) as (node, other):
         looking_on = other.scope("games")
         player = node.scope("games").client("player")
-        births = 0
+        seqs = 0
 
         async def at(place: int) -> bool:
-            nonlocal births
+            nonlocal seqs
             scope = node.scope("games")
-            next_birth = engine_of(node).set_of("games").next_birth
-            assert next_birth >= births, place
+            next_seq = engine_of(node).set_of("games").next_seq
+            assert next_seq >= seqs, place
             await player.join("chess")
             await player.join("go")
-            births = next_birth + 2
+            seqs = next_seq + 2
             if afar := place % SCOPE_AFAR_EVERY == 0:
                 await looking_on.wait_for("go", 1, timeout=WAIT_S)
             broken = breaks(place, scope.close())

@@ -179,8 +179,8 @@ async def test_publish_after_an_unknown_token_can_be_cancelled() -> None:
 async def test_synced_retries_during_membership_churn() -> None:
     """A retry must not wait for a moment without changes, which may never come."""
     async with nodes(3) as [here, there, busy]:
-        birth = engine_of(there).set_of(DEFAULT_SCOPE).next_birth
-        next_join = Token(DEFAULT_SCOPE, (Writes(there.id, 1, (birth, birth + 1), (), ()),))
+        seq = engine_of(there).set_of(DEFAULT_SCOPE).next_seq
+        next_join = Token(DEFAULT_SCOPE, (Writes(there.id, 1, (seq, seq + 1), (), ()),))
 
         async def crowd() -> None:
             client = busy.client()

@@ -45,8 +45,8 @@ class Recorded(World):
         self._ticks += 1
         return self.now + self._ticks * 1e-9
 
-    def _serial(self, owner: NodeId, birth: int) -> int:
-        return self._serials.setdefault((owner, birth), len(self._serials) + 1)
+    def _serial(self, owner: NodeId, seq: int) -> int:
+        return self._serials.setdefault((owner, seq), len(self._serials) + 1)
 
     # ---------------------------------------------------------------- lives
 
@@ -77,10 +77,10 @@ class Recorded(World):
             return super().join(i, channel, client, **more)
         process, began = self.slots[i], self._at()
         members = process.engine.set_of(DEFAULT_SCOPE)
-        birth = members.next_birth
+        seq = members.next_seq
         done = super().join(i, channel, client, **more)
-        if members.next_birth != birth:
-            serial = self._serial(process.node, birth)
+        if members.next_seq != seq:
+            serial = self._serial(process.node, seq)
             self._channels.add(channel)
             self.history.append(Join(began, self._at(), process.node, channel, client, serial))
         self._glance()
@@ -118,9 +118,9 @@ class Recorded(World):
         """What node `i` holds of a channel: of one client, or all."""
         by_owner = self.slots[i].engine.set_of(DEFAULT_SCOPE).by_owner(channel)
         return tuple(
-            self._serial(node_id, birth)
+            self._serial(node_id, seq)
             for node_id, clients in sorted(by_owner.items())
-            for who, birth in sorted(clients.items())
+            for who, seq in sorted(clients.items())
             if who != DECLARATION and owner in (None, node_id) and client in (None, who)
         )
 

@@ -99,18 +99,18 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """At one time: what comes of it is what came of it one by one."""
         real, book = self.real[at], self.textbook[at]
         new = [row for row in dict.fromkeys(rows) if row[1] not in real.clients(at, row[0])]
-        change, births = real.add_many(rows, group=group, meta=meta or b"")
+        change, seqs = real.add_many(rows, group=group, meta=meta or b"")
         for channel, client in new:
             self.minted |= {add[:2] for add in book.join(channel, client, group, meta).adds}
         self.watch(at, change)
-        assert len(expand(births)) == len(new)
-        return Sent(real.delta(at, births), book.tell(at, expand(births)))
+        assert len(expand(seqs)) == len(new)
+        return Sent(real.delta(at, seqs), book.tell(at, expand(seqs)))
 
     @rule(target=messages, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
     def remove(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
         """Q5: exactly what is live here ends, whatever the runs say."""
-        live = {birth for _, _, birth, _ in entries(self.real[at], owner)}
-        expected = {birth for birth in live if contains(ranges, birth)}
+        live = {seq for _, _, seq, _ in entries(self.real[at], owner)}
+        expected = {seq for seq in live if contains(ranges, seq)}
         return self._removal(at, owner, ranges, expected)
 
     @rule(target=messages, at=some.nodes, channel=some.channels, client=some.clients)
@@ -119,13 +119,13 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         real = self.real[at]
         expected = real.clients(at, channel).get(client, 0)
         rows = [row for row in real.roll(at, channel) if row[1] == client]
-        birth = real.end(channel, client)
-        assert birth == expected, "who leaves ends his own birth"
-        births = {birth} if birth else set[int]()
-        meaning = self.textbook[at].remove(at, births)
-        self.ended |= {(at, birth) for birth in births}
-        self.watch(at, Change(at, removed=rows, touched=bool(birth)))
-        return Sent(real.delta(at, some.flatten(births)), meaning)
+        seq = real.end(channel, client)
+        assert seq == expected, "who leaves ends his own birth"
+        seqs = {seq} if seq else set[int]()
+        meaning = self.textbook[at].remove(at, seqs)
+        self.ended |= {(at, seq) for seq in seqs}
+        self.watch(at, Change(at, removed=rows, touched=bool(seq)))
+        return Sent(real.delta(at, some.flatten(seqs)), meaning)
 
     @rule(target=messages, at=some.nodes, channel=some.channels)
     def del_channel(self, at: NodeId, channel: str) -> object:
@@ -135,8 +135,8 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             (o, dict(m)) for o, m in self.real[at].by_owner(channel).items()
         ):
             if self.real[at].holds(owner):
-                births = set(members.values())
-                sent.append(self._removal(at, owner, some.flatten(births), births))
+                seqs = set(members.values())
+                sent.append(self._removal(at, owner, some.flatten(seqs), seqs))
         assert not any(self.real[at].holds(owner) for owner in self.real[at].by_owner(channel)), (
             "a deleted channel keeps nobody who is held"
         )
@@ -146,7 +146,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         change, ended = self.real[at].remove(owner, ranges)
         assert expand(ended) == expected, "a removal ends the observed dots and nothing else"
         meaning = self.textbook[at].remove(owner, expected)
-        self.ended |= {(owner, birth) for birth in expected}
+        self.ended |= {(owner, seq) for seq in expected}
         self.watch(at, change)
         return Sent(self.real[at].delta(owner, ended), meaning)
 
@@ -161,12 +161,12 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             assert expand(delta.ranges) == known, "a delta names what its sender has seen"
         return Sent(delta, self.textbook[at].tell(owner, expand(delta.ranges)))
 
-    @rule(target=messages, at=some.nodes, owner=some.nodes, births_max=st.integers(1, 3))
-    def tell_in_slices(self, at: NodeId, owner: NodeId, births_max: int) -> object:
+    @rule(target=messages, at=some.nodes, owner=some.nodes, seqs_max=st.integers(1, 3))
+    def tell_in_slices(self, at: NodeId, owner: NodeId, seqs_max: int) -> object:
         """Each slice is a message of its own: lost, repeated, overtaken like any other."""
         whole = self.real[at].delta(owner, (1, TOP))
         meaning = self.textbook[at].tell(owner, expand(whole.ranges))
-        slices = list(whole.slices(births_max))
+        slices = list(whole.slices(seqs_max))
         assert sorted(b for s in slices for b in expand(s.ranges)) == sorted(expand(whole.ranges))
         return multiple(*(Sent(s, meaning.cut(expand(s.ranges))) for s in slices))
 
@@ -241,16 +241,16 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """A watcher who was there from the beginning, and trusts changes only."""
         seen = self.watched[at]
         assert change.touched or not change
-        for channel, client, birth, extra in change.removed:
-            assert seen.pop((change.owner, channel, client)) == (birth, extra)
-        for channel, client, birth, extra in change.joined:
+        for channel, client, seq, extra in change.removed:
+            assert seen.pop((change.owner, channel, client)) == (seq, extra)
+        for channel, client, seq, extra in change.joined:
             assert (change.owner, channel, client) not in seen
-            seen[change.owner, channel, client] = (birth, extra)
-        for channel, client, birth, extra in change.updated:
-            old_birth, old = seen[change.owner, channel, client]
-            assert old_birth == birth
+            seen[change.owner, channel, client] = (seq, extra)
+        for channel, client, seq, extra in change.updated:
+            old_seq, old = seen[change.owner, channel, client]
+            assert old_seq == seq
             assert old[0] < extra[0]
-            seen[change.owner, channel, client] = (birth, extra)
+            seen[change.owner, channel, client] = (seq, extra)
 
     @invariant()
     def every_replica_shows_what_the_textbook_shows(self) -> None:
@@ -260,9 +260,9 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         for at, real in self.real.items():
             book = self.textbook[at]
             shown = {
-                (owner, ch, cl, birth, extra)
+                (owner, ch, cl, seq, extra)
                 for owner in real.owners()
-                for ch, cl, birth, extra in entries(real, owner)
+                for ch, cl, seq, extra in entries(real, owner)
             }
             assert shown == book.shown()
             assert set(real.owners()) == book.held
@@ -274,7 +274,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """Q4: what is seen and not live was really removed by someone; Q6 comes with the dicts."""
         for real in self.real.values():
             for owner in real.owners():
-                live = {birth for _, _, birth, _ in entries(real, owner)}
+                live = {seq for _, _, seq, _ in entries(real, owner)}
                 seen = expand(real.seen(owner))
                 assert live <= seen
                 assert {(owner, b) for b in live} <= self.minted
@@ -299,9 +299,9 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     def a_watcher_knows_the_members(self) -> None:
         for at, real in self.real.items():
             shown = {
-                (owner, channel, client): (birth, extra)
+                (owner, channel, client): (seq, extra)
                 for owner in real.owners()
-                for channel, client, birth, extra in real.roll(owner)
+                for channel, client, seq, extra in real.roll(owner)
             }
             assert self.watched[at] == shown
             assert all(client != DECLARATION for _, _, client in shown)

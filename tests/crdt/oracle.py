@@ -35,9 +35,9 @@ class Meaning:
     tombs: frozenset[Tomb] = frozenset()
     versions: frozenset[Version] = frozenset()
 
-    def cut(self, births: Iterable[int]) -> Meaning:
-        """The same about `births` only."""
-        kept = set(births)
+    def cut(self, seqs: Iterable[int]) -> Meaning:
+        """The same about `seqs` only."""
+        kept = set(seqs)
         return Meaning(
             self.owner,
             frozenset(a for a in self.adds if a[1] in kept),
@@ -64,9 +64,9 @@ class Textbook:
             b: (ch, cl) for o, b, ch, cl in self.adds if o == owner and (o, b) not in self.tombs
         }
 
-    def extra(self, owner: NodeId, birth: int) -> tuple[int, str, bytes]:
+    def extra(self, owner: NodeId, seq: int) -> tuple[int, str, bytes]:
         """The highest version heard of."""
-        return max(v[2:] for v in self.versions if v[:2] == (owner, birth))
+        return max(v[2:] for v in self.versions if v[:2] == (owner, seq))
 
     def known(self, owner: NodeId) -> set[int]:
         """Every birth ever heard of: added or removed."""
@@ -86,9 +86,9 @@ class Textbook:
 
     def join(self, channel: str, client: str, group: str, meta: bytes | None) -> Meaning:
         """A fresh add; or, if it is live already, a higher version of the same."""
-        for birth, key in self.live(self.me).items():
+        for seq, key in self.live(self.me).items():
             if key == (channel, client):
-                version, old_group, old_meta = self.extra(self.me, birth)
+                version, old_group, old_meta = self.extra(self.me, seq)
                 if meta is None or old_meta in UNLISTED or meta in UNLISTED:
                     meta = old_meta
                 said = (group or old_group, meta)
@@ -96,21 +96,21 @@ class Textbook:
                     return Meaning(self.me)
                 break
         else:
-            birth, version = max(self.known(self.me), default=0) + 1, -1
+            seq, version = max(self.known(self.me), default=0) + 1, -1
             said = (group, meta or b"")
         meaning = Meaning(
             self.me,
-            frozenset({(self.me, birth, channel, client)}),
+            frozenset({(self.me, seq, channel, client)}),
             frozenset(),
-            frozenset({(self.me, birth, version + 1, *said)}),
+            frozenset({(self.me, seq, version + 1, *said)}),
         )
         self.learn(meaning)
         return meaning
 
-    def remove(self, owner: NodeId, births: Iterable[int]) -> Meaning:
-        """Tombstones for those of `births` that are live here, and for nothing else."""
+    def remove(self, owner: NodeId, seqs: Iterable[int]) -> Meaning:
+        """Tombstones for those of `seqs` that are live here, and for nothing else."""
         live = self.live(owner) if owner in self.held else {}
-        meaning = Meaning(owner, tombs=frozenset((owner, b) for b in births if b in live))
+        meaning = Meaning(owner, tombs=frozenset((owner, b) for b in seqs if b in live))
         self.learn(meaning)
         return meaning
 
@@ -123,9 +123,9 @@ class Textbook:
         self.tombs |= meaning.tombs
         self.versions |= meaning.versions
         live = self.live(owner)
-        for birth, key in live.items():
-            if any(key == other and birth < larger for larger, other in live.items()):
-                self.tombs.add((owner, birth))
+        for seq, key in live.items():
+            if any(key == other and seq < larger for larger, other in live.items()):
+                self.tombs.add((owner, seq))
 
     def forget(self, owner: NodeId) -> None:
         """As if never met."""
@@ -136,9 +136,9 @@ class Textbook:
 
     # -------------------------------------------------------------- telling
 
-    def tell(self, owner: NodeId, births: Iterable[int]) -> Meaning:
-        """What is known here about `births`: what is live in full, of the rest the tombstone."""
-        asked, live = set(births), self.live(owner)
+    def tell(self, owner: NodeId, seqs: Iterable[int]) -> Meaning:
+        """What is known here about `seqs`: what is live in full, of the rest the tombstone."""
+        asked, live = set(seqs), self.live(owner)
         return Meaning(
             owner,
             frozenset(a for a in self.adds if a[0] == owner and a[1] in asked & live.keys()),

@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from crdtpubsub.crdt import births
 from crdtpubsub.crdt import memberset as module
+from crdtpubsub.crdt import seq_index
 from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
-from crdtpubsub.crdt.intervals import Ranges, contains, from_births, intersection, pairs, union
+from crdtpubsub.crdt.intervals import Ranges, contains, from_seqs, intersection, pairs, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import NodeId
 
@@ -51,7 +51,7 @@ def _context_ignored() -> Patches:
     right = MemberSet._merge_entries
 
     def wrong(self: MemberSet, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
-        live = from_births(held.births.within((1, 1 << 40)))
+        live = from_seqs(held.seqs.within((1, 1 << 40)))
         seen, held.seen = held.seen, live
         try:
             right(self, held, delta, ranges, change)
@@ -78,8 +78,8 @@ def _wide_context() -> Patches:
 def _entry_dropped() -> Patches:
     right = Delta.slices
 
-    def wrong(self: Delta, births_max: int) -> Iterator[Delta]:
-        for number, part in enumerate(right(self, births_max)):
+    def wrong(self: Delta, seqs_max: int) -> Iterator[Delta]:
+        for number, part in enumerate(right(self, seqs_max)):
             yield Delta(part.owner, part.ranges, {}) if number == 1 else part
 
     return [(Delta, "slices", wrong)]
@@ -89,8 +89,8 @@ def _entry_dropped() -> Patches:
 def _slice_of_the_whole() -> Patches:
     right = Delta.slices
 
-    def wrong(self: Delta, births_max: int) -> Iterator[Delta]:
-        for part in right(self, births_max):
+    def wrong(self: Delta, seqs_max: int) -> Iterator[Delta]:
+        for part in right(self, seqs_max):
             yield Delta(part.owner, self.ranges, part.entries, part.extras)
 
     return [(Delta, "slices", wrong)]
@@ -118,7 +118,7 @@ def _birth_reused() -> Patches:
 
     def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Ranges]:
         held = self.hold(self.me)
-        if self._next > 1 and held.births.get(self._next - 1) is None:
+        if self._next > 1 and held.seqs.get(self._next - 1) is None:
             self._next -= 1
         return right(self, channel, client, **extra)
 
@@ -132,14 +132,14 @@ def _removal_by_key() -> Patches:
 
     def wrong(self: MemberSet, delta: Delta) -> Change:
         for channel, clients in delta.entries.items():
-            for client, birth in clients.items():
-                keys[delta.owner, birth] = (channel, client)
+            for client, seq in clients.items():
+                keys[delta.owner, seq] = (channel, client)
         if self.holds(delta.owner) and not delta.entries:
             held = self.hold(delta.owner)
             removed = (b for b in range(1, 100) if contains(delta.ranges, b))
             named = [keys[delta.owner, b] for b in removed if (delta.owner, b) in keys]
             now = [held.channels.get(channel, {}).get(client) for channel, client in named]
-            wider = union(delta.ranges, from_births(b for b in now if b is not None))
+            wider = union(delta.ranges, from_seqs(b for b in now if b is not None))
             delta = Delta(delta.owner, wider, {})
         return right(self, delta)
 
@@ -200,11 +200,11 @@ def _last_wins() -> Patches:
         if self.holds(delta.owner) and delta.owner != self.me:
             held = self.hold(delta.owner)
             for channel, clients in delta.entries.items():
-                for client, birth in clients.items():
-                    extra: Extra = delta.extras.get(birth, PLAIN)
+                for client, seq in clients.items():
+                    extra: Extra = delta.extras.get(seq, PLAIN)
                     now = held.channels.get(channel, {}).get(client)
-                    if now == birth and held.extras.get(birth, PLAIN) != extra:
-                        self._reversion(held, channel, client, birth, extra, change)
+                    if now == seq and held.extras.get(seq, PLAIN) != extra:
+                        self._reversion(held, channel, client, seq, extra, change)
         return change
 
     return [(MemberSet, "merge", wrong)]
@@ -213,10 +213,10 @@ def _last_wins() -> Patches:
 @planted("an update is a new birth")
 def _update_is_new() -> Patches:
     def wrong(
-        self: MemberSet, held: Owner, channel: str, client: str, birth: int, *extra: Any
+        self: MemberSet, held: Owner, channel: str, client: str, seq: int, *extra: Any
     ) -> tuple[Change, Ranges]:
         group, meta = extra
-        change, ranges = self.remove(self.me, (birth, birth + 1))
+        change, ranges = self.remove(self.me, (seq, seq + 1))
         joined, fresh = self.join(channel, client, group=group, meta=meta)
         change.joined.extend(joined.joined)
         return change, union(ranges, fresh)
@@ -242,16 +242,16 @@ def _smaller_stays() -> Patches:
 
 @planted("the sum is linear")
 def _linear_sum() -> Patches:
-    def wrong(birth: int, version: int) -> int:
-        return (birth * 0x9E3779B97F4A7C15 + version * 0xD1B54A32D192ED03) & ((1 << 64) - 1)
+    def wrong(seq: int, version: int) -> int:
+        return (seq * 0x9E3779B97F4A7C15 + version * 0xD1B54A32D192ED03) & ((1 << 64) - 1)
 
-    return [(births, "mix", wrong)]
+    return [(seq_index, "mix", wrong)]
 
 
 @planted("the sum does not move with the version")
 def _sum_without_version() -> Patches:
-    right = births.mix
-    return [(births, "mix", lambda birth, version: right(birth, 0))]
+    right = seq_index.mix
+    return [(seq_index, "mix", lambda seq, version: right(seq, 0))]
 
 
 @planted("a purge forgets what is live and keeps what was seen")

@@ -26,19 +26,19 @@ groups = st.sampled_from(("", "g", "h"))
 metas = st.sampled_from((None, b"", b"1", b"2", HIDDEN, PATTERN))
 
 
-def flatten(births: set[int]) -> Ranges:
+def flatten(seqs: set[int]) -> Ranges:
     """The runs of a set, the slow way: `b` opens a run if b-1 is missing, closes it if b+1 is."""
-    opens = [b for b in births if b - 1 not in births]
-    closes = [b + 1 for b in births if b + 1 not in births]
+    opens = [b for b in seqs if b - 1 not in seqs]
+    closes = [b + 1 for b in seqs if b + 1 not in seqs]
     return tuple(sorted(opens + closes))
 
 
 def expand(ranges: Ranges) -> set[int]:
     """The births of some runs, one by one."""
-    return {birth for lo, hi in pairs(ranges) for birth in range(lo, hi)}
+    return {seq for lo, hi in pairs(ranges) for seq in range(lo, hi)}
 
 
-def birth_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
+def seq_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
     """Sets of births with gaps and with long runs."""
     spans = st.tuples(st.integers(1, top), st.integers(1, top)).map(
         lambda p: set(range(min(p), max(p) + 1))
@@ -48,12 +48,12 @@ def birth_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
     return st.one_of(loose, spans, several, st.tuples(loose, spans).map(lambda p: p[0] ^ p[1]))
 
 
-some_ranges = birth_sets().map(flatten)
+some_ranges = seq_sets().map(flatten)
 asked_ranges = st.one_of(
     st.just((1, 1 << 20)),
     st.integers(2, 12).map(lambda hi: (1, hi)),
     st.integers(1, 12).map(lambda lo: (lo, lo + 1)),
-    birth_sets(14).map(flatten),
+    seq_sets(14).map(flatten),
 )
 """What an anti-entropy asks for: everything, a prefix, one birth, a patchwork."""
 
@@ -64,9 +64,9 @@ Canonical = dict[NodeId, tuple[Ranges, frozenset[Entry]]]
 def entries(of: MemberSet, owner: NodeId) -> frozenset[Entry]:
     """Every live entry, declarations included, by the plain reading interface."""
     return frozenset(
-        (channel, client, birth, of.extra(owner, birth))
+        (channel, client, seq, of.extra(owner, seq))
         for channel in of.channels_of(owner)
-        for client, birth in of.clients(owner, channel).items()
+        for client, seq in of.clients(owner, channel).items()
     )
 
 
@@ -184,8 +184,8 @@ def sequential_joins() -> tuple[MemberSet, MemberSet, Delta]:
     b.hold(A)
     for client in ("t", "u"):
         b.merge(join(a, "x", client, group="g"))
-    first = a.next_birth
+    first = a.next_seq
     for channel, client in (("x", "v"), ("x", "gone"), ("y", "u"), ("y", DECLARATION), ("z", "u")):
         join(a, channel, client, meta=b"1" if channel == "y" else None)
     a.end("x", "gone")
-    return a, b, a.delta(A, (first, a.next_birth))
+    return a, b, a.delta(A, (first, a.next_seq))

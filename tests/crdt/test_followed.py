@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.followed import ShardedMembers, narrowed, parts_of, tally_of
-from crdtpubsub.crdt.intervals import from_births, top
+from crdtpubsub.crdt.intervals import from_seqs, top
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
 
@@ -34,15 +34,15 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
         if step == "join":
             changed += hers.join(channel, client)[1][:1]
         elif step == "update":
-            changed += hers.join(channel, client, meta=b"%d" % hers.next_birth)[1][:1]
+            changed += hers.join(channel, client, meta=b"%d" % hers.next_seq)[1][:1]
         elif step == "leave":
-            changed.append(hers.end(channel, client) or hers.next_birth)
+            changed.append(hers.end(channel, client) or hers.next_seq)
         elif step == "tell":  # what a change brings
-            news = hers.delta(HER, from_births({b for b in changed if b < hers.next_birth}))
+            news = hers.delta(HER, from_seqs({b for b in changed if b < hers.next_seq}))
             mail += [(name, narrowed(news, name, news.ranges)) for name in "ab"]
             changed.clear()
         elif step == "list":
-            parts = parts_of(hers.hold(HER), channel, 1, hers.next_birth, 1 + len(mail) % 3)
+            parts = parts_of(hers.hold(HER), channel, 1, hers.next_seq, 1 + len(mail) % 3)
             mail += [(channel, part) for part, _ in parts]
         else:
             mine.followed.end_channel(channel)
@@ -58,7 +58,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
         mine.check()
     held = hers.hold(HER)
     for channel in ("a", "b"):
-        for part, _ in parts_of(held, channel, 1, hers.next_birth, 2):
+        for part, _ in parts_of(held, channel, 1, hers.next_seq, 2):
             mail.append((channel, part))
     random.shuffle(mail)
     for name, delta in mail:
@@ -68,9 +68,9 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
         assert mine.clients(HER, channel) == hers.clients(HER, channel)
         assert tally_of(mine.followed.hold(HER), channel) == tally_of(held, channel)
         assert mine.roll(HER, channel).channels == hers.roll(HER, channel).channels
-        for birth in hers.clients(HER, channel).values():
-            assert mine.extra(HER, birth) == hers.extra(HER, birth)
-        assert top(mine.followed.known(channel, HER)) == hers.next_birth
+        for seq in hers.clients(HER, channel).values():
+            assert mine.extra(HER, seq) == hers.extra(HER, seq)
+        assert top(mine.followed.known(channel, HER)) == hers.next_seq
     assert mine.by_owner("a") == {ME: {"me": 1}} | hers.by_owner("a")
     mine.followed.end_channel("a")
     assert mine.by_owner("a") == {ME: {"me": 1}}

@@ -18,11 +18,11 @@ CYCLES: Final = int(os.environ.get("CRDTPUBSUB_TEST_CYCLES", "1000000" if NIGHTL
 def _cycles(mine: MemberSet, theirs: MemberSet, count: int) -> None:
     for n in range(count):
         channel, client = f"room-{n % 7}", f"client-{n % 50}"
-        change, births = mine.join(channel, client)
-        theirs.merge(mine.delta(ME, births))
+        change, seqs = mine.join(channel, client)
+        theirs.merge(mine.delta(ME, seqs))
         (row,) = change.joined
-        birth = row[2]
-        _, ended = mine.remove(ME, (birth, birth + 1))
+        seq = row[2]
+        _, ended = mine.remove(ME, (seq, seq + 1))
         theirs.merge(mine.delta(ME, ended))
 
 

@@ -51,7 +51,7 @@ def test_interrupt_anywhere_in_a_merge() -> None:
         broken = interrupted(at, lambda b=b: b.merge(delta))  # type: ignore[misc]
         check_indexes(b)
         assert entries(b, A) <= old | new, at
-        live = {birth for _, _, birth, _ in entries(b, A)}
+        live = {seq for _, _, seq, _ in entries(b, A)}
         unlisted = {1, 2}  # what A removed
         seen = {n for n in range(1, 10) if contains(b.seen(A), n)}
         assert seen - live <= unlisted, at
@@ -96,7 +96,7 @@ def test_interrupt_anywhere_in_a_merge_of_sequential_joins() -> None:
         check_indexes(b)
         assert entries(template, A) <= entries(b, A) <= entries(whole, A), at
         seen = {n for n in range(3, 10) if contains(b.seen(A), n)}
-        assert seen - {birth for _, _, birth, _ in entries(b, A)} <= {4}, at
+        assert seen - {seq for _, _, seq, _ in entries(b, A)} <= {4}, at
         b.merge(delta)
         assert canonical(b) == canonical(whole), at
         if not broken:

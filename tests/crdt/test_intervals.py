@@ -6,12 +6,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub.crdt import intervals
-from tests.crdt.strategies import birth_sets, expand, flatten
+from tests.crdt.strategies import expand, flatten, seq_sets
 
-births = birth_sets()
+seqs = seq_sets()
 
 
-@given(births)
+@given(seqs)
 def test_ranges_represent_their_set(a: set[int]) -> None:
     ranges = flatten(a)
     assert intervals.is_ranges(ranges)
@@ -23,10 +23,10 @@ def test_ranges_represent_their_set(a: set[int]) -> None:
 
 @given(st.lists(st.integers(1, 40)))
 def test_numbers_in_any_order_make_the_ranges_of_their_set(given: list[int]) -> None:
-    assert intervals.from_births(given) == flatten(set(given))
+    assert intervals.from_seqs(given) == flatten(set(given))
 
 
-@given(births, births)
+@given(seqs, seqs)
 def test_union_intersection_and_difference_are_those_of_sets(a: set[int], b: set[int]) -> None:
     x, y = flatten(a), flatten(b)
     assert intervals.union(x, y) == flatten(a | b)
@@ -34,7 +34,7 @@ def test_union_intersection_and_difference_are_those_of_sets(a: set[int], b: set
     assert intervals.difference(x, y) == flatten(a - b)
 
 
-@given(births, births)
+@given(seqs, seqs)
 def test_equal_sets_are_equal_tuples_however_they_were_made(a: set[int], b: set[int]) -> None:
     x, y = flatten(a), flatten(b)
     both = intervals.union(intervals.difference(x, y), intervals.intersection(x, y))

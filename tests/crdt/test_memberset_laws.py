@@ -92,18 +92,18 @@ def test_deltas_in_any_order_and_a_repair_give_the_whole_state(
 
 
 @given(plain, st.integers(1, 4))
-def test_slices_in_any_order_are_the_whole(history: History, births_max: int) -> None:
+def test_slices_in_any_order_are_the_whole(history: History, seqs_max: int) -> None:
     """Each slice is small, names what it should, and all of them make the whole."""
     a, b = history.replicas[A], history.replicas[B]
     whole, sliced, backwards = copy.deepcopy(b), copy.deepcopy(b), copy.deepcopy(b)
     for owner in REPLICAS:
         delta = a.delta(owner, a.seen(owner))
-        slices = list(delta.slices(births_max))
+        slices = list(delta.slices(seqs_max))
         whole.merge(delta)
         for part in slices:
-            assert len(list(part.births())) <= births_max
-            assert set(part.births()) <= some.expand(part.ranges)
-            assert set(part.extras) <= set(part.births())
+            assert len(list(part.seqs())) <= seqs_max
+            assert set(part.seqs()) <= some.expand(part.ranges)
+            assert set(part.extras) <= set(part.seqs())
             sliced.merge(part)
         for part in reversed(slices):
             backwards.merge(part)
@@ -129,6 +129,6 @@ def test_a_prefix_holds_no_more_than_asked_and_is_the_lowest(
     a = history.replicas[A]
     for owner in REPLICAS:
         part = a.prefix(owner, ranges, live_max)
-        live = set(a.delta(owner, ranges).births())
+        live = set(a.delta(owner, ranges).seqs())
         inside = {b for b in live if contains(part, b)}
         assert inside == set(sorted(live)[:live_max])

@@ -41,7 +41,7 @@ def test_only_the_owner_adds_its_members() -> None:
 def test_reopened_scope_continues_the_sequence_numbers() -> None:
     old = MemberSet(A)
     delta = join(old, "x", "u")
-    again = MemberSet(A, first_birth=old.next_birth)
+    again = MemberSet(A, first_seq=old.next_seq)
     again.merge(delta)  # a late echo of the closed scope
     assert not members(again, "x")
     assert join(again, "x", "u").ranges == (2, 3)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.crdt import test_births, test_gaps, test_interrupts, test_owners
+from tests.crdt import test_gaps, test_interrupts, test_owners, test_seq_index
 from tests.crdt.machine import ClippedAgainstJournal, MembersAgainstTextbook
 from tests.crdt.planted import PLANTED
 from tests.crdt.walk import walks
@@ -17,7 +17,7 @@ CHECKS: dict[str, Callable[[], None]] = {
     "against the textbook": lambda: walks(MembersAgainstTextbook, SEEDS),
     "clipped": lambda: walks(ClippedAgainstJournal, SEEDS // 4),
     "return before the sweep": test_owners.test_returned_owner_has_no_old_members,
-    "sums": test_births.check_the_sum_is_not_linear,
+    "sums": test_seq_index.check_the_sum_is_not_linear,
     "many gaps": test_gaps.test_set_with_too_many_gaps_stays_bounded,
     "repair in parts": test_gaps.test_repair_in_parts_makes_progress_despite_many_gaps,
     "interrupts": test_interrupts.test_interrupt_anywhere_in_a_merge,

@@ -46,9 +46,9 @@ def test_newer_join_replaces_the_older_one_of_its_client() -> None:
     a.end("x", "u")
     for channel in ("x", "y", "w"):
         join(a, channel, "u" if channel == "x" else "new")
-    delta = a.delta(A, (3, a.next_birth))
+    delta = a.delta(A, (3, a.next_seq))
     assert admission.in_a_row(b.seen(A), delta) is not None
     change = b.merge(delta)
-    assert change.births_met == 1
+    assert change.seqs_met == 1
     assert [row[:2] for row in change.removed] == [("x", "u")]
     check_indexes(b)

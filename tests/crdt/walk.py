@@ -68,7 +68,7 @@ def walk(make: type[MembersAgainstTextbook], seed: int, steps: int = 60) -> None
                 case "del_channel":
                     arguments = {"at": at, "channel": rng.choice(CHANNELS)}
                 case "tell_in_slices":
-                    arguments = {**whom, "births_max": rng.randint(1, 3)}
+                    arguments = {**whom, "seqs_max": rng.randint(1, 3)}
                 case "remove" | "tell" | "assert_live":
                     arguments = {**whom, "ranges": asked(rng)}
                 case "purge" | "admit":

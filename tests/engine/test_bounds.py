@@ -181,8 +181,8 @@ def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
     assert meet(node, 1, now=0.1)
     her = MemberSet(node_id(1))
     told = [her.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
-    for seq, (_, births) in enumerate(told, start=2):
-        deltas = msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), births),))
+    for seq, (_, seqs) in enumerate(told, start=2):
+        deltas = msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), seqs),))
         node.handle(said(node_id(1), deltas, seq=seq), 0.2)
     mine = node.set_of(DEFAULT_SCOPE)
     assert mine.size(node_id(1)) == 100

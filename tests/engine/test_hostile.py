@@ -12,10 +12,10 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX
-from crdtpubsub.crdt.births import Births
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
@@ -25,7 +25,7 @@ from crdtpubsub.engine.membership.cluster import INCARNATION_JUMP_MAX
 from crdtpubsub.engine.membership.introduction import MINE_MAX
 from crdtpubsub.engine.membership.peers import WELCOMES_PER_S
 from crdtpubsub.engine.messaging.accounting import OVERRULED_S
-from crdtpubsub.engine.replication.antientropy import SEGMENT_BIRTHS, SEGMENTS_MAX, segment_count
+from crdtpubsub.engine.replication.antientropy import SEGMENT_SEQS, SEGMENTS_MAX, segment_count
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
@@ -115,7 +115,7 @@ def test_numbers_claimed_in_a_digest_are_skipped_too() -> None:
     two(node)
     row = msg.DigestEntry(ME, (1, 500), 0, 0)
     node.handle(said(HIM, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=2), 0.2)
-    assert node.set_of(DEFAULT_SCOPE).next_birth == 500
+    assert node.set_of(DEFAULT_SCOPE).next_seq == 500
 
 
 def test_claims_cannot_use_up_the_sequence_numbers() -> None:
@@ -125,7 +125,7 @@ def test_claims_cannot_use_up_the_sequence_numbers() -> None:
     for seq in range(2, 200):
         lie = Delta(ME, (1, 2**62), {})
         node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=seq), 0.2 + seq / 1000)
-    assert node.set_of(DEFAULT_SCOPE).next_birth == 1 + JUMP_MAX
+    assert node.set_of(DEFAULT_SCOPE).next_seq == 1 + JUMP_MAX
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (Delta(HIM, (1, 2**62), {}),)), seq=201), 0.5)
     assert node.set_of(DEFAULT_SCOPE).seen(HIM) == (1, 1 + JUMP_MAX)
 
@@ -405,10 +405,10 @@ def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
 # ---------------------------------------------------------------- answers that cost
 
 
-def crowd(node: Engine, births: int) -> None:
+def crowd(node: Engine, seqs: int) -> None:
     """So many members of mine."""
     for meta in (None, b"\x01"):  # at version 1
-        for number in range(births):
+        for number in range(seqs):
             node.handle(ev.Join(DEFAULT_SCOPE, "room", f"c{number}", meta=meta), 0.2)
     node.handle(ev.Flush(DEFAULT_SCOPE), 0.2)
     node.take()
@@ -421,8 +421,8 @@ def units(node: Engine) -> int:
         match getattr(effect, "message", None):
             case msg.Deltas(_, deltas):
                 total += sum(len(c) for d in deltas for c in d.entries.values())
-            case msg.Live(_, _, _, births):
-                total += len(births)
+            case msg.Live(_, _, _, seqs):
+                total += len(seqs)
             case msg.Rows(_, _, rows):
                 total += len(rows or ())
             case msg.Sums(_, _, _, sums):
@@ -463,7 +463,7 @@ def test_endless_hash_questions_do_not_delay_other_peers() -> None:
     two(node)
     her = MemberSet(HER)
     for number in range(100):
-        her.skip(1 + number * SEGMENT_BIRTHS)
+        her.skip(1 + number * SEGMENT_SEQS)
         her.join("room", f"c{number}")
     seen = her.seen(HER)
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, seen),)), seq=2), 0.2)
@@ -494,7 +494,7 @@ def test_repeated_digest_entry_is_compared_once() -> None:
 def test_hashes_of_too_many_segments_are_refused() -> None:
     node = engine()
     two(node)
-    ranges = (1, SEGMENT_BIRTHS * (SEGMENTS_MAX + 5))
+    ranges = (1, SEGMENT_SEQS * (SEGMENTS_MAX + 5))
     sums = msg.Sums(DEFAULT_SCOPE, ME, ranges, (1,) * segment_count(ranges))
     node.handle(said(HER, sums, seq=2), 0.3)
     assert node.counters["sums_misfit"] == 1
@@ -575,15 +575,15 @@ def test_question_about_removals_stops_at_the_first_live_member(
     node = engine()
     two(node)
     crowd(node, 3000)
-    looked_at, within = 0, Births.within
+    looked_at, within = 0, SeqIndex.within
 
-    def counted(births: Births, ranges: Ranges) -> Iterator[int]:
+    def counted(seqs: SeqIndex, ranges: Ranges) -> Iterator[int]:
         nonlocal looked_at
-        for birth in within(births, ranges):
+        for seq in within(seqs, ranges):
             looked_at += 1
-            yield birth
+            yield seq
 
-    monkeypatch.setattr(Births, "within", counted)
+    monkeypatch.setattr(SeqIndex, "within", counted)
     everything = Writes(ME, 3001, (), (1, 3001), ())
     node.handle(said(HER, msg.Ask(DEFAULT_SCOPE, 1, (everything,)), seq=2), 0.3)
     assert asked(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, False)]
@@ -603,9 +603,9 @@ def test_each_costly_question_is_a_batch_of_its_own() -> None:
 def test_frame_of_many_deltas_is_cut_into_batches_by_total_size() -> None:
     """Each delta is small enough alone, but four would be merged in one hold of the lock."""
     her = MemberSet(HER)
-    births = [her.join("room", f"c{n}")[1] for n in range(1000)]
+    seqs = [her.join("room", f"c{n}")[1] for n in range(1000)]
     messages = tuple(
-        msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, (births[at][0], births[at][0] + 250)),))
+        msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, (seqs[at][0], seqs[at][0] + 250)),))
         for at in range(0, 1000, 250)
     )
     whole = msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, her.seen(HER)),), answers=7)
@@ -627,7 +627,7 @@ def test_frame_of_many_deltas_is_cut_into_batches_by_total_size() -> None:
 
 def test_removals_are_cut_into_batches_too() -> None:
     """Twenty thousand removals in one batch would hold the lock for three seconds."""
-    deltas = tuple(Delta(HER, (birth, birth + 1), {}) for birth in range(1, 40_001, 2))
+    deltas = tuple(Delta(HER, (seq, seq + 1), {}) for seq in range(1, 40_001, 2))
     frame = Frame(Header(b"", HER, ME, 1, 2), (msg.Deltas(DEFAULT_SCOPE, deltas, answers=7),))
     parts = [[m for m in part.messages if isinstance(m, msg.Deltas)] for part in slices(frame, 512)]
     assert tuple(delta for part in parts for m in part for delta in m.deltas) == deltas
@@ -675,11 +675,11 @@ def test_difference_is_found_after_billions_of_skipped_numbers() -> None:
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     node.take()
-    ((_, _, birth),) = node.members(DEFAULT_SCOPE, "room")
+    ((_, _, joined),) = node.members(DEFAULT_SCOPE, "room")
     row = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # she has no alice
     for seq, now in ((3, 0.4), (4, 1.6)):  # hearsay is acted on when it is said again
         node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
     (sums,) = asked(node, msg.Sums)
     assert isinstance(sums, msg.Sums)
-    assert sums.ranges[0] <= birth < sums.ranges[-1]
+    assert sums.ranges[0] <= joined < sums.ranges[-1]
     assert any(sums.sums)

@@ -57,7 +57,7 @@ def test_she_may_invite_clients_that_are_there_and_no_others(node: Engine) -> No
     assert node.counters["invites_nobody"] == 3
     again = asked_on_terms(node, 3, 0.3, invite(1))
     assert answers(again) == [(1, 1, 1)]
-    assert node.set_of(DEFAULT_SCOPE).next_birth == 2, "joined twice"
+    assert node.set_of(DEFAULT_SCOPE).next_seq == 2, "joined twice"
 
 
 def test_without_terms_nothing_is_done(node: Engine) -> None:

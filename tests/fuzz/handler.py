@@ -74,7 +74,7 @@ class Victim:
             held=self.engine.listed,
             count=lambda what, _sender: self.counters.update((what,)),
         )
-        self.next_births = dict.fromkeys(SCOPES, 1)
+        self.next_seqs = dict.fromkeys(SCOPES, 1)
         self.handle(ev.OpenScope("jobs"))
 
     # ---------------------------------------------------------------- the driver
@@ -202,9 +202,9 @@ class Victim:
             members = self.engine.set_of(scope)
             wanted = sum(key[0] == scope for key in self.joined)
             assert members.size(ME) == wanted, "its own members changed, and nobody was told"
-            jumped = members.next_birth - self.next_births[scope]
+            jumped = members.next_seq - self.next_seqs[scope]
             assert 0 <= jumped <= JUMP_MAX + 1, f"its own counter jumped by {jumped}"
-            self.next_births[scope] = members.next_birth
+            self.next_seqs[scope] = members.next_seq
         cluster = cluster_of(self.engine)
         assert len(cluster.peers) <= CONFIG.peers_max
         assert len(cluster.candidates) <= CONFIG.candidates_max + CONFIG.peers_max
@@ -341,7 +341,7 @@ class Attacker:
     def bent_ranges(self) -> Ranges:
         """Births that were minted, some beyond, and at times all there are."""
         rng = self.rng
-        top = max(self.victim.next_births.values())
+        top = max(self.victim.next_seqs.values())
         low = max(rng.choice((1, 1 + rng.getrandbits(16) % top, top - rng.getrandbits(4))), 1)
         ends = (low + 1, low + 3, top, top + 5, top + 2**32, 2**62)
         high = max(rng.choice(ends), low + 1)
@@ -355,9 +355,9 @@ class Attacker:
             return replace(value, owner=self.bent_node_id(), ranges=self.bent_ranges(), count=1)
         if isinstance(value, msg.Live):
             ranges = self.bent_ranges()
-            births = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in ranges[::2][:50]}
+            seqs = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in ranges[::2][:50]}
             return replace(
-                value, scope=self.scope(), owner=self.bent_node_id(), ranges=ranges, births=births
+                value, scope=self.scope(), owner=self.bent_node_id(), ranges=ranges, seqs=seqs
             )
         if type(value).__name__ == "Delta":
             return self.bent_delta(value)
@@ -401,10 +401,10 @@ class Attacker:
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, tuple[int, str, bytes]] = {}
         if self.rng.getrandbits(1):
-            for number, birth in enumerate(ranges[::2][:40]):
-                entries.setdefault("abc"[number % 3], {})[f"c{number}"] = birth
+            for number, seq in enumerate(ranges[::2][:40]):
+                entries.setdefault("abc"[number % 3], {})[f"c{number}"] = seq
                 if self.rng.getrandbits(2) == 0:
-                    extras[birth] = (self.rng.choice((1, 2, 2**32 - 1)), "", b"\xc0")
+                    extras[seq] = (self.rng.choice((1, 2, 2**32 - 1)), "", b"\xc0")
         return replace(
             delta, owner=self.bent_node_id(), ranges=ranges, entries=entries, extras=extras
         )

@@ -55,8 +55,7 @@ def metadata(world: World, i: int, channel: str = "map") -> dict[str, bytes]:
     engine = world.slots[i].engine
     extra = engine.set_of("default").extra
     return {
-        client: extra(owner, birth)[2]
-        for owner, client, birth in engine.members("default", channel)
+        client: extra(owner, seq)[2] for owner, client, seq in engine.members("default", channel)
     }
 
 

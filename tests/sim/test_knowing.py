@@ -62,30 +62,30 @@ class Script:
             case 0 | 1 | 2:
                 world.join(i, channel, client, meta=bytes([rng.randrange(256)]))
             case 3:
-                if (birth := members.clients(process.node, channel).get(client)) is not None:
-                    note.append((process.node, birth))
+                if (seq := members.clients(process.node, channel).get(client)) is not None:
+                    note.append((process.node, seq))
                     world.leave(i, channel, client)
             case 4:
                 others = [o for o in members.by_owner(channel) if members.clients(o, channel)]
                 if others:
                     owner = rng.choice(sorted(others))
-                    client, birth = rng.choice(sorted(members.clients(owner, channel).items()))
-                    note.append((owner, birth))
+                    client, seq = rng.choice(sorted(members.clients(owner, channel).items()))
+                    note.append((owner, seq))
                     world.remove(i, channel, owner, client)
             case _:
                 for owner, clients in members.by_owner(channel).items():
-                    note.extend((owner, birth) for birth in clients.values())
+                    note.extend((owner, seq) for seq in clients.values())
                 world.del_channel(i, channel)
 
     def ask(self, i: int) -> Question:
         process = self.world.slots[i]
         members = process.engine.set_of(DEFAULT_SCOPE)
-        births = members.live(process.node, members.seen(process.node))[1]
+        seqs = members.live(process.node, members.seen(process.node))[1]
         token = process.engine.knowing.token(DEFAULT_SCOPE)
         assert token is not None
         number = process.feed(AskSeen(Token.parse(str(token))))
         removed = list(self.removed.get(process.node, ()))
-        return Question(process, token, number, births, removed)
+        return Question(process, token, number, seqs, removed)
 
     def answered(self, question: Question) -> bool:
         _, missing = question.process.engine.knowing.answers(question.token, question.number)
@@ -117,11 +117,11 @@ class Script:
                 continue
             held = peer.engine.set_of(DEFAULT_SCOPE)
             live = held.live(me, held.seen(me))[1]
-            for birth, version in question.joined.items():
-                if not gone >> birth & 1:
-                    assert live.get(birth, -1) >= version, (peer.index, birth, version, live)
-            for owner, birth in question.removed:
-                assert birth not in held.live(owner, (birth, birth + 1))[1], (peer.index, birth)
+            for seq, version in question.joined.items():
+                if not gone >> seq & 1:
+                    assert live.get(seq, -1) >= version, (peer.index, seq, version, live)
+            for owner, seq in question.removed:
+                assert seq not in held.live(owner, (seq, seq + 1))[1], (peer.index, seq)
 
 
 def in_bad_weather(seed: int, *, questions: int = 6) -> None:
@@ -309,8 +309,8 @@ def many(world: Callable[[int], object], seeds: int) -> None:
 def tokens_with(patch: pytest.MonkeyPatch, **fields: Any) -> None:
     real = Ledger.token
 
-    def token(self: Ledger, me: NodeId, next_birth: int) -> tuple[Writes, ...]:
-        return tuple([replace(part, **fields) for part in real(self, me, next_birth)])
+    def token(self: Ledger, me: NodeId, next_seq: int) -> tuple[Writes, ...]:
+        return tuple([replace(part, **fields) for part in real(self, me, next_seq)])
 
     patch.setattr(Ledger, "token", token)
 

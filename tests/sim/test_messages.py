@@ -214,9 +214,9 @@ def test_replayed_frames_change_nothing() -> None:
     world.checks.final()
 
 
-@pytest.mark.parametrize("births", [1, 3, 1000])
-def test_interrupted_transfer_in_batches_of_any_size(births: int) -> None:
-    config = Config(slice_births=births, transfer_births=births)
+@pytest.mark.parametrize("seqs", [1, 3, 1000])
+def test_interrupted_transfer_in_batches_of_any_size(seqs: int) -> None:
+    config = Config(slice_births=seqs, transfer_births=seqs)
     world = World(18, nodes=3, config=config, settle=True)
     for n in range(60):
         world.join(0, f"room{n}", "ann")

@@ -34,7 +34,7 @@ WORLDS: Final = 40
 
 
 def context_ignored_on_insert(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(memberset, "contains", lambda ranges, birth: False)
+    patch.setattr(memberset, "contains", lambda ranges, seq: False)
 
 
 def context_wider_than_the_entries(patch: pytest.MonkeyPatch) -> None:
@@ -90,8 +90,8 @@ def live_beyond_its_runs(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.live
 
     def live(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
-        said, births = plain(self, owner, ranges)
-        return union(said, (1, top(said) + 2)), births
+        said, seqs = plain(self, owner, ranges)
+        return union(said, (1, top(said) + 2)), seqs
 
     patch.setattr(MemberSet, "live", live)
 
@@ -128,9 +128,9 @@ def update_as_a_new_birth(patch: pytest.MonkeyPatch) -> None:
     plain = MemberSet.join
 
     def join(self: MemberSet, channel: str, client: str, **kwargs: Any) -> tuple[Change, Ranges]:
-        birth = self.clients(self.me, channel).get(client)
-        if birth is not None:
-            self.remove(self.me, (birth, birth + 1))
+        seq = self.clients(self.me, channel).get(client)
+        if seq is not None:
+            self.remove(self.me, (seq, seq + 1))
         return plain(self, channel, client, **kwargs)
 
     patch.setattr(MemberSet, "join", join)

@@ -30,9 +30,9 @@ def test_update_changes_one_channel_only() -> None:
     world.run_until_quiet()
     set_there, owner = world.slots[1].engine.set_of("default"), world.slots[0].node
     metas = {
-        channel: set_there.extra(owner, birth)[2]
+        channel: set_there.extra(owner, seq)[2]
         for channel in ("one", "two")
-        for _, _, birth in world.slots[1].engine.members("default", channel)
+        for _, _, seq in world.slots[1].engine.members("default", channel)
     }
     assert metas == {"one": b"\x02", "two": b"\x01"}
 

@@ -20,7 +20,6 @@ from crdtpubsub.crdt.token import Writes
 from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.codec import (
-    BIRTH_MAX,
     CHUNK,
     FRAME_BYTES_MAX,
     HEADER_BYTES,
@@ -28,6 +27,7 @@ from crdtpubsub.wire.codec import (
     PAYLOAD_BYTES_MAX,
     RECORD_BYTES_MAX,
     RECORDS_MAX,
+    SEQ_MAX,
     Decoder,
     Encoder,
     FrameError,
@@ -455,7 +455,7 @@ DELTA_LIES: dict[str, list[object]] = {
     "touching": [NODE_ID, q(1, 3, 3, 4), [], []],
     "odd": [NODE_ID, q(1), [], []],
     "half a number": [NODE_ID, q(1, 2) + b"\0", [], []],
-    "far": [NODE_ID, q(1, BIRTH_MAX + 2), [], []],
+    "far": [NODE_ID, q(1, SEQ_MAX + 2), [], []],
     "bool": [NODE_ID, q(1, 3), [["a", 1, "x", True]], []],
     "float": [NODE_ID, q(1, 3), [["a", 1, "x", 1.0]], []],
     "nan": [NODE_ID, q(1, 3), [["a", 1, "x", float("nan")]], []],

@@ -10,7 +10,7 @@ from crdtpubsub.wire.entries import flat_entries, read_entries
 
 def read(*clients: str) -> dict[str, dict[str, int]]:
     """As from another node: with strings of its own."""
-    said = {"room": {client: birth for birth, client in enumerate(clients, 1)}}
+    said = {"room": {client: seq for seq, client in enumerate(clients, 1)}}
     own = [
         str(item.encode(), "utf-8") if isinstance(item, str) else item
         for item in flat_entries(said)

@@ -57,7 +57,7 @@ def cost(messages: Iterable[Message]) -> int:
                 for delta in message.deltas:
                     units += sum(map(len, delta.entries.values())) + len(delta.ranges)
             case Live():
-                units += len(message.births) + len(message.ranges)
+                units += len(message.seqs) + len(message.ranges)
             case Rows():
                 units += 1 if message.rows is None else 2 * len(message.rows)
             case Sums():

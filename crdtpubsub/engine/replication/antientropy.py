@@ -30,9 +30,9 @@ from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Deltas, DigestEntry, Live, Message, Pull, Rows, Sums
 
-__all__ = ["SEGMENT_BIRTHS", "AntiEntropy", "Compared", "segments"]
+__all__ = ["SEGMENT_SEQS", "AntiEntropy", "Compared", "segments"]
 
-SEGMENT_BIRTHS: Final = 4096
+SEGMENT_SEQS: Final = 4096
 """The births one sum in SUMS stands for: a word of the wire, the same everywhere."""
 
 PULL_FRAMES: Final = 4
@@ -58,12 +58,12 @@ STUBBORN_ROUNDS: Final = 10
 
 
 def segments(ranges: Ranges) -> list[Ranges]:
-    """`ranges` cut at multiples of `SEGMENT_BIRTHS`, empty segments left out, rising."""
+    """`ranges` cut at multiples of `SEGMENT_SEQS`, empty segments left out, rising."""
     cut: dict[int, list[int]] = {}
     for lo, hi in pairs(ranges):
         while lo < hi:
-            number = lo // SEGMENT_BIRTHS
-            end = min(hi, (number + 1) * SEGMENT_BIRTHS)
+            number = lo // SEGMENT_SEQS
+            end = min(hi, (number + 1) * SEGMENT_SEQS)
             cut.setdefault(number, []).extend((lo, end))
             lo = end
     return [tuple(flat) for _, flat in sorted(cut.items())]
@@ -73,7 +73,7 @@ def segment_count(ranges: Ranges) -> int:
     """`len(segments(ranges))`, in O(runs): what a stranger says may be 2**62 births wide."""
     total, last = 0, -1
     for lo, hi in pairs(ranges):
-        first, last_here = max(lo // SEGMENT_BIRTHS, last + 1), (hi - 1) // SEGMENT_BIRTHS
+        first, last_here = max(lo // SEGMENT_SEQS, last + 1), (hi - 1) // SEGMENT_SEQS
         total += last_here + 1 - first
         last = last_here
     return total
@@ -136,7 +136,7 @@ class AntiEntropy:
         return bool(self._pending)
 
     @property
-    def pending_births(self) -> int:
+    def pending_seqs(self) -> int:
         """How many births that are."""
         return sum(map(count, self._pending.values()))
 
@@ -310,11 +310,11 @@ class AntiEntropy:
             if segment_count(ranges) > SEGMENTS_MAX:
                 # What differs is live on one side. Each looks where it has something itself: of
                 # 2**32 births that were passed over, chance finds the few that matter too late.
-                width = SEGMENTS_MAX * SEGMENT_BIRTHS
-                birth = self.members.hold(owner).births.some(self._rng.random()) or ranges[0]
-                start = birth - birth % SEGMENT_BIRTHS
+                width = SEGMENTS_MAX * SEGMENT_SEQS
+                seq = self.members.hold(owner).seqs.some(self._rng.random()) or ranges[0]
+                start = seq - seq % SEGMENT_SEQS
                 ranges = intersection(ranges, (max(start, 1), start + width)) or intersection(
-                    ranges, (ranges[0], ranges[0] + width - SEGMENT_BIRTHS)
+                    ranges, (ranges[0], ranges[0] + width - SEGMENT_SEQS)
                 )
             sums = tuple(self.members.sum_within(owner, part) for part in segments(ranges))
             return [Sums(self.scope, owner, ranges, sums)]
@@ -322,8 +322,8 @@ class AntiEntropy:
 
     def _live(self, owner: NodeId, ranges: Ranges) -> Live:
         self._count_path("live")
-        said, births = self.members.live(owner, ranges)
-        return Live(self.scope, owner, said, births)
+        said, seqs = self.members.live(owner, ranges)
+        return Live(self.scope, owner, said, seqs)
 
     # ---------------------------------------------------------------- pulling
 
@@ -417,7 +417,7 @@ class AntiEntropy:
 
     def on_live(self, live: Live, sender: NodeId, now: float) -> tuple[Change, list[Message]]:
         """Merge a delta without bodies; tell what is newer here, pull what is missing."""
-        change, tell, pull = self.members.merge_live(live.owner, live.ranges, live.births)
+        change, tell, pull = self.members.merge_live(live.owner, live.ranges, live.seqs)
         messages: list[Message] = []
         messages += [Deltas(self.scope, (delta,)) for delta in self._deltas(live.owner, tell)]
         if pull:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_births, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_seqs, union
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes
 from crdtpubsub.names import NodeId
 
@@ -16,7 +16,7 @@ _PAGE_NUMBERS_MAX: Final = TOKEN_NUMBERS_MAX // 2 - 2 * _LOOSE_MAX
 """So that with what is not counted yet two pages fit into a token."""
 
 
-class _Births:
+class _Seqs:
     """Births one after the other, as runs: gathered, since one by one is quadratic."""
 
     __slots__ = ("_loose", "_ranges")
@@ -35,7 +35,7 @@ class _Births:
 
     def ranges(self) -> Ranges:
         if self._loose:
-            self._ranges = union(self._ranges, from_births(self._loose))
+            self._ranges = union(self._ranges, from_seqs(self._loose))
             self._loose.clear()
         return self._ranges
 
@@ -46,8 +46,8 @@ class _Page:
     __slots__ = ("full", "removed", "updates", "written")
 
     def __init__(self) -> None:
-        self.written: dict[NodeId, _Births] = {}
-        self.removed: dict[NodeId, _Births] = {}
+        self.written: dict[NodeId, _Seqs] = {}
+        self.removed: dict[NodeId, _Seqs] = {}
         self.updates: dict[NodeId, dict[int, int]] = {}
         self.full = False
 
@@ -59,7 +59,7 @@ class _Page:
 
     def check_size(self) -> None:
         tables = [*self.written.values(), *self.removed.values()]
-        size = sum([len(births.ranges()) for births in tables]) + 2 * sum(
+        size = sum([len(seqs.ranges()) for seqs in tables]) + 2 * sum(
             map(len, self.updates.values())
         )
         if size > _PAGE_NUMBERS_MAX:
@@ -95,19 +95,19 @@ class Ledger:
         """Whether there was more than a token can say."""
         return self._fresh.full or self._sealed.full
 
-    def wrote(self, owner: NodeId, births: Ranges, *, removed: bool, version: int) -> None:
+    def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool, version: int) -> None:
         """Something was joined, updated to that version, or removed."""
         page = self._fresh
         if page.full:
             return
         if removed:
-            page.removed.setdefault(owner, _Births()).add(births)
+            page.removed.setdefault(owner, _Seqs()).add(seqs)
         elif version:
-            page.updates.setdefault(owner, {})[births[0]] = version
+            page.updates.setdefault(owner, {})[seqs[0]] = version
         else:
-            page.written.setdefault(owner, _Births()).add(births)
+            page.written.setdefault(owner, _Seqs()).add(seqs)
         self._writes += 1
-        if self._writes % _LOOSE_MAX == 0 or len(births) > 2:
+        if self._writes % _LOOSE_MAX == 0 or len(seqs) > 2:
             page.check_size()
 
     def equal(self, peer: NodeId, held: Collection[NodeId], compared: Sequence[NodeId]) -> None:
@@ -124,7 +124,7 @@ class Ledger:
         if not self._waiting:
             self._sealed = _Page()
 
-    def token(self, me: NodeId, next_birth: int) -> tuple[Writes, ...]:
+    def token(self, me: NodeId, next_seq: int) -> tuple[Writes, ...]:
         """All that somebody may not have, and the top of my own births."""
         pages = (self._sealed, self._fresh)
         writes: list[Writes] = []
@@ -137,7 +137,7 @@ class Ledger:
                 if owner in page.removed:
                     removed = union(removed, page.removed[owner].ranges())
                 updates.update(page.updates.get(owner, {}))
-            top = next_birth if owner == me else 1
+            top = next_seq if owner == me else 1
             rising = [(b, v) for b, v in sorted(updates.items()) if difference((b, b + 1), removed)]
             writes.append(Writes(owner, top, written, removed, tuple(rising)))
         return tuple(writes)

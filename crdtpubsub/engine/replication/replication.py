@@ -8,7 +8,7 @@ from typing import Final, assert_never
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import UNLISTED, Change, Delta
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.intervals import Ranges, count, from_births
+from crdtpubsub.crdt.intervals import Ranges, count, from_seqs
 from crdtpubsub.crdt.memberset import Claimed, MemberSet, Owner
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.effects import Agreed, Cause, Changed, Deliver, Exited
@@ -64,7 +64,7 @@ class Replication:
         self.sharded: dict[str, ShardedState] = {}
         """Those of them that are sharded, by their second name."""
         self._rng = rng
-        self._next_births: dict[str, int] = {}  # of closed scopes: a life never mints twice
+        self._next_seqs: dict[str, int] = {}  # of closed scopes: a life never mints twice
         self._sweeping: list[tuple[MemberSet, Owner]] = []
         self._now = now
         self.told: Container[str] | None = None
@@ -122,15 +122,15 @@ class Replication:
     # ---------------------------------------------------------------- scopes
 
     def _open(self, scope: str, *, sharded: bool = False) -> ScopeState:
-        first = self._next_births.get(scope, 1)
+        first = self._next_seqs.get(scope, 1)
         state: ScopeState
         if sharded:
-            shards = ShardedMembers(self.me, first_birth=first)
+            shards = ShardedMembers(self.me, first_seq=first)
             state = shard = ShardedState(scope, shards, self.cluster, self._rng)
             shard.wanted = lambda channel: self.wanted(scope, channel)
             self.sharded[shard.second] = shard
         else:
-            members = MemberSet(self.me, first_birth=first)
+            members = MemberSet(self.me, first_seq=first)
             state = ScopeState(scope, members, self.cluster, self._rng)
         state.members.told = self.told
         self.scopes[scope] = state
@@ -178,9 +178,9 @@ class Replication:
         if isinstance(state := self.scopes[scope], ShardedState):
             state.follow(channel, now)
 
-    def ask_to_remove(self, scope: str, births: Sequence[tuple[NodeId, Ranges]]) -> None:
+    def ask_to_remove(self, scope: str, seqs: Sequence[tuple[NodeId, Ranges]]) -> None:
         """Ask owners to end these memberships."""
-        for owner, some in births:
+        for owner, some in seqs:
             self.cluster.send([owner], msg.Deltas(scope, (Delta(owner, some, {}),)))
 
     def followed(self, scope: str, channel: str) -> bool | None:
@@ -199,9 +199,9 @@ class Replication:
         for owner in sorted(filter(self.cluster.listed, state.members.owners())):
             left = state.members.roll(owner)  # of others: watchers see them no more
             said.append(Changed(scope, owner, (), left, (), closed, whole=True))
-        self._next_births[scope] = state.members.next_birth
+        self._next_seqs[scope] = state.members.next_seq
         if isinstance(state, ShardedState):
-            self._next_births[scope] += 1  # its marks begin anew at a version of their own
+            self._next_seqs[scope] += 1  # its marks begin anew at a version of their own
             self.sharded.pop(state.second, None)
         del self.scopes[scope]  # what comes between this and the end, `recover` makes good
         self.cluster.out += said
@@ -237,7 +237,7 @@ class Replication:
         state.settle()
         view = [*self.view(state), *state.concerned()]
         targets = [node_id for node_id in view if not self.cluster.peers[node_id].lagging]
-        cost_s = PUSH_COST_S * len(targets) * state.gossip.pending_births
+        cost_s = PUSH_COST_S * len(targets) * state.gossip.pending_seqs
         longest_s = self.config.push_interval_s
         state.flush_at = now + (min(cost_s, longest_s) if targets else longest_s)
         if targets:
@@ -326,8 +326,8 @@ class Replication:
                     except Claimed as claim:
                         state.told_lies(claim.beyond, sender, now)
                         continue
-                    if change.births_met:
-                        self.cluster.counters["births_met"] += change.births_met
+                    if change.seqs_met:
+                        self.cluster.counters["births_met"] += change.seqs_met
                     self._apply(state, change)
                     if self.replacing:
                         self._give_way(state, change, now)
@@ -361,7 +361,7 @@ class Replication:
                 self.say_rows(state, self.cluster.peers[sender])
             return
         compared = gossip.compare(rows, sender, covered, now, gap_free=gap_free)
-        if compared.claimed > state.members.next_birth:
+        if compared.claimed > state.members.next_seq:
             state.told_lies(compared.claimed, sender, now)
         for node_id in compared.strangers:
             self.cluster.learn_indirectly(None, node_id, sender, now)
@@ -523,29 +523,29 @@ class Replication:
             or a flush to wake up for. Else 1: nearly always, where joins come in a row.
         """
         state = self.scopes[scope]
-        birth = state.members.add(channel, client, group=group, meta=meta)
-        if not birth:
+        seq = state.members.add(channel, client, group=group, meta=meta)
+        if not seq:
             return 0
         state.router.forget(channel)
         first = not state.fresh
         if first:
-            state.fresh = birth
-        return self._kept(state, birth, now) if first or now >= state.flush_at else 1
+            state.fresh = seq
+        return self._kept(state, seq, now) if first or now >= state.flush_at else 1
 
     def end(self, scope: str, channel: str, client: str, now: float) -> int:
         """My client leaves by itself; as `add`, and 0 if it was no member."""
         state = self.scopes[scope]
-        birth = state.members.end(channel, client)
-        if not birth:
+        seq = state.members.end(channel, client)
+        if not seq:
             return 0
         state.router.forget(channel)
-        state.ended.append(birth)
+        state.ended.append(seq)
         first = len(state.ended) == 1
-        return self._kept(state, birth, now) if first or now >= state.flush_at else 1
+        return self._kept(state, seq, now) if first or now >= state.flush_at else 1
 
-    def _kept(self, state: ScopeState, birth: int, now: float) -> int:
+    def _kept(self, state: ScopeState, seq: int, now: float) -> int:
         """The first that `state` keeps back: something is pending from now on, or is pushed."""
-        state.gossip.push(self.me, (birth, birth + 1))
+        state.gossip.push(self.me, (seq, seq + 1))
         if now >= state.flush_at:
             self.flush(state, now)
         return 2
@@ -555,15 +555,15 @@ class Replication:
     def join(self, event: ev.Join, now: float) -> int:
         """My client becomes a member, or its membership changes."""
         state = self.scopes[event.scope]
-        change, births = state.members.join(
+        change, seqs = state.members.join(
             event.channel, event.client, group=event.group, meta=event.meta
         )
-        state.wrote(self.me, births)
+        state.wrote(self.me, seqs)
         if event.client not in self.replacing or not change.joined:
-            self._written(state, change, births, now)
+            self._written(state, change, seqs, now)
         else:
             self._apply(state, change)
-            state.gossip.push(self.me, births)  # it leaves together with what it ends
+            state.gossip.push(self.me, seqs)  # it leaves together with what it ends
             self._end_older(state, [(event.channel, event.client)], now)
             if now >= state.flush_at:
                 self.flush(state, now)
@@ -572,9 +572,9 @@ class Replication:
     def update(self, event: ev.Update, now: float) -> int:
         """My member gets other metadata; 0 if it is none, or has no longer those it should have."""
         members = self.scopes[event.scope].members
-        birth = members.clients(self.me, event.channel).get(event.client)
-        meta = b"" if birth is None else members.extra(self.me, birth)[2]  # noqa: S610
-        if birth is None or meta in UNLISTED or event.old not in (None, meta):
+        seq = members.clients(self.me, event.channel).get(event.client)
+        meta = b"" if seq is None else members.extra(self.me, seq)[2]  # noqa: S610
+        if seq is None or meta in UNLISTED or event.old not in (None, meta):
             return 0
         self.join(ev.Join(event.scope, event.channel, event.client, meta=event.meta), now)
         return 1
@@ -589,20 +589,18 @@ class Replication:
         if event.group or event.meta is not None:
             clients_of = state.members.clients
             known = [row for row in event.rows if row[1] in clients_of(self.me, row[0])]
-        change, births = state.members.add_many(
-            event.rows, group=event.group, meta=event.meta or b""
-        )
-        if births:
-            state.ledger.wrote(self.me, births, removed=False, version=0)
-            self._written(state, change, births, now)
+        change, seqs = state.members.add_many(event.rows, group=event.group, meta=event.meta or b"")
+        if seqs:
+            state.ledger.wrote(self.me, seqs, removed=False, version=0)
+            self._written(state, change, seqs, now)
         if self.replacing:
             rows = [row for row in event.rows if row[1] in self.replacing]
             self._end_older(state, rows, now)
         for channel, client in known:
             self.join(ev.Join(event.scope, channel, client, event.group, event.meta), now)
-        if count(births) >= PUSHED_AT_ONCE:
+        if count(seqs) >= PUSHED_AT_ONCE:
             self.flush(state, now)
-        return count(births)
+        return count(seqs)
 
     def leave(self, event: ev.Leave, now: float) -> int:
         """One membership ends, whoever owns it."""
@@ -612,12 +610,12 @@ class Replication:
     def leave_many(self, event: ev.LeaveMany, now: float) -> int:
         """Memberships end, whoever owns them: one change, and one push, for each owner."""
         state = self.scopes[event.scope]
-        births: dict[NodeId, list[int]] = {}
+        seqs: dict[NodeId, list[int]] = {}
         for owner, channel, client in event.rows:
-            birth = state.members.clients(owner, channel).get(client)
-            if birth is not None:
-                births.setdefault(owner, []).append(birth)
-        found = [(owner, from_births(some)) for owner, some in sorted(births.items())]
+            seq = state.members.clients(owner, channel).get(client)
+            if seq is not None:
+                seqs.setdefault(owner, []).append(seq)
+        found = [(owner, from_seqs(some)) for owner, some in sorted(seqs.items())]
         return self._end(state, found, now, by_client=event.by_client)
 
     def _end_older(self, state: ScopeState, rows: Sequence[tuple[str, str]], now: float) -> None:
@@ -627,7 +625,7 @@ class Replication:
             for owner, clients in state.members.by_owner(channel).items():
                 if owner != self.me and client in clients:
                     older.setdefault(owner, []).append(clients[client])
-        found = [(owner, from_births(births)) for owner, births in sorted(older.items())]
+        found = [(owner, from_seqs(seqs)) for owner, seqs in sorted(older.items())]
         self._end(state, found, now)
 
     def _give_way(self, state: ScopeState, change: Change, now: float) -> None:
@@ -644,25 +642,25 @@ class Replication:
             rows += [(channel, client) for client in sorted(theirs & self.replacing)]
         clients_of = state.members.clients
         mine = [clients_of(self.me, channel).get(client, 0) for channel, client in rows]
-        if births := from_births(filter(None, mine)):
-            self._end(state, [(self.me, births)], now)
+        if seqs := from_seqs(filter(None, mine)):
+            self._end(state, [(self.me, seqs)], now)
 
     def delete_channel(self, event: ev.DeleteChannel, now: float) -> int:
         """Every observed membership and declaration of the channel ends."""
         state = self.scopes[event.scope]
-        births = state.observed(event.channel) if event.births is None else event.births
-        return self._end(state, births, now)
+        seqs = state.observed(event.channel) if event.seqs is None else event.seqs
+        return self._end(state, seqs, now)
 
     def _end(
         self,
         state: ScopeState,
-        births: Sequence[tuple[NodeId, Ranges]],
+        seqs: Sequence[tuple[NodeId, Ranges]],
         now: float,
         *,
         by_client: bool = False,
     ) -> int:
         ended = 0
-        for owner, some in births:
+        for owner, some in seqs:
             change, removed = state.members.remove(owner, some)
             state.wrote(owner, removed, removed=True)
             self._written(state, change, removed, now, by_client=by_client)
@@ -673,13 +671,13 @@ class Replication:
         self,
         state: ScopeState,
         change: Change,
-        births: tuple[int, ...],
+        seqs: tuple[int, ...],
         now: float,
         *,
         by_client: bool = False,
     ) -> None:
         self._apply(state, change, by_client=by_client)
-        state.gossip.push(change.owner, births)
+        state.gossip.push(change.owner, seqs)
         if now >= state.flush_at:
             self.flush(state, now)
 

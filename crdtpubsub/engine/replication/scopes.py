@@ -8,7 +8,7 @@ from typing import Final
 
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.intervals import Ranges, difference, from_births
+from crdtpubsub.crdt.intervals import Ranges, difference, from_seqs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Roll
 from crdtpubsub.crdt.token import Writes
@@ -103,18 +103,18 @@ class ScopeState:
         self.settle()
         if self.ledger.full:
             return None
-        return self.ledger.token(self.members.me, self.members.next_birth)
+        return self.ledger.token(self.members.me, self.members.next_seq)
 
     def top(self, owner: NodeId) -> int:
         """`Writes.top` for one membership of that owner: which others a peer must know, too."""
         del owner
         return 1
 
-    def wrote(self, owner: NodeId, births: Ranges, *, removed: bool = False) -> None:
+    def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool = False) -> None:
         """I have joined, updated or removed these; a token shall say so."""
-        if births:
-            version = 0 if removed else self.members.live(owner, births)[1].get(births[0], 0)
-            self.ledger.wrote(owner, births, removed=removed, version=version)
+        if seqs:
+            version = 0 if removed else self.members.live(owner, seqs)[1].get(seqs[0], 0)
+            self.ledger.wrote(owner, seqs, removed=removed, version=version)
 
     def settle(self) -> None:
         """Joins and leaves in a row are noted as one. Twice does no harm.
@@ -123,13 +123,13 @@ class ScopeState:
         """
         me = self.members.me
         if self.fresh:
-            ranges: Ranges = (self.fresh, self.members.next_birth)
+            ranges: Ranges = (self.fresh, self.members.next_seq)
             if ranges[0] < ranges[1]:
                 self.gossip.push(me, ranges)
                 self.ledger.wrote(me, ranges, removed=False, version=0)
             self.fresh = 0
         if self.ended:
-            ranges = from_births(self.ended)
+            ranges = from_seqs(self.ended)
             self.gossip.push(me, ranges)
             self.ledger.wrote(me, ranges, removed=True, version=0)
             self.ended = []
@@ -145,7 +145,7 @@ class ScopeState:
     def observed(self, channel: str) -> list[tuple[NodeId, Ranges]]:
         """The births of a channel by owner, of down ones too, sorted."""
         return [
-            (owner, from_births(clients.values()))
+            (owner, from_seqs(clients.values()))
             for owner, clients in sorted(self.members.by_owner(channel).items())
         ]
 

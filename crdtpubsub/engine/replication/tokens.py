@@ -75,13 +75,13 @@ class SeenTokens:
         """One membership, as it is now; nothing, if there is none."""
         state = self._replication.scopes[scope]
         members = state.members
-        birth = members.clients(owner, channel).get(client)
-        if birth is None:
+        seq = members.clients(owner, channel).get(client)
+        if seq is None:
             return Token(scope, ())
         top = state.top(owner)
-        version = members.extra(owner, birth)[0]  # noqa: S610  (no Django)
-        updates = ((birth, version),) if version else ()
-        return Token(scope, (Writes(owner, top, (birth, birth + 1), EMPTY, updates),))
+        version = members.extra(owner, seq)[0]  # noqa: S610  (no Django)
+        updates = ((seq, version),) if version else ()
+        return Token(scope, (Writes(owner, top, (seq, seq + 1), EMPTY, updates),))
 
     def seen(self, token: Token) -> bool:
         """Whether this node has seen it."""
@@ -95,7 +95,7 @@ class SeenTokens:
     def deltas(self, token: Token) -> tuple[Delta, ...]:
         """What this node knows of all that is named there."""
         members = self._replication.scopes[token.scope].members
-        deltas = [members.delta(part.owner, part.births) for part in token.writes]
+        deltas = [members.delta(part.owner, part.seqs) for part in token.writes]
         return tuple([delta for delta in deltas if delta.ranges])
 
     # ---------------------------------------------------------------- asking

@@ -207,14 +207,14 @@ class Followers:
         """Somebody follows a channel: tell it what it lacks."""
         channel, members, row = asked.channel, self._members, asked.row
         if channel not in self._until:
-            self._told[channel] = members.next_birth
+            self._told[channel] = members.next_seq
         self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
         held = members.hold(members.me)
         first = row.ranges[1] if len(row.ranges) == 2 and row.ranges[0] == 1 else 1
-        if first > members.next_birth or tally_of(held, channel, first) != (row.count, row.sum):
+        if first > members.next_seq or tally_of(held, channel, first) != (row.count, row.sum):
             first = 1  # something that it knows is not so
         self._lists = deque([one for one in self._lists if one[:2] != (sender, channel)])
-        parts = parts_of(held, channel, first, members.next_birth, self._part)
+        parts = parts_of(held, channel, first, members.next_seq, self._part)
         self._lists.appendleft((sender, channel, parts))
         self.work()
 
@@ -223,9 +223,9 @@ class Followers:
         members, self._lists = self._members, deque()
         held = members.hold(members.me)
         for channel, followers in self._until.items():
-            self._told[channel] = members.next_birth
+            self._told[channel] = members.next_seq
             for node_id in followers:
-                parts = parts_of(held, channel, 1, members.next_birth, self._part)
+                parts = parts_of(held, channel, 1, members.next_seq, self._part)
                 self._lists.append((node_id, channel, parts))
 
     @property
@@ -243,7 +243,7 @@ class Followers:
 
     def tell(self, touched: Container[str], changed: Ranges, now: float) -> None:
         """Members in these channels came and went, by these births: tell who follows them."""
-        beyond, news = self._members.next_birth, None
+        beyond, news = self._members.next_seq, None
         for channel in [channel for channel in self._until if channel in touched]:
             followers = self._until[channel]
             for node_id in [node_id for node_id, until in followers.items() if now >= until]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from crdtpubsub.crdt.followed import Followed
-from crdtpubsub.crdt.intervals import from_births
+from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.engine.sharding.follows import Followers, Follows
@@ -63,7 +63,7 @@ class SharedPatterns:
     def tell(self, now: float) -> None:
         """Tell the others what changed."""
         if self._changed:
-            changed, self._changed = from_births(self._changed), []
+            changed, self._changed = from_seqs(self._changed), []
             self._followers.tell((self._scope,), changed, now)
 
     def take_follow(self, asked: Follow, sender: NodeId, now: float) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_births, union
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, union
 from crdtpubsub.crdt.marks import PATTERNS, OwnMarks, mark_of
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Agreed, Cause, Changed
@@ -127,7 +127,7 @@ class ShardedState(ScopeState):
         self.interests = Interests(config.owner_members_max, self._routes.marks_changed)
         self._routes.interests = self.interests
         self.gossip = _FullNodes(self, cluster, rng, self._heard_from)
-        self.marks = OwnMarks(members.next_birth)
+        self.marks = OwnMarks(members.next_seq)
         self._marking = False  # they are being changed
         self._said = self.marks.version  # all linked peers were told the marks up to here
         self._say_at = self._now = float("-inf")
@@ -276,7 +276,7 @@ class ShardedState(ScopeState):
         """Have the marks say where there are members."""
         self._now = now
         touched, marks = self._routes.touched, self.marks
-        if ended := from_births(self._routes.ended):
+        if ended := from_seqs(self._routes.ended):
             self._routes.ended.clear()
             self.gossip.push(self.members.me, ended)  # who asked for it told this node alone
         if self._followers and touched:
@@ -326,9 +326,9 @@ class ShardedState(ScopeState):
         know. If no client has joined since the last version, a number is passed over.
         """
         members, version = self.members, self.marks.version + 1
-        if version > members.next_birth:
+        if version > members.next_seq:
             self.gossip.push(members.me, members.skip(version))
-        return members.next_birth
+        return members.next_seq
 
     def _marks_since(self, version: int) -> Marks:
         since, present, absent = self.marks.since(version)
@@ -547,8 +547,8 @@ class ShardedState(ScopeState):
     def _raised(self) -> int:
         """Return the version of the marks; it is above all joins of this node."""
         self.update(self._now)
-        if self.marks.version < self.members.next_birth:
-            self.marks.rise(self.members.next_birth)
+        if self.marks.version < self.members.next_seq:
+            self.marks.rise(self.members.next_seq)
         return self.marks.version
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:

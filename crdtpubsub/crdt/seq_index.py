@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from crdtpubsub.crdt.intervals import Ranges, pairs
 
-__all__ = ["PAGE_BIRTHS", "Births", "mix", "mix_run"]
+__all__ = ["PAGE_SEQS", "SeqIndex", "mix", "mix_run"]
 
-PAGE_BIRTHS: Final = 256
+PAGE_SEQS: Final = 256
 _SHIFT: Final = 8
-_LOW: Final = PAGE_BIRTHS - 1
+_LOW: Final = PAGE_SEQS - 1
 _CROWDED: Final = 24  # a dict of tuples this long weighs about as much as a full list
 _SPARSE: Final = 12  # hysteresis: a page at the edge does not change shape at each turn
 _MASK: Final = (1 << 64) - 1
@@ -33,30 +33,30 @@ Versions = Mapping[int, tuple[int, str, bytes]]
 _ZERO: Final = (0, "", b"")
 
 
-def mix(birth: int, version: int) -> int:
+def mix(seq: int, version: int) -> int:
     """A 64-bit hash of one live birth at one version, to be *added* into a sum.
 
     The finaliser of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014). It must not be linear:
     with a linear mix {1, 4} and {2, 3} would have one sum.
     """
-    z = (birth * 0x9E3779B97F4A7C15 + version * 0xD1B54A32D192ED03) & _MASK
+    z = (seq * 0x9E3779B97F4A7C15 + version * 0xD1B54A32D192ED03) & _MASK
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & _MASK
     return z ^ (z >> 31)
 
 
 _LANE_BITS: Final = 128
-_ONES: Final = sum([1 << _LANE_BITS * n for n in range(PAGE_BIRTHS)])
-_RAMP: Final = sum([n << _LANE_BITS * n for n in range(PAGE_BIRTHS)])
+_ONES: Final = sum([1 << _LANE_BITS * n for n in range(PAGE_SEQS)])
+_RAMP: Final = sum([n << _LANE_BITS * n for n in range(PAGE_SEQS)])
 
 
-def mix_run(first: int, births: int) -> int:
-    """The sum of `mix(birth, 0)` over that many births from `first` on, at most a page of them.
+def mix_run(first: int, seqs: int) -> int:
+    """The sum of `mix(seq, 0)` over that many births from `first` on, at most a page of them.
 
     Side by side in one long int, each in the lower half of a lane of 128 bits: what a product or a
     shift leaves in the upper half is masked. Four times as fast as one by one.
     """
-    whole = (1 << _LANE_BITS * births) - 1
+    whole = (1 << _LANE_BITS * seqs) - 1
     ones = _ONES & whole
     low = ones * _MASK
     z = (ones * first + (_RAMP & whole)) * 0x9E3779B97F4A7C15 & low
@@ -92,7 +92,7 @@ class _Page:
         if self.sparse is None:
             crowded = self._crowd()
             crowded[2 * low], crowded[2 * low + 1] = key
-            if self.count == PAGE_BIRTHS:
+            if self.count == PAGE_SEQS:
                 self.crowded = tuple(crowded)
             return
         self.sparse[low] = key
@@ -108,25 +108,25 @@ class _Page:
         crowded[2 * low] = crowded[2 * low + 1] = None
         if self.count < _SPARSE:
             sparse: dict[int, Key] = {}
-            for at in range(PAGE_BIRTHS):
+            for at in range(PAGE_SEQS):
                 if (channel := crowded[2 * at]) is not None:
                     sparse[at] = (channel, crowded[2 * at + 1] or "")
             self.sparse, self.crowded = sparse, None
 
     def put_run(self, lo: int, run: list[str | None]) -> int:
         """Fill the free places from `lo` on with channel, client, channel ...; how many births."""
-        births = len(run) // 2 - run[0::2].count(None)
-        if self.sparse is not None and self.count + births <= _CROWDED:
+        seqs = len(run) // 2 - run[0::2].count(None)
+        if self.sparse is not None and self.count + seqs <= _CROWDED:
             for at, (channel, client) in enumerate(zip(run[0::2], run[1::2], strict=True), lo):
                 if channel is not None:
                     self.sparse[at] = (channel, client or "")
         else:
             crowded = self._crowd()
             crowded[2 * lo : 2 * lo + len(run)] = run
-            if self.count + births == PAGE_BIRTHS:
+            if self.count + seqs == PAGE_SEQS:
                 self.crowded = tuple(crowded)
-        self.count += births
-        return births
+        self.count += seqs
+        return seqs
 
     def rows(self, lo: int, hi: int) -> tuple[Sequence[int], Sequence[str | None], Sequence[str]]:
         """From `lo` to `hi`, rising: places, their channels (None: nothing there), clients."""
@@ -142,7 +142,7 @@ class _Page:
         """The list of a crowded page, to be changed."""
         if self.crowded is None:
             assert self.sparse is not None
-            crowded: list[str | None] = [None] * (2 * PAGE_BIRTHS)
+            crowded: list[str | None] = [None] * (2 * PAGE_SEQS)
             for at, (channel, client) in self.sparse.items():
                 crowded[2 * at], crowded[2 * at + 1] = channel, client
             self.sparse, self.crowded = None, crowded
@@ -150,7 +150,7 @@ class _Page:
             self.crowded = list(self.crowded)
         return self.crowded
 
-    def births(self, base: int, lo: int, hi: int) -> list[int]:
+    def seqs(self, base: int, lo: int, hi: int) -> list[int]:
         """What is here from `lo` to `hi`, rising, each as `base` + its place."""
         if self.crowded is not None:
             crowded = self.crowded
@@ -159,7 +159,7 @@ class _Page:
         return sorted([base + low for low in self.sparse if lo <= low < hi])
 
 
-class Births:
+class SeqIndex:
     """The live births of one owner."""
 
     __slots__ = ("_count", "_pages", "sum")
@@ -167,29 +167,29 @@ class Births:
     def __init__(self) -> None:
         self._pages: dict[int, _Page] = {}
         self._count = 0
-        self.sum = 0  # of `mix(birth, version)` over everything live, modulo 2**64
+        self.sum = 0  # of `mix(seq, version)` over everything live, modulo 2**64
 
     def __len__(self) -> int:
         return self._count
 
-    def get(self, birth: int) -> Key | None:
-        """Whose membership `birth` is, or None if it is not live."""
-        page = self._pages.get(birth >> _SHIFT)
-        return None if page is None else page.get(birth & _LOW)
+    def get(self, seq: int) -> Key | None:
+        """Whose membership `seq` is, or None if it is not live."""
+        page = self._pages.get(seq >> _SHIFT)
+        return None if page is None else page.get(seq & _LOW)
 
     def some(self, share: float) -> int:
         """A birth of the page at that share (below 1) of all pages; 0 if nothing is live."""
         pages = list(self._pages)
         return (pages[int(share * len(pages))] << _SHIFT) + 1 if pages else 0
 
-    def put(self, birth: int, key: Key, version: int) -> None:
+    def put(self, seq: int, key: Key, version: int) -> None:
         """Note a live birth, which must not be live yet."""
-        number = birth >> _SHIFT
+        number = seq >> _SHIFT
         page = self._pages.get(number)
         if page is None:
             page = self._pages[number] = _Page()
-        page.put(birth & _LOW, key)
-        mixed = mix(birth, version)
+        page.put(seq & _LOW, key)
+        mixed = mix(seq, version)
         page.sum = (page.sum + mixed) & _MASK
         self.sum = (self.sum + mixed) & _MASK
         self._count += 1
@@ -199,23 +199,23 @@ class Births:
 
         None twice stands for a birth that is not live. `versions` names those not at 0.
         """
-        for at in range(first & ~_LOW, first + len(run) // 2, PAGE_BIRTHS):
+        for at in range(first & ~_LOW, first + len(run) // 2, PAGE_SEQS):
             lo = max(first, at)
-            part = run[2 * (lo - first) : 2 * (at + PAGE_BIRTHS - first)]
+            part = run[2 * (lo - first) : 2 * (at + PAGE_SEQS - first)]
             page = self._pages.get(at >> _SHIFT) or _Page()
-            births = page.put_run(lo & _LOW, part)
+            seqs = page.put_run(lo & _LOW, part)
             live = compress(count(lo), part[0::2])  # a channel has a name: it is not ''
             if versions:
                 mixed = sum([mix(x, versions.get(x, _ZERO)[0]) for x in live])
-            elif 2 * births == len(part):
-                mixed = mix_run(lo, births)
+            elif 2 * seqs == len(part):
+                mixed = mix_run(lo, seqs)
             else:
                 mixed = sum(map(mix, live, repeat(0)))
-            if births:
+            if seqs:
                 self._pages[at >> _SHIFT] = page
                 page.sum = (page.sum + mixed) & _MASK
                 self.sum = (self.sum + mixed) & _MASK
-                self._count += births
+                self._count += seqs
 
     def entries(self, ranges: Ranges) -> dict[str, dict[str, int]]:
         """Channel -> client -> birth of what is live inside `ranges`, rising."""
@@ -226,10 +226,10 @@ class Births:
         for number, lo, hi in self._touched(ranges):
             places, channels, clients = self._pages[number].rows(lo, hi)
             base = number << _SHIFT
-            births = range(base + lo, base + hi) if len(places) == hi - lo else None
+            seqs = range(base + lo, base + hi) if len(places) == hi - lo else None
             channel = channels[0] if channels else None
-            if births and channel is not None and channels.count(channel) == len(births):
-                found.setdefault(channel, {}).update(zip(clients, births, strict=True))
+            if seqs and channel is not None and channels.count(channel) == len(seqs):
+                found.setdefault(channel, {}).update(zip(clients, seqs, strict=True))
                 continue
             before, into = None, dict[str, int]()
             for low, channel, client in zip(places, channels, clients, strict=True):
@@ -240,22 +240,22 @@ class Births:
                 into[client] = base + low
         return found
 
-    def remove(self, birth: int, version: int) -> None:
+    def remove(self, seq: int, version: int) -> None:
         """Forget a live birth, which has `version`."""
-        number = birth >> _SHIFT
+        number = seq >> _SHIFT
         page = self._pages[number]
-        page.remove(birth & _LOW)
-        mixed = mix(birth, version)
+        page.remove(seq & _LOW)
+        mixed = mix(seq, version)
         page.sum = (page.sum - mixed) & _MASK
         self.sum = (self.sum - mixed) & _MASK
         self._count -= 1
         if not page.count:
             del self._pages[number]
 
-    def reversion(self, birth: int, old: int, new: int) -> None:
+    def reversion(self, seq: int, old: int, new: int) -> None:
         """Move a live birth from version `old` to `new`."""
-        moved = mix(birth, new) - mix(birth, old)
-        page = self._pages[birth >> _SHIFT]
+        moved = mix(seq, new) - mix(seq, old)
+        page = self._pages[seq >> _SHIFT]
         page.sum = (page.sum + moved) & _MASK
         self.sum = (self.sum + moved) & _MASK
 
@@ -264,7 +264,7 @@ class Births:
         if len(ranges) == 2 and ranges[1] - ranges[0] == 1:  # a join, a removal
             return iter(ranges[:1] if self.get(ranges[0]) else ())
         return chain.from_iterable(
-            self._pages[number].births(number << _SHIFT, lo, hi)
+            self._pages[number].seqs(number << _SHIFT, lo, hi)
             for number, lo, hi in self._touched(ranges)
         )
 
@@ -282,9 +282,9 @@ class Births:
                 edges += (lo, hi)
         for number, lo, hi in self._touched(tuple(edges)):
             base = number << _SHIFT
-            for birth in self._pages[number].births(base, lo, hi):
-                extra = versions.get(birth)
-                total += mix(birth, extra[0] if extra else 0)
+            for seq in self._pages[number].seqs(base, lo, hi):
+                extra = versions.get(seq)
+                total += mix(seq, extra[0] if extra else 0)
         return total & _MASK
 
     def _whole(self, first: int, beyond: int) -> Iterator[_Page]:
@@ -305,4 +305,4 @@ class Births:
             for number in numbers:
                 if number in self._pages:
                     base = number << _SHIFT
-                    yield number, max(lo - base, 0), min(hi - base, PAGE_BIRTHS)
+                    yield number, max(lo - base, 0), min(hi - base, PAGE_SEQS)
