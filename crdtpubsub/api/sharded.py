@@ -78,8 +78,8 @@ class ShardedViews(Views):
         runtime.check()
         check_channel(channel)
         with runtime.core.lock:
-            roll = runtime.core.engine.set_of(self._scope).roll(runtime.id, channel)
-        return tuple(self._found([(runtime.id, False, roll)]))
+            listing = runtime.core.engine.set_of(self._scope).listing(runtime.id, channel)
+        return tuple(self._found([(runtime.id, False, listing)]))
 
 
 class ShardedScope(Scope):

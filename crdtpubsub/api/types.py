@@ -13,7 +13,7 @@ from typing import Any, Final, Self, TypeVar
 from crdtpubsub.api.validation import check_prefix
 from crdtpubsub.codec import Codec
 from crdtpubsub.crdt.delta import UNLISTED
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, check_channel, is_name, is_node_id
 from crdtpubsub.runtime import Runtime
@@ -222,9 +222,9 @@ class Views:
                 return self._mended(channel, roster, roster.members)
             if engine.count(self._scope, channel) <= _BUILT_UNDER_LOCK:
                 return self._renewed(channel, roster, self._build(channel))
-            rolls = self._rolls(channel, engine.listed)
+            listings = self._listings(channel, engine.listed)
         # Many: their tables are copied, which takes C no time, and the rest is made of the copies.
-        found = self._found(rolls)
+        found = self._found(listings)
         with runtime.core.lock:
             kept = self._rosters.member_caches.get(channel)
             if kept is not roster:
@@ -232,14 +232,14 @@ class Views:
             # Another thread may have been first: who is touched since differs from its list.
             return self._mended(channel, kept, found if kept.members is None else kept.members)
 
-    def _rolls(
+    def _listings(
         self, channel: str, shown: Callable[[NodeId], bool] | None
-    ) -> list[tuple[NodeId, bool, Roll]]:
+    ) -> list[tuple[NodeId, bool, Listing]]:
         """Owner, whether it is down, and its members; of those `shown`, or of all."""
         engine = self._runtime.core.engine
         members = engine.set_of(self._scope)
         owners = sorted(filter(shown, members.by_owner(channel)))
-        return [(who, not engine.listed(who), members.roll(who, channel)) for who in owners]
+        return [(who, not engine.listed(who), members.listing(who, channel)) for who in owners]
 
     def _mended(
         self, channel: str, roster: CachedMembers[Member], found: Sequence[Member]
@@ -275,8 +275,8 @@ class Views:
         self._runtime.check()
         check_channel(channel)
         with self._runtime.core.lock:
-            rolls = self._rolls(channel, None)
-        return tuple(self._found(rolls))
+            listings = self._listings(channel, None)
+        return tuple(self._found(listings))
 
     def _build(self, channel: str) -> tuple[Member, ...]:
         engine = self._runtime.core.engine
@@ -288,12 +288,12 @@ class Views:
             found.append(member(channel, client, owner, meta, False, group, seq, version))
         return tuple(found)
 
-    def _found(self, rolls: Iterable[tuple[NodeId, bool, Roll]]) -> list[Member]:
+    def _found(self, listings: Iterable[tuple[NodeId, bool, Listing]]) -> list[Member]:
         member = self._member
         return [
             member(channel, client, owner, meta, down, group, seq, version)
-            for owner, down, roll in rolls
-            for channel, client, seq, (version, group, meta) in roll
+            for owner, down, listing in listings
+            for channel, client, seq, (version, group, meta) in listing
             if meta not in UNLISTED
         ]
 

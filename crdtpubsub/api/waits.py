@@ -102,8 +102,8 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
     """
     began_at = monotonic()
     me = runtime.id
-    for scope, roll in runtime.begin_drain():
-        rows = ((me, channel, client) for channel, client, _, _ in roll)
+    for scope, listing in runtime.begin_drain():
+        rows = ((me, channel, client) for channel, client, _, _ in listing)
         while batch_size := list(islice(rows, runtime.config.slice_births)):
             with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
                 runtime.write(ev.LeaveMany(scope, batch_size, by_client=True))

@@ -13,7 +13,7 @@ from crdtpubsub.api.types import Member, member_maker
 from crdtpubsub.api.waits import next_of
 from crdtpubsub.concurrency.waits import pause
 from crdtpubsub.crdt.delta import UNLISTED, MemberRow
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine.effects import Cause, Changed
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import NodeId
@@ -143,10 +143,10 @@ class WatchReader:
             self._changes.extend(self.feed.take())
         return self._begin() if self._changes else None
 
-    def _snapshot(self, rolls: list[tuple[NodeId, Roll]]) -> Generator[None, None, Snapshot]:
+    def _snapshot(self, listings: list[tuple[NodeId, Listing]]) -> Generator[None, None, Snapshot]:
         members: list[Member] = []
-        for owner, roll in rolls:
-            yield from self._members(owner, roll, members)
+        for owner, listing in listings:
+            yield from self._members(owner, listing, members)
         return Snapshot(tuple(members))
 
     def _change(self, change: Changed) -> Generator[None, None, Change | None]:
@@ -205,7 +205,7 @@ class WatchReader:
         down: bool = False,
     ) -> Generator[None, None, None]:
         feed, member = self.feed, self._member
-        if isinstance(rows, Roll) and feed.channel is not None:
+        if isinstance(rows, Listing) and feed.channel is not None:
             rows = rows.of(feed.channel)
         for number, (channel, client, seq, (version, group, meta)) in enumerate(rows, 1):
             if feed.wants(channel) and meta not in UNLISTED:

@@ -14,7 +14,7 @@ from crdtpubsub.crdt.admission import admissible
 from crdtpubsub.crdt.delta import PLAIN, Change, Delta, Extra
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, contains, top, union
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.crdt.owner import NO_CLIENTS, Owner, Roll
+from crdtpubsub.crdt.owner import NO_CLIENTS, Listing, Owner
 from crdtpubsub.names import NodeId
 
 __all__ = ["Followed", "ShardedMembers", "narrowed", "parts_of", "tally_of"]
@@ -229,11 +229,11 @@ class ShardedMembers(MemberSet):
             return super().extra(owner, seq)  # noqa: S610  (no Django)
         return self.followed.extra(owner, seq)  # noqa: S610
 
-    def roll(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Roll:
-        """As `MemberSet.roll`."""
+    def listing(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Listing:
+        """As `MemberSet.listing`."""
         if owner in self._owners:
-            return super().roll(owner, channel, prefix)
-        return self.followed.roll(owner, channel, prefix)
+            return super().listing(owner, channel, prefix)
+        return self.followed.listing(owner, channel, prefix)
 
     def check(self) -> None:
         """As `MemberSet.check`."""

@@ -24,7 +24,7 @@ from crdtpubsub.crdt.intervals import (
     top,
     union,
 )
-from crdtpubsub.crdt.owner import NO_CLIENTS, NO_GROUPS, Clients, Owner, Roll
+from crdtpubsub.crdt.owner import NO_CLIENTS, NO_GROUPS, Clients, Listing, Owner
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
@@ -206,10 +206,10 @@ class MemberSet:
         held = self._owners.get(owner)
         return PLAIN if held is None else held.extras.get(seq, PLAIN)
 
-    def roll(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Roll:
+    def listing(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Listing:
         """Every membership of `owner`, or of one channel or a prefix; declarations left out."""
         held = self._owners.get(owner)
-        return Roll({}, {}) if held is None else held.roll(channel, prefix)
+        return Listing({}, {}) if held is None else held.listing(channel, prefix)
 
     # ---------------------------------------------------------------- telling others
 

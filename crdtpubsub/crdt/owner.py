@@ -14,7 +14,7 @@ from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
 
-__all__ = ["NO_CLIENTS", "NO_GROUPS", "Clients", "Groups", "Owner", "Roll"]
+__all__ = ["NO_CLIENTS", "NO_GROUPS", "Clients", "Groups", "Listing", "Owner"]
 
 Clients = dict[str, int]
 """client id -> birth. A dict of str and int is invisible to the garbage collector."""
@@ -29,7 +29,7 @@ NO_GROUPS: Final[Groups] = {}
 """The same."""
 
 
-class Roll:
+class Listing:
     """Every live membership of one owner at a moment, or those in some channels.
 
     Made under the lock by copying tables at the speed of C (50,000 of them in a millisecond or
@@ -61,10 +61,10 @@ class Roll:
         """The tables themselves."""
         return self._channels
 
-    def of(self, channel: str) -> Roll:
+    def of(self, channel: str) -> Listing:
         """The same for one channel. O(1)."""
         clients = self._channels.get(channel)
-        return Roll({} if clients is None else {channel: clients}, self._extras)
+        return Listing({} if clients is None else {channel: clients}, self._extras)
 
 
 class Owner:
@@ -133,15 +133,15 @@ class Owner:
                 self._group(*key, extra[1])
                 self._mark(*key, extra[2])
 
-    def roll(self, channel: str | None = None, prefix: str = "") -> Roll:
+    def listing(self, channel: str | None = None, prefix: str = "") -> Listing:
         """Its memberships at this moment: all, or those of one channel or of a prefix."""
         if channel is not None:
             clients = self.channels.get(channel, NO_CLIENTS).copy()
             few = {b: self.extras[b] for b in self.extras.keys() & clients.values()}
-            return Roll({channel: clients} if clients else {}, few)
+            return Listing({channel: clients} if clients else {}, few)
         held = self.channels.items()
         channels = {name: c.copy() for name, c in held if name.startswith(prefix)}
-        return Roll(channels, self.extras.copy())
+        return Listing(channels, self.extras.copy())
 
     def delta(self, ranges: Ranges) -> Delta:
         """What is known here about those of `ranges` that were seen."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 
 from crdtpubsub.crdt.delta import MemberRow
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
@@ -175,8 +175,8 @@ class Changed:
 
     scope: str
     owner: NodeId
-    joined: tuple[MemberRow, ...] | Roll
-    left: tuple[MemberRow, ...] | Roll
+    joined: tuple[MemberRow, ...] | Listing
+    left: tuple[MemberRow, ...] | Listing
     updated: tuple[MemberRow, ...]
     cause: Cause
     whole: bool = False  # all of that owner at once; nobody is named while nobody watches

@@ -15,7 +15,7 @@ from crdtpubsub import fast
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.effects import DeliverRun, Effect, Gap, Replied
 from crdtpubsub.engine.membership.introduction import Introduction
@@ -521,14 +521,14 @@ class Engine:
         """The set itself. KeyError if the scope is not open."""
         return self._replication.scopes[scope].members
 
-    def depart(self) -> list[tuple[str, Roll]]:
+    def depart(self) -> list[tuple[str, Listing]]:
         """Return the memberships of this node by scope, which the driver ends now.
 
         Messages that are on their way to these clients are still delivered.
         """
         states = [self._replication.scopes[scope] for scope in self.scopes()]
         for state in states:
-            state.departed = state.departed or state.members.roll(self.me)
+            state.departed = state.departed or state.members.listing(self.me)
         return [(state.scope, state.departed) for state in states if state.departed is not None]
 
     def scopes(self) -> tuple[str, ...]:

@@ -40,7 +40,7 @@ def exits_due(
                 clients = entries.get(event.channel, {})
             due = [(event.channel, client) for client in clients]
         case ev.CloseScope() if event.scope in engine.scopes():
-            due = [row[:2] for row in engine.set_of(event.scope).roll(engine.me)]
+            due = [row[:2] for row in engine.set_of(event.scope).listing(engine.me)]
         case _:
             return ()
     members, told = engine.set_of(event.scope), Counter[str]()

@@ -20,7 +20,7 @@ from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
@@ -158,7 +158,7 @@ class Runtime:
         elif not self._forked:
             self._thread.join()
 
-    def begin_drain(self) -> list[tuple[str, Roll]]:
+    def begin_drain(self) -> list[tuple[str, Listing]]:
         """Refuse what is new from now on; memberships to end, by scope."""
         self.check()
         with self.core.lock:

@@ -8,7 +8,7 @@ from typing import Final, Self
 from weakref import ref
 
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine.effects import Changed
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
@@ -162,11 +162,11 @@ class Watchers:
         """Name the members of these in every change, though nobody watches."""
         self._read = channels
 
-    def begin(self, feed: WatchFeed) -> list[tuple[NodeId, Roll]]:
+    def begin(self, feed: WatchFeed) -> list[tuple[NodeId, Listing]]:
         """Feed it from now on; return the members that it begins with, by owner."""
         members, listed = self._engine.set_of(feed.scope), self._engine.listed
-        rolls = [
-            (owner, members.roll(owner, feed.channel, feed.prefix))
+        listings = [
+            (owner, members.listing(owner, feed.channel, feed.prefix))
             for owner in sorted(members.owners())
             if listed(owner)
         ]
@@ -177,7 +177,7 @@ class Watchers:
             table.setdefault(key, {})[known] = known
             feed.fed = True
             self._watching(True)
-        return rolls
+        return listings
 
     def end(self, feed: WatchFeed) -> None:
         """NoticeFeed it no more."""
@@ -227,7 +227,7 @@ class Watchers:
         if channels is None:
             channels = set()
             for rows in (change.joined, change.left):
-                if isinstance(rows, Roll):
+                if isinstance(rows, Listing):
                     channels.update(rows.channels)
         if len(channels) <= len(self._of_channel):
             for channel in channels:

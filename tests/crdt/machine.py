@@ -118,7 +118,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """By a client's own handle: the short way, which must come to the same as a removal."""
         real = self.real[at]
         expected = real.clients(at, channel).get(client, 0)
-        rows = [row for row in real.roll(at, channel) if row[1] == client]
+        rows = [row for row in real.listing(at, channel) if row[1] == client]
         seq = real.end(channel, client)
         assert seq == expected, "who leaves ends his own birth"
         seqs = {seq} if seq else set[int]()
@@ -301,7 +301,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             shown = {
                 (owner, channel, client): (seq, extra)
                 for owner in real.owners()
-                for channel, client, seq, extra in real.roll(owner)
+                for channel, client, seq, extra in real.listing(owner)
             }
             assert self.watched[at] == shown
             assert all(client != DECLARATION for _, _, client in shown)

@@ -132,7 +132,7 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
             _, ranges = at.join(draw(channels), client, group=draw(groups), meta=draw(metas))
             sent.append(at.delta(at.me, ranges))
         elif kind == "update":
-            rows = sorted(at.roll(at.me))
+            rows = sorted(at.listing(at.me))
             if rows:
                 channel, client, _, _ = draw(st.sampled_from(rows))
                 _, ranges = at.join(channel, client, meta=draw(metas))

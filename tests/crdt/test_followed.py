@@ -67,7 +67,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
     for channel in ("a", "b"):
         assert mine.clients(HER, channel) == hers.clients(HER, channel)
         assert tally_of(mine.followed.hold(HER), channel) == tally_of(held, channel)
-        assert mine.roll(HER, channel).channels == hers.roll(HER, channel).channels
+        assert mine.listing(HER, channel).channels == hers.listing(HER, channel).channels
         for seq in hers.clients(HER, channel).values():
             assert mine.extra(HER, seq) == hers.extra(HER, seq)
         assert top(mine.followed.known(channel, HER)) == hers.next_seq

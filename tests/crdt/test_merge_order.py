@@ -93,7 +93,7 @@ def test_channel_added_deleted_and_added_in_every_order() -> None:
     one, *others = _every_order([first, delete, second, third])
     assert members(one, "x") == {(A, DECLARATION), (B, DECLARATION)}
     assert all(canonical(other) == canonical(one) for other in others)
-    assert not list(one.roll(A))
+    assert not list(one.listing(A))
 
 
 def test_old_removal_keeps_a_new_membership() -> None:

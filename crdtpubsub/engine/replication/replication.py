@@ -194,10 +194,10 @@ class Replication:
         if (state := self.scopes.get(scope)) is None:
             return 0
         state.router.clear()  # who keeps a route of it sees that it ended
-        rows, closed = state.members.roll(self.me), Cause.SCOPE_CLOSED
+        rows, closed = state.members.listing(self.me), Cause.SCOPE_CLOSED
         said: list[Exited | Changed] = [Exited(scope, row[0], row[1], closed) for row in rows]
         for owner in sorted(filter(self.cluster.listed, state.members.owners())):
-            left = state.members.roll(owner)  # of others: watchers see them no more
+            left = state.members.listing(owner)  # of others: watchers see them no more
             said.append(Changed(scope, owner, (), left, (), closed, whole=True))
         self._next_seqs[scope] = state.members.next_seq
         if isinstance(state, ShardedState):
@@ -447,7 +447,7 @@ class Replication:
             state.router.clear()
             if was_up:
                 state.gossip.lost(peer.node)
-            rows = state.members.roll(peer.node) if self.whole_told else ()
+            rows = state.members.listing(peer.node) if self.whole_told else ()
             joined, left = ((), rows) if was_up else (rows, ())
             changed = Changed(state.scope, peer.node, joined, left, (), cause, whole=True)
             self.cluster.out.append(changed)
@@ -502,7 +502,7 @@ class Replication:
 
     def _purge(self, state: ScopeState, node_id: NodeId, cause: Cause, *, listed: bool) -> None:
         if listed and state.members.holds(node_id):
-            rows = state.members.roll(node_id)
+            rows = state.members.listing(node_id)
             self.cluster.out.append(Changed(state.scope, node_id, (), rows, (), cause, whole=True))
         state.gossip.forget(node_id)
         state.equal_stamp.pop(node_id, None)

@@ -10,7 +10,7 @@ from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, from_seqs
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.crdt.owner import Roll
+from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Deliver, DeliverRun
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -59,7 +59,7 @@ class ScopeState:
         self.fresh = 0
         self.ended: list[int] = []
         self.flush_at = float("-inf")
-        self.departed: Roll | None = None  # the members of this node when it began to drain
+        self.departed: Listing | None = None  # the members of this node when it began to drain
         self._is_large = False
         self._cluster = cluster
         self._skipped_at = float("-inf")  # when births that others claim were last passed over

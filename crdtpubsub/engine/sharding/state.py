@@ -228,13 +228,13 @@ class ShardedState(ScopeState):
         self._routes.clear()
         if was_up:
             self._hide(peer.node, cause)
-        elif rows := self.members.followed.roll(peer.node):
+        elif rows := self.members.followed.listing(peer.node):
             changed = Changed(self.scope, peer.node, rows, (), (), cause, whole=True)
             self._cluster.out.append(changed)
 
     def _hide(self, node_id: NodeId, cause: Cause) -> None:
         """Its members in followed channels are listed no longer."""
-        if rows := self.members.followed.roll(node_id):
+        if rows := self.members.followed.listing(node_id):
             self._cluster.out.append(Changed(self.scope, node_id, (), rows, (), cause, whole=True))
 
     def weigh(self) -> None:
