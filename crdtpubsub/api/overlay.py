@@ -423,14 +423,14 @@ class Overlay:
             check_flag("replace", replace)
         if max_age_s is not None:
             check_seconds("max_age_s", max_age_s)
-            core.spread.ages = True  # first: what is read from now on is looked at
+            core.fan_out.ages = True  # first: what is read from now on is looked at
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
         mailbox: Inbox
         if max_pending == 0:
             mailbox = ExitBox(self._scope, client_id)
         else:
             mailbox = queue = Mailbox(
-                self._scope, client_id, core.spread, max_pending, max_pending_bytes, overflow
+                self._scope, client_id, core.fan_out, max_pending, max_pending_bytes, overflow
             )
             if max_age_s is not None:
                 queue.max_age_s = max_age_s

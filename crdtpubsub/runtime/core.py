@@ -105,7 +105,7 @@ class Core:
         self.notes: deque[ef.PeerChanged | ef.Noted] = deque()
         self.reporter = Reporter(self.name, self.counters, lock)
         self.tallies = self.reporter.tallies
-        self.spread = FanOut(self, partial(self.tallies.add, notices.slow_consumer))
+        self.fan_out = FanOut(self, partial(self.tallies.add, notices.slow_consumer))
         self.watchers = Watchers(engine, self._watcher_behind)
         self.read(self.member_caches)
         engine.serve_readers(self._is_read)
@@ -199,7 +199,7 @@ class Core:
 
     def queue(self, message: Message, clients: tuple[str, ...]) -> None:
         """Queue one message for each of these clients of this node."""
-        self.spread.put(clients, message)
+        self.fan_out.put(clients, message)
 
     def flush(self, scope: str) -> None:
         """What I wrote before goes out before what I say."""
@@ -211,7 +211,7 @@ class Core:
         """That one has waited so long elsewhere, and may wait so long in all; 0: for ever."""
         message._grow(waited_ms, max_age_ms)  # noqa: SLF001  (users have messages, too)
         if max_age_ms:
-            self.spread.ages = True
+            self.fan_out.ages = True
 
     def tell(self, ticket: Ticket) -> None:
         """Wake who waits for it, once the lock is free."""
@@ -286,14 +286,14 @@ class Core:
     def snapshot(self, *, settle: bool = True) -> dict[str, int]:
         """Every counter there is. Under the lock; in the middle of another call do not `settle`."""
         if settle:
-            self.spread.settle()
+            self.fan_out.settle()
         publications, gossip = self.sender.dropped()
         counters = Counter(dict.fromkeys(COUNTED, 0))
         counters.update(self.engine.counters)
         counters.update(dict(self.counters))  # a copy: frames are counted without the lock
-        counters["mailbox_dropped"] = self.spread.dropped
-        counters["mailbox_bytes"] = self.spread.queued_bytes
-        counters["expired"] += self.spread.expired
+        counters["mailbox_dropped"] = self.fan_out.dropped
+        counters["mailbox_bytes"] = self.fan_out.queued_bytes
+        counters["expired"] += self.fan_out.expired
         counters.update({f"transport_{k}": v for k, v in self.transport.stats.items()})
         counters["dropped_publications"] += publications
         counters["dropped_gossip"] += gossip
@@ -362,7 +362,7 @@ class Core:
 
     def _recover(self) -> None:
         self.counters["recovered"] += 1
-        self.spread.forget()
+        self.fan_out.forget()
         self.engine.recover()
         self.perform()
         self._index()
@@ -445,7 +445,7 @@ class Core:
     def close_clients(self) -> None:
         """They take nothing more, and whoever reads them is woken."""
         with self.lock:
-            self.spread.settle()
+            self.fan_out.settle()
             for mailbox in self.mailboxes.values():
                 mailbox.closed = True
                 if mailbox.made:

@@ -56,7 +56,7 @@ def deliver_run(core: Core, effect: DeliverRun) -> None:
         run = Run.of([core.message(effect.channel, one, effect.sender, h) for one, h in said])
     if (age := effect.age) is not None:
         core.expires(run, age.max_ms, age.waited_ms)
-    core.spread.put_run(effect.clients, run)
+    core.fan_out.put_run(effect.clients, run)
 
 
 def offer(
@@ -68,7 +68,7 @@ def offer(
     counts as if it had it; else no receipt of a channel with such members would be complete.
     """
     took = full = 0
-    core.spread.settle()
+    core.fan_out.settle()
     inbox_of, to_wake = core.mailboxes.get, core.to_wake
     for client in clients:
         mailbox = inbox_of(client)
@@ -104,7 +104,7 @@ def deliver_one(core: Core, message: Message, clients: tuple[str, ...]) -> bool:
     False: none of them is there. What a full queue does with it, its client has chosen.
     """
     first = None
-    core.spread.settle()
+    core.fan_out.settle()
     for client in clients:  # nearly always it is the first of thousands
         mailbox = core.mailboxes.get(client)
         if not isinstance(mailbox, Mailbox) or mailbox.closed:

@@ -105,8 +105,8 @@ class IOThread:
             attempt("seeds", self._look_for_seeds, now)
         while core.sender.lagging:
             attempt("lagging", self._lagging, core.sender.lagging.pop())
-        if core.spread.messages:
-            attempt("spread", core.spread.look)
+        if core.fan_out.messages:
+            attempt("fan_out", core.fan_out.look)
         if core.overflowed:  # one a turn: some have thousands of memberships
             attempt("overflowed", self._remove_overflowed)
         if due or self.dialler.news:

@@ -327,7 +327,7 @@ class Runtime:
     def _replace(self, old: Inbox) -> None:
         """End the memberships of that client of mine, each with an `Exit`, and close it."""
         core = self.core
-        core.spread.settle()  # what was published before is in its queue before
+        core.fan_out.settle()  # what was published before is in its queue before
         rows = [(self.id, channel, old.client) for channel in sorted(old.channels)]
         if rows:
             self._write(ev.LeaveMany(old.scope, rows, by_client=False))
@@ -463,7 +463,7 @@ class Runtime:
             message = self.core.message(channel, payload, self.id, headers)
             if max_age_ms:
                 self.core.expires(message, max_age_ms)
-            self.core.spread.add(route.clients, exclude, message)
+            self.core.fan_out.add(route.clients, exclude, message)
         self._published += not gathered  # else it is counted with the others
         if route.groups:
             said = Addressed(

@@ -55,7 +55,7 @@ WORK: Final[dict[str, Callable[[Any], tuple[Any, str]]]] = {
     "tick": lambda loop: (loop.core.engine, "handle"),
     "assemblies": lambda loop: (loop.assemblies, "sweep"),
     "seeds": lambda loop: (loop.place, "look"),
-    "spread": lambda loop: (loop.core.spread, "look"),
+    "fan_out": lambda loop: (loop.core.fan_out, "look"),
     "names": lambda loop: (loop.dialler, "look"),
     "dial": lambda loop: (loop.dialler, "do"),
     "taken": lambda loop: (loop.core, "send_taken"),

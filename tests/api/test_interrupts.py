@@ -72,7 +72,7 @@ def check(node: Node) -> None:
             queued = sum(len(record) for record, _ in line.outbox._records)
             assert line.outbox.queued_bytes == queued
         mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]
-        assert core.spread.queued_bytes == sum(box.queued_bytes for box in mailboxes)
+        assert core.fan_out.queued_bytes == sum(box.queued_bytes for box in mailboxes)
         for client, mailbox in core.mailboxes.items():
             assert {*mailbox.channels} == channels_of(core, mailbox.scope, client), client
             assert mailbox._exits == sum(isinstance(item, Exit) for item in mailbox._items)

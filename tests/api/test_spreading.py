@@ -125,10 +125,10 @@ async def test_unread_messages_cost_bounded_memory() -> None:
         await client.join("room")
         for _ in range(20):
             node.publish_nowait("room", bytes(60_000))
-        assert len(core_of(node).spread.messages) <= 2
+        assert len(core_of(node).fan_out.messages) <= 2
         for _ in range(1000):
             node.publish_nowait("room", 1)
-        assert len(core_of(node).spread.messages) <= 64
+        assert len(core_of(node).fan_out.messages) <= 64
         assert client.dropped == 1010
 
 
