@@ -11,7 +11,6 @@ import pytest
 
 from crdtpubsub import Config, NodeId
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -41,9 +40,6 @@ def test_link_that_drains_before_its_lag_is_noted_is_not_lagging() -> None:
         def handle(self, event: ev.Event, _now: float) -> None:
             handled.append(event)
 
-        def take(self) -> list[ef.Effect]:
-            return []
-
     class Core:
         lock = threading.Lock()
         engine = Engine()
@@ -59,7 +55,7 @@ def test_link_that_drains_before_its_lag_is_noted_is_not_lagging() -> None:
             @staticmethod
             def wake() -> None: ...
 
-        def perform(self, _effects: object) -> None: ...
+        def perform(self) -> None: ...
 
     loop = IOThread(cast("Any", Core()), cast("Any", None), cast("Any", None))
     loop._lagging("tcp://127.0.0.1:1")

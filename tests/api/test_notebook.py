@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +24,7 @@ def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A kernel's, without the history of whoever runs this."""
     shells = pytest.importorskip("IPython.core.interactiveshell", reason=MISSING)
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])  # IPython replaces it
     settings = pytest.importorskip("traitlets.config", reason=MISSING).Config()
     settings.HistoryManager.enabled = False
     kind = shells.InteractiveShell

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import sys
+import threading
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from multiprocessing import forkserver
 from typing import Any
@@ -13,6 +15,7 @@ import pytest
 
 import benchmarks.__main__ as all_of_them
 from benchmarks import growth, micro
+from crdtpubsub import fast
 
 pytestmark = pytest.mark.net
 
@@ -92,6 +95,18 @@ def test_other_cases_of_a_benchmark_run(
     assert lines_of(name, LONGER[name], monkeypatch, capsys)
 
 
+@contextmanager
+def process_state_restored() -> Iterator[None]:
+    """Undo what a benchmark sets for its whole process, which later tests share."""
+    enabled, tracer, thread_tracer = fast.enabled, sys.gettrace(), threading.gettrace()
+    try:
+        yield
+    finally:
+        fast.enabled = enabled
+        sys.settrace(tracer)
+        threading.settrace(thread_tracer)
+
+
 def lines_of(
     name: str,
     arguments: Sequence[str],
@@ -99,7 +114,8 @@ def lines_of(
     capsys: pytest.CaptureFixture[str],
 ) -> list[dict[str, Any]]:
     monkeypatch.setattr("sys.argv", [name, *arguments])
-    with nullcontext() if name != "confirmed_under_resets" else pytest.raises(SystemExit) as end:
+    exits = pytest.raises(SystemExit) if name == "confirmed_under_resets" else nullcontext()
+    with process_state_restored(), exits as end:
         assert not import_module(f"benchmarks.{name}").main()
     assert end is None or not end.value.code
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]

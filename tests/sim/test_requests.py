@@ -61,7 +61,9 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
     asker = world.slots[0]
     asked: dict[int, tuple[int, int, NodeId]] = {}  # id -> counter, life asked
     done: Counter[tuple[int, int]] = Counter()
-    for number in range(1, 101):
+    for number in range(1, 1001):
+        if number > 100 and len(asked) > 20:  # links are down for much of the time
+            break
         owner = world.slots[rng.choice((1, 2))]
         if owner.running and asker.engine.link_of(owner.node) is not None:
             counter = asker.ask(request(number, 4.0), (owner.node,), 4.0)

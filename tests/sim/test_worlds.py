@@ -66,6 +66,14 @@ def test_more_worlds_hold(first: int) -> None:
     _hold(range(first, first + CHUNK))
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(0, NIGHTLY_WORLDS, CHUNK))
+def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
+    for seed in range(first, first + CHUNK):
+        summary = run_world(seed, sharded=True)
+        assert summary.converged, summary.failure
+
+
 def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     """It was sent under an answer table that no longer exists (seed 847)."""
     summary = run_world(847, work=True)
