@@ -15,10 +15,9 @@ from crdtpubsub.api.types import Views
 from crdtpubsub.engine.effects import Deliver
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime import Mailbox
-from crdtpubsub.runtime.delivery import deliver_publication
 from crdtpubsub.wire.messages import Addressed
 from tests.api.helpers import WAIT_S, at_once, nodes, story, until
-from tests.internals import core_of, replication_of, runtime_of
+from tests.internals import core_of, replication_of
 from tests.steps import steps
 
 pytestmark = pytest.mark.net
@@ -108,7 +107,7 @@ def come(node: Node, said: Addressed) -> None:
     """That job, as if from another node."""
     core = core_of(node)
     clients = replication_of(core.engine).scopes[said.scope].clients_for(said)
-    deliver_publication(core, Deliver(node.id, said, clients), runtime_of(node).requests.question)
+    core.performer._driver.deliver(Deliver(node.id, said, clients))
 
 
 @story
