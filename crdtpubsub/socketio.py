@@ -364,6 +364,8 @@ class AsyncManager(_Base, AsyncPubSubManager):
             state = await self._open()
             if self.write_only:
                 (await state.emits.publish(_EMITS, text, confirm=_WAIT_S)).check()
+            elif state.inbox is None:  # no client yet: a task queue may end this process at once
+                await state.emits.publish(_EMITS, text, confirm=_WAIT_S)
             else:
                 await state.emits.publish(_EMITS, text, exclude=state.inbox)
         except _TROUBLE as error:
@@ -476,6 +478,8 @@ class Manager(_Base, PubSubManager):
             state = self._open()
             if self.write_only:
                 state.emits.publish(_EMITS, text, confirm=_WAIT_S).check()
+            elif state.inbox is None:  # no client yet: a task queue may end this process at once
+                state.emits.publish(_EMITS, text, confirm=_WAIT_S)
             else:
                 state.emits.publish(_EMITS, text, exclude=state.inbox)
         except _TROUBLE as error:

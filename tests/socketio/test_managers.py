@@ -240,9 +240,17 @@ async def test_session_is_listed_only_while_it_is_accepted() -> None:
 @story
 async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None:
     async with servers("a") as (a,):
+        left, start = asyncio.Event(), a.manager._open
+
+        async def start_late() -> Any:
+            await left.wait()
+            return await start()
+
+        a.manager._open = start_late
         connecting = asyncio.create_task(a.manager.pre_connect("1", "/"))
         await until(lambda: a.manager.rooms)
         await a._handle_disconnect("1", "/")
+        left.set()
         assert await connecting is None
         assert a.manager.rooms == {}
         assert await a.manager.participants() == []

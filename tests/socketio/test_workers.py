@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from socketio.exceptions import ConnectionError as RefusedError
 from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
 from tests.api.helpers import story
+from tests.asgi.workers import workers as web_servers
 from tests.net.cluster import ROOT
 from tests.socketio.servers import KINDS, WAIT_S, Cluster, Visitor, Worker, cluster, visits
 
@@ -121,6 +123,14 @@ from crdtpubsub.socketio import Manager
 Manager(write_only=True).emit("said", "from a script", room="lobby")
 """
 
+TASK = """
+import os, socketio
+from crdtpubsub.socketio import Manager
+sio = socketio.Server(async_mode="threading", client_manager=Manager())
+sio.emit("said", "from a task" * 50_000, room="lobby")
+os._exit(0)  # as a child of Celery or RQ ends
+"""
+
 ASYNC_SCRIPT = """
 import asyncio
 from crdtpubsub.socketio import AsyncManager
@@ -156,6 +166,9 @@ async def test_scripts_that_end_at_once_reach_all_servers(
         await run(SCRIPT)
         for each in visitors:
             assert await each.next("said") == "from a script"
+        await run(TASK)
+        for each in visitors:
+            assert await each.next("said") == "from a task" * 50_000
         await run(ASYNC_SCRIPT)
         for each in visitors:
             assert [await each.next("said"), await each.next("said")] == ["one", "two"]
@@ -218,3 +231,64 @@ async def test_killed_server_leaves_the_lists_and_a_new_one_takes_part(
         for each in (first, second, fourth):
             assert await each.next("said") == "I am back"
             await lists(each, "lobby", {first.sid, second.sid, fourth.sid})
+
+
+@pytest.mark.nightly
+@story
+async def test_a_rolling_restart_loses_no_emit_to_a_client_that_stays() -> None:
+    with cluster() as made:
+        old = await asyncio.to_thread(made.start, "asyncio", *KINDS)
+        async with visits() as visit:
+            sender, *_ = [await visit(worker) for worker in old]
+            due_from: dict[Visitor, int] = {}
+
+            async def restart() -> None:
+                signs = (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM)
+                for worker, sign in zip(old[1:], signs, strict=True):
+                    (new,) = await asyncio.to_thread(made.start, worker.kind)
+                    visitor = await visit(new)
+                    due_from[visitor] = sent + 1  # the emit `sent` has begun
+                    worker.process.send_signal(sign)
+                    await asyncio.to_thread(worker.process.wait)
+
+            sent, restarts = 0, asyncio.create_task(restart())
+            while not restarts.done():
+                await sender.ask("say", None, sent)
+                sent += 1
+            await restarts
+            await sender.ask("say", None, sent)
+            for visitor, due in due_from.items():
+                first = await visitor.next("said")
+                assert first <= due
+                for number in range(first + 1, sent + 1):
+                    assert await visitor.next("said") == number
+    print(f"{sent} emits")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("mode", ["threading", "gevent"])
+@story
+async def test_workers_of_a_preloaded_flask_application_share_rooms(
+    mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ASYNC_MODE", mode)
+    kind = ("-k", "gevent") if mode == "gevent" else ("--threads", "10")
+    gunicorn = ("gunicorn", "--preload", "--workers", "2", *kind, "--bind", "127.0.0.1:{port}")
+    async with (
+        web_servers(1, (*gunicorn, "tests.socketio.flask_server:app")) as (server,),
+        visits() as visit,
+    ):
+        ann = await visit(server.port)
+        pid = await ann.ask("pid")
+        os.kill(pid, signal.SIGSTOP)  # so that the other worker accepts the next client
+        try:
+            bob = await visit(server.port)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        for visitor in (ann, bob):
+            await lists(visitor, None, {ann.sid, bob.sid})
+        for visitor in (ann, bob):
+            await visitor.ask("say", visitor.sid)
+            assert await ann.next("said") == await bob.next("said") == visitor.sid
+        os.kill(pid, signal.SIGKILL)
+        await lists(bob, None, {bob.sid})
