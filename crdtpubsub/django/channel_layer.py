@@ -33,6 +33,7 @@ from crdtpubsub.wire.payload import pack, unpack
 __all__ = ["ChannelLayer"]
 
 _NODE_OPTIONS: Final = ("advertise", "bind", "cluster", "insecure", "secret", "seeds")
+_KNOWN: Final = ", ".join(_NODE_OPTIONS)
 _HINTS: Final = {
     "hosts": "there is no server to connect to; for several hosts, set seeds and secret",
     "symmetric_encryption_keys": "set secret, which encrypts all connections",
@@ -89,10 +90,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                     f"CONFIG of crdtpubsub.django.ChannelLayer must not contain {name!r}: "
                     f"{_HINTS.get(name, known)}"
                 )
-        numbers: dict[str, Any] = {"expiry": expiry, "capacity": capacity}
-        for name, value in numbers.items():
-            if not isinstance(value, int | float) or not 0 < value < inf:
-                raise InvalidChannelLayerError(f"{name} must be a positive number, got {value!r}")
+        _check_expiry(expiry)
+        _check_capacity("capacity", capacity)
+        for pattern, value in (channel_capacity or {}).items():
+            _check_capacity(f"channel_capacity[{pattern!r}]", value)
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.prefix = prefix
@@ -120,9 +121,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """Return the part of this layer in this process, and start it at the first call."""
         local = self._local
         if local is not None and local.usable:
-            await asyncio.sleep(
-                0
-            )  # most calls wait for nothing, and a loop of them would stop others
+            # Most calls never suspend, so a loop of calls would starve other tasks.
+            await asyncio.sleep(0)
             return local
         await close_dropped()
         node = await shared_node(self._node_options)
@@ -184,7 +184,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 inbox = await self._inbox(channel)
             try:
                 return self.deserialize(await inbox.get())
-            except (ClosedError, ForkedError):
+            except ForkedError:
+                self._inboxes.pop(channel, None)  # the inbox belongs to the parent process
+            except ClosedError:
                 if self._local is None or self._local.node.healthy:
                     self._inboxes.pop(channel, None)  # it was closed while nobody was reading
                 else:
@@ -272,4 +274,11 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """Do nothing: projects call this for `channels_redis`."""
 
 
-_KNOWN: Final = ", ".join(_NODE_OPTIONS)
+def _check_expiry(value: object) -> None:
+    if not isinstance(value, int | float) or not 0 < value < inf:
+        raise InvalidChannelLayerError(f"expiry must be a positive number, got {value!r}")
+
+
+def _check_capacity(name: str, value: object) -> None:
+    if type(value) is not int or value < 1:
+        raise InvalidChannelLayerError(f"{name} must be a positive integer, got {value!r}")

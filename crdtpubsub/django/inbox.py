@@ -33,8 +33,12 @@ class Inbox:
         self.client = client
         self.joined = joined
         self._creator = _this_task()
-        self.is_latest = True
-        """Whether its creator has created no other one since: a consumer has one."""
+        self.follows_creator = True
+        """Whether the inbox stays open while the task that created it runs.
+
+        This holds for the first inbox of a task, which is that of the consumer, and for the latest.
+        Inboxes in between served for single replies, and would accumulate.
+        """
         self._reader: Callable[[], asyncio.Task[Any] | None] = lambda: None
         self._reading = 0  # calls of `get`
         self._last_read: Literal["", "got", "cancelled"] = ""
@@ -70,7 +74,7 @@ class Inbox:
     def is_abandoned(self, expiry_s: float) -> bool:
         """Return whether the consumer has ended, as far as one can tell."""
         reader = self._reader()
-        running = (self.is_latest and _runs(self._creator())) or (
+        running = (self.follows_creator and _runs(self._creator())) or (
             _runs(reader) and not _is_receive(reader)
         )
         if not (idle_s := self.idle_s()):

@@ -50,11 +50,15 @@ START_S: Final = 1.5
 JOIN_S: Final = 1.5
 """The same for a consumer that joins a group."""
 SEND_S: Final = 0.5
-"""The same for a message."""
+"""The longest wait of a sender for a process that hangs."""
+PROBE_S: Final = 0.1
+"""The last part of `SEND_S`, in which the sender finds out which processes of a group hang."""
 HUNG_S: Final = 2.0
 """Then nobody waits for the process that hangs for so long, nor while its node is suspected."""
 HUNG_JOIN_S: Final = 0.05
-"""But who joins a group gives the other processes this time."""
+"""Replaces `JOIN_S` while a process hangs: enough for the healthy processes."""
+HUNG_SEND_S: Final = 0.005
+"""Replaces `SEND_S` for a group with a process that hangs: enough for a message to leave."""
 
 SWEEP_S: Final = 1.0
 """How often to look for consumers that have ended."""
@@ -95,7 +99,8 @@ class LocalLayer:
         self._pid = os.getpid()
         self._expiry_s = expiry_s
         self.inboxes: dict[str, Inbox] = {}  # by channel name
-        self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox]()
+        # The latest inbox of each task; None while the task has only its first.
+        self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox | None]()
         self._listed: dict[str, Client] = {}  # for normal channels in groups
         self._hung: dict[NodeId, float] = {}  # until when nobody waits for it
         self._lock = RLock()
@@ -131,8 +136,8 @@ class LocalLayer:
                 self.inboxes[channel] = inbox
                 if (task := asyncio.current_task()) is not None:
                     if (older := self._latest.get(task)) is not None:
-                        older.is_latest = False
-                    self._latest[task] = inbox
+                        older.follows_creator = False
+                    self._latest[task] = inbox if task in self._latest else None
                 self._keep_house()
         return inbox
 
@@ -260,18 +265,30 @@ class LocalLayer:
         If one of them hangs the result is None. It gets the message later, and in its order: also
         while nobody waits for it, messages are confirmed ones.
         """
-        patience_s = 0.0 if self._hanging() else SEND_S
+        hung = self._hanging()
+        one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(HUNG_SEND_S if one_hangs else SEND_S - PROBE_S):
                 return await self.scope.publish(
                     channel, data, confirm=self._expiry_s, max_age_s=max_age_s
                 )
         except TimeoutError:
-            if patience_s:
-                self._note_hung({member.node for member in self.scope.members(channel)})
+            if not one_hangs:
+                await asyncio.gather(*map(self._probe, sorted(self._nodes_of(channel))))
         except QueueFullError:  # thousands at once: wait for room
             await self.scope.publish(channel, data, max_age_s=max_age_s)
         return None
+
+    def _nodes_of(self, channel: str) -> set[NodeId]:
+        return {member.node for member in self.scope.members(channel)}
+
+    async def _probe(self, node: NodeId) -> None:
+        """Send to a client that does not exist, and note the node as hung if no refusal comes."""
+        with suppress(QueueFullError):
+            receipt = await self.scope.send(Address(node, "probe"), None, confirm=PROBE_S)
+            if Outcome.UNKNOWN not in receipt.owners.values():
+                return
+        self._note_hung([node])
 
     def _hanging(self) -> dict[NodeId, float]:
         """The nodes that did not answer lately, and are suspected to be down since."""
@@ -353,8 +370,11 @@ class LocalLayer:
                 if inbox.is_abandoned(self._expiry_s):
                     inbox.end_reads()
                     await self._close_inbox(channel)
-            elif inbox.idle_s() > READER_IDLE_S:
-                self.kept.put_back(channel, await self._close_inbox(channel))
+            else:
+                # The only reader stays: senders would keep their messages, and lose them at exit.
+                is_alone = self.scope.count(READERS + channel) <= 1
+                if inbox.idle_s() > (self._expiry_s if is_alone else READER_IDLE_S):
+                    self.kept.put_back(channel, await self._close_inbox(channel))
 
 
 _dropped: Final = deque[LocalLayer]()

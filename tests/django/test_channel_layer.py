@@ -20,7 +20,7 @@ from django.test import override_settings
 
 from crdtpubsub import Node, SyncNode
 from crdtpubsub.django import ChannelLayer
-from tests.api.helpers import WAIT_S, story, until
+from tests.api.helpers import WAIT_S, forked, story, until
 from tests.django.helpers import HELLO, got, joined, nobody_in, nothing_waits, server
 
 pytestmark = pytest.mark.net
@@ -297,7 +297,15 @@ def test_unknown_settings_are_refused_by_name() -> None:
     with pytest.raises(InvalidChannelLayerError, match="'capacty': known are prefix, expiry"):
         ChannelLayer(capacty=3)
     ChannelLayer(group_expiry=1, prefix="x")
-    for wrong in ({"expiry": 0}, {"expiry": "60"}, {"capacity": 0}, {"capacity": None}):
+    for wrong in (
+        {"expiry": 0},
+        {"expiry": "60"},
+        {"capacity": 0},
+        {"capacity": None},
+        {"capacity": 1.5},
+        {"channel_capacity": {"jobs": 0}},
+        {"channel_capacity": {"jobs": "7"}},
+    ):
         with pytest.raises(InvalidChannelLayerError, match=next(iter(wrong))):
             ChannelLayer(**wrong)
 
@@ -422,3 +430,15 @@ async def test_a_node_that_was_closed_is_started_again() -> None:
     channel = await joined(layer, "room")
     await layer.group_send("room", HELLO)
     assert await got(layer, channel) == HELLO
+
+
+def test_a_forked_process_reads_a_channel_that_its_parent_has_read() -> None:
+    layer = server()
+
+    async def read() -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(layer.receive("jobs"), 0.01)
+
+    asyncio.run(layer.send("jobs", HELLO))
+    assert asyncio.run(got(layer, "jobs")) == HELLO
+    assert os.waitpid(forked(lambda: asyncio.run(read())), 0)[1] == 0

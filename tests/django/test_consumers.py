@@ -55,6 +55,10 @@ class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
     async def receive_json(self, content: Any, **_: Any) -> None:
         if content == "fail":
             raise RuntimeError
+        if content == "ask":
+            reply_to = await self.channel_layer.new_channel()
+            await self.send_json(reply_to)
+            content = (await self.channel_layer.receive(reply_to))["text"]
         await self.channel_layer.group_send("room", {"type": "chat.message", "text": content})
 
     async def chat_message(self, event: dict[str, Any]) -> None:
@@ -170,14 +174,14 @@ async def test_channels_for_single_answers_take_no_memory_for_ever(
     later: Callable[[float], None],
 ) -> None:
     layer = server()
-    for _ in range(10):
-        channel = await layer.new_channel()
+    channels = [await layer.new_channel() for _ in range(10)]
+    for channel in channels:
         await layer.send(channel, HELLO)
         assert await got(layer, channel) == HELLO
     assert layer._local is not None
     later(EXPIRY_S + 1)
     await swept(layer)
-    assert [*layer._local.inboxes] == [channel]
+    assert [*layer._local.inboxes] == [channels[0], channels[-1]]
 
 
 @story
@@ -239,3 +243,31 @@ def test_channel_names_of_a_closed_event_loop_expire(later: Callable[[float], No
     loop.close()
     later(2 * EXPIRY_S + 1)
     assert asyncio.run(nobody_in(layer, "room"))
+
+
+@story
+async def test_a_consumer_may_wait_on_a_second_channel() -> None:
+    socket, layer = await connected(), get_channel_layer()
+    await socket.send_json_to("ask")
+    reply_to = await socket.receive_json_from(timeout=WAIT_S)
+    await swept(layer)
+    assert len(await layer.group_channels("room")) == 1
+    await layer.send(reply_to, HELLO)
+    assert await said(socket, "hello")
+    await socket.disconnect(timeout=WAIT_S)
+
+
+@story
+async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], None]) -> None:
+    worker, command = server(0), server(1)
+    await worker.send("jobs", {"number": 0})
+    assert await got(worker, "jobs") == {"number": 0}
+    later(EXPIRY_S / 2)
+    await swept(worker)
+    await command.send("jobs", {"number": 1})
+    await command.close()
+    assert await got(worker, "jobs") == {"number": 1}
+    later(2 * EXPIRY_S)
+    await swept(worker)
+    assert worker._local is not None
+    assert not worker._local.inboxes

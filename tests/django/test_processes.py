@@ -7,16 +7,21 @@ import json
 import os
 import signal
 import time
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub.django import ChannelLayer, local
-from tests.api.helpers import story
+from tests.api.helpers import story, until
+from tests.asgi.workers import answers
+from tests.django.helpers import HELLO, joined, server
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.net.cluster import ROOT, free_port
+from tests.socketio.servers import Cluster, visits
 
 pytestmark = pytest.mark.net
 
@@ -44,7 +49,7 @@ async def command(text: str, *, strict: bool = True, code: int = 0) -> None:
             assert await process.wait() == code
 
 
-async def heard_until(socket: ClientConnection, last: str) -> list[Any]:
+async def heard_until(socket: ClientConnection, last: object) -> list[Any]:
     """What the browser gets, up to that."""
     told = [await heard(socket)]
     while told[-1] != last:
@@ -183,3 +188,98 @@ async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) ->
                     changed_at += 1
                     os.utime(settings, (changed_at, changed_at))
                     await asyncio.wait([closed], timeout=1)
+
+
+@story
+async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() -> None:
+    port, sender, healthy = free_port(), server(0), server(1, capacity=1)
+    async with running(*uvicorn(port)) as hanging, browser(port):
+        channel = await joined(healthy, "room")
+        await healthy.send("jobs", HELLO)
+        await healthy.receive("jobs")
+        await sender.send("jobs", HELLO)
+        os.kill(hanging.pid, signal.SIGSTOP)
+        try:
+            await sender.group_send("room", HELLO)
+            for full in (channel, "jobs"):
+                with pytest.raises(ChannelFull):
+                    await sender.send(full, HELLO)
+        finally:
+            os.kill(hanging.pid, signal.SIGCONT)
+
+
+@pytest.mark.nightly
+@story
+async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: Path) -> None:
+    pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
+    port, count, broker = free_port(), 8, {"BROKER_DIR": str(tmp_path)}
+    enqueue = f"from tests.django.tasks import send\nfor n in range({count}): send.delay(n)"
+    async with running("-c", enqueue, strict=False, quiet=False, **broker) as process:
+        assert await process.wait() == 0
+    celery = ("-m", "celery", "-A", "tests.django.tasks", "worker", "--pool", "prefork")
+    options = ("--concurrency", "2", "--max-tasks-per-child", "1")
+    with ExitStack() as stack:
+        (socket_io,) = Cluster({**os.environ}, stack).start("asyncio")
+        async with running(*uvicorn(port)), browser(port) as (ann, _), visits() as visit:
+            bob = await visit(socket_io)
+            async with running(*celery, *options, strict=False, quiet=False, **broker):
+                pids = dict([await heard(ann) for _ in range(count)])
+                emits = [await bob.next("said") for _ in range(2 * count)]
+    assert sorted(pids) == [*range(count)]
+    assert len(set(pids.values())) == count
+    assert sorted(emits) == [[name, n] for name in ("server", "write_only") for n in range(count)]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("preload", [(), ("--preload",)])
+@story
+async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
+    one, other = free_port(), free_port()
+    gunicorn = ("-m", "gunicorn", *preload, "-k", "gevent", "--bind", f"127.0.0.1:{other}")
+    async with (
+        running(*gunicorn, "tests.django.server:wsgi", strict=False, quiet=False),
+        running(*uvicorn(one)),
+        browser(one) as (ann, _),
+    ):
+        await until(lambda: answers(other), timeout=WAIT_S)
+        for number in range(10):
+            await fetched(other, f"say/{number}")
+            assert await heard(ann) == str(number)
+
+
+@pytest.mark.nightly
+@story
+async def test_a_rolling_restart_loses_no_message_to_a_socket_that_stays() -> None:
+    layer, sent = ChannelLayer(), 0
+    async with AsyncExitStack() as stack:
+
+        async def start() -> tuple[asyncio.subprocess.Process, ClientConnection]:
+            port = free_port()
+            process = await stack.enter_async_context(running(*uvicorn(port)))
+            socket, _ = await stack.enter_async_context(browser(port))
+            return process, socket
+
+        async def restart() -> None:
+            for sign in (signal.SIGTERM, signal.SIGKILL) * 2:
+                workers.append(await start())
+                process, socket = workers.pop(0)
+                async with batch_lock:
+                    process.send_signal(sign)
+                    socket.transport.abort()
+                await process.wait()
+
+        workers, batch_lock = [await start(), await start()], asyncio.Lock()
+        first = dict.fromkeys([socket for _, socket in workers], 0)
+        restarts = asyncio.create_task(restart())
+        while not restarts.done():
+            async with batch_lock:
+                sockets, batch = [socket for _, socket in workers], [*range(sent, sent + 20)]
+                for number in batch:
+                    await layer.group_send("room", {"type": "said", "text": number})
+                for socket in sockets:
+                    received = await heard_until(socket, batch[-1])
+                    is_new = first.setdefault(socket, sent) == sent  # it joined during a batch
+                    assert (received[-len(batch) :] if is_new else received) == batch
+                sent += len(batch)
+        await restarts
+    print(f"{sent} messages")

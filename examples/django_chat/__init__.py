@@ -1,0 +1,1 @@
+"""A chat on Django Channels; chat.py explains how to start it."""
