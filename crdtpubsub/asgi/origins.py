@@ -18,7 +18,7 @@ class Origins:
 
     def __init__(self, origins: Iterable[str] | None) -> None:
         """Check the argument `origins` of `Channels`."""
-        if isinstance(origins, str):
+        if isinstance(origins, str) and origins != "*":
             raise ConfigError(f"origins must be a list, such as [{shown(origins)}]")
         given = [] if origins is None else list(origins)
         self._all = "*" in given

@@ -216,13 +216,18 @@ class Rooms:
 
     async def _read(self) -> None:
         """Deliver all messages, until the last room is closed, or the node."""
+        sends = 0
         try:
             while True:
                 for item in await self._client.get_many():
+                    if sends >= SENDS_MAX:  # nothing else here suspends during a burst
+                        sends = 0
+                        await asyncio.sleep(0)
                     if (room := self._rooms.get(item.channel)) is None:
                         continue
                     if not isinstance(item, Exit):
                         await room.deliver(item)
+                        sends += room.holders
                     elif item.channel not in self._client.channels:  # else it was opened again
                         self._shut(room)
                         room.end(frames.CLOSE if item.reason == "removed" else frames.ERROR)

@@ -14,6 +14,7 @@ from websockets.exceptions import InvalidStatus
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, rooms
+from crdtpubsub.asgi.outbox import Outbox
 from crdtpubsub.testing import private_cluster
 from tests.api.helpers import nodes, story, until
 from tests.asgi.client import Browser, browser, served
@@ -611,3 +612,36 @@ def test_wrong_arguments_are_named() -> None:
             Presence(key)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="meta"):
         Presence("ann", "Ann")  # type: ignore[arg-type]
+
+
+@story
+async def test_a_burst_to_a_small_room_lets_other_tasks_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rooms, "SENDS_MAX", 4)
+    sends, put = [0], Outbox.put  # for each loop iteration
+
+    def count(outbox: Outbox, frame: Any) -> None:
+        sends[-1] += 1
+        put(outbox, frame)
+
+    async with workers(1) as (here,), here.browser("Ann") as ann:
+        await ann.join("room:1")
+        monkeypatch.setattr(Outbox, "put", count)
+        for number in range(40):
+            await here.node.publish("web:room:1", {"number": number})
+        while sum(sends) < 40:
+            sends.append(0)
+            await asyncio.sleep(0)
+        assert max(sends) <= 2 * rooms.SENDS_MAX
+        assert await ann.event("message", 40) == {"number": 39}
+
+
+@pytest.mark.parametrize("origins", ["*", ["*"]])
+@story
+async def test_a_star_allows_all_origins(origins: Any) -> None:
+    async with (
+        workers(1, origins=origins) as (here,),
+        here.browser("Ann", origin="https://other.example") as ann,
+    ):
+        await ann.join("room:1")

@@ -110,7 +110,15 @@ async def test_the_application_for_django(here: Path) -> None:
     )
     said, _ = await process.communicate()
     async with serving(here, "asgi:application") as (server,):
-        await shared_by(server.port, f"sessionid={said.decode().strip()}", "1", "ann")
+        cookie = f"sessionid={said.decode().strip()}"
+        await shared_by(server.port, cookie, "1", "ann")
+        async with browser(
+            server.port, "/socket/websocket", additional_headers={"Cookie": cookie}
+        ) as ann:
+            await ann.join("room:1")
+            script = await asyncio.create_subprocess_exec(sys.executable, "notify.py")
+            assert await script.wait() == 0
+            assert await ann.event("message") == {"text": "Your order has left."}
 
 
 @pytest.mark.nightly
