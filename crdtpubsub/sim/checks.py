@@ -1,4 +1,4 @@
-"""What must hold after every step, and what once the faults have stopped."""
+"""Invariants that hold after every step, and convergence checks for when faults have stopped."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 __all__ = ["Checks", "Violation"]
 
-_FULL_EACH: Final = 97  # steps of a node between two recomputations of everything it holds
-_FEW: Final = 32  # so many owners are all looked at after every step; of more, those it named
+_FULL_EACH: Final = 97  # steps of a node between two full checks of its state
+_FEW: Final = 32  # with more owners than this, check only those that a step touched
 
 _BIT: Final = (1).__lshift__
 _VALUES: Final = dict[str, int].values
 
 View = dict[NodeId, dict[tuple[str, str], int]]
-"""What a node lists, as its Changed effects tell it: owner -> (channel, client) -> birth."""
+"""A node's members according to its Changed effects: owner -> (channel, client) -> seq."""
 
 
 class Violation(AssertionError):
@@ -63,20 +63,20 @@ class Checks:
         self.index_of: dict[NodeId, int] = {}
         self.scopes: dict[NodeId, set[str]] = {}
         self.listed: dict[tuple[str, NodeId], View] = {}
-        self.hidden: dict[NodeId, set[NodeId]] = {}  # whom a node holds down or left
+        self.hidden: dict[NodeId, set[NodeId]] = {}  # peers that a node considers down or left
         self.suspicions = Suspicions(world)
         self.refused = self.suspicions.refused
         self._marks: dict[tuple[str, NodeId], dict[NodeId, tuple[NodeId, Ranges, int]]] = {}
-        self._steps: dict[NodeId, int] = {}  # until all that a node holds is recomputed
+        self._steps: dict[NodeId, int] = {}  # steps left until the next full check
 
     def fail(self, text: str) -> NoReturn:
         """Report a violation."""
         raise Violation(text, seed=self.world.seed, now=self.world.now)
 
-    # ---------------------------------------------------------------- the script's own words
+    # ---------------------------------------------------------------- operations of the script
 
     def started(self, process: Process) -> None:
-        """A life begins."""
+        """Record that a process started."""
         self.index_of[process.node] = process.index
         self.scopes[process.node] = set()
         self.hidden[process.node] = set()
@@ -91,7 +91,7 @@ class Checks:
         self.journal.knows[scope, node] = {}
 
     def gone(self, process: Process) -> None:
-        """A life ends, however."""
+        """Record that a process stopped, for any reason."""
         for scope in sorted(self.scopes[process.node]):
             self._lost(process.node, scope)
         self.scopes[process.node] = set()
@@ -103,7 +103,7 @@ class Checks:
 
     @contextmanager
     def joining(self, process: Process, scope: str, channel: str, client: str) -> Iterator[None]:
-        """Around a join: exactly one birth is minted, unless the client is a member."""
+        """Check that the enclosed join uses one sequence number, or none for a current member."""
         history = self.journal.history(scope, process.node)
         members = process.engine.set_of(scope)
         before = members.next_seq
@@ -121,32 +121,32 @@ class Checks:
             self.fail(f"a join of {client} in {channel} minted {minted} births")
 
     def leaving(self, process: Process, scope: str, channel: str, client: str) -> None:
-        """Before a leave through the client's own handle."""
+        """Record a leave through the client's own handle, before the engine handles it."""
         self.journal.own_removal(scope, process.node, (channel, client))
 
     def removing(
         self, process: Process, scope: str, channel: str, owner: NodeId, client: str
     ) -> None:
-        """Before a removal: it ends what this node has seen."""
+        """Record an upcoming removal, which ends only the join that this node has seen."""
         members = process.engine.set_of(scope)
         seq = self._live_at(members, owner, channel).get(client)
         if seq is not None:
             self.journal.removal(scope, owner, 1 << seq)
 
     def deleting(self, process: Process, scope: str, channel: str) -> None:
-        """Before a deletion: it ends all this node has seen in the channel."""
+        """Record an upcoming channel deletion, which ends all joins that this node has seen."""
         members = process.engine.set_of(scope)
         for owner, clients in members.by_owner(channel).items():
             if members.holds(owner):
                 self.journal.removal(scope, owner, sum(1 << b for b in clients.values()))
 
     def opening(self, process: Process, scope: str) -> None:
-        """Before a scope is opened."""
+        """Record that a scope is about to be opened."""
         if scope not in self.scopes[process.node]:
             self._open(process.node, scope)
 
     def closing(self, process: Process, scope: str) -> None:
-        """Before a scope is closed."""
+        """Record that a scope is about to be closed."""
         if scope in self.scopes[process.node]:
             self.scopes[process.node].discard(scope)
             self._lost(process.node, scope)
@@ -161,10 +161,10 @@ class Checks:
     def after(
         self, process: Process, effects: list[Effect], *, writes: Iterable[NodeId] | None
     ) -> None:
-        """Check what this step of this node may have broken.
+        """Check the invariants that one step of a node may have broken.
 
-        `writes`: whose memberships may differ in its sets now, beside those that the effects
-        name; None: anybody's.
+        `writes` lists the owners whose memberships may have changed, besides those that the effects
+        name. None means any owner.
         """
         node = process.node
         changed: dict[NodeId, None] = {}
@@ -199,7 +199,7 @@ class Checks:
             self.full(process)
 
     def _rows_said(self, process: Process, rows: Rows) -> None:
-        """Who hears of births that were not yet pushed asks for what is on its way."""
+        """Fail if a digest precedes its deltas: peers would pull changes that are still due."""
         scope = rows.scope
         if scope in self.scopes[process.node] and process.engine.pending(scope):
             self.fail(f"node {process.index} says rows in {scope} before what they count")
@@ -221,7 +221,7 @@ class Checks:
 
     def _exited(self, process: Process, effect: Exited) -> None:
         if effect.scope not in self.scopes[process.node]:
-            return  # with its scope: what became of the members is the closer's own doing
+            return  # the node closed the scope, and so ended these memberships itself
         wrong = self.journal.exit(effect.scope, process.node, (effect.channel, effect.client))
         if wrong is not None:
             self.fail(f"node {process.index}: {wrong}")
@@ -246,7 +246,10 @@ class Checks:
         *,
         every: bool = False,
     ) -> None:
-        """Look at the owners that changed, `among` those or all; or at every one."""
+        """Fail if the node knows a join or a removal that never happened.
+
+        Check the owners in `among` (None: all). Skip unchanged owners unless `every` is set.
+        """
         members = process.engine.set_of(scope)
         marks = self._marks[scope, process.node]
         if among is None:
@@ -284,10 +287,10 @@ class Checks:
     @staticmethod
     def _live(members: MemberSet, owner: NodeId) -> int:
         channels = members.hold(owner).channels.values()
-        return sum(map(_BIT, chain.from_iterable(map(_VALUES, channels))))  # no birth twice
+        return sum(map(_BIT, chain.from_iterable(map(_VALUES, channels))))  # seqs are unique
 
     def full(self, process: Process) -> None:
-        """Recompute everything one node holds."""
+        """Check the whole state of one node."""
         for scope in sorted(self.scopes[process.node]):
             try:
                 process.engine.set_of(scope).check()
@@ -295,41 +298,41 @@ class Checks:
                 self.fail(f"node {process.index}, scope {scope}: {error}")
             self._over_claims(process, scope, every=True)
             view = self.listed[scope, process.node]
-            told_of: dict[str, list[tuple[NodeId, str, int]]] = {}
+            reported_by_channel: dict[str, list[tuple[NodeId, str, int]]] = {}
             unlisted = process.engine.set_of(scope).unlisted
             for owner, members in view.items():
                 for (channel, client), seq in members.items():
                     if client in unlisted(owner, channel):
                         continue
-                    told_of.setdefault(channel, []).append((owner, client, seq))
-            for channel, told in sorted(told_of.items()):
-                told.sort()
+                    reported_by_channel.setdefault(channel, []).append((owner, client, seq))
+            for channel, reported in sorted(reported_by_channel.items()):
+                reported.sort()
                 held = [tuple(m)[:3] for m in process.engine.members(scope, channel)]
-                if told != held:
+                if reported != held:
                     self.fail(
                         f"node {process.index}: snapshot and changes differ in {channel}: "
-                        f"told {told}, lists {held}"
+                        f"told {reported}, lists {held}"
                     )
 
     # ---------------------------------------------------------------- when the faults stopped
 
     def unequal(self) -> str | None:
-        """What is not as it must be in the end; None when all is."""
+        """Describe the first difference from the converged state, or return None."""
         running = [p for p in self.world.running() if self.scopes[p.node]]
         alive = {p.node for p in self.world.running()}
         for process in running:
             for peer in process.engine.peers():
                 if peer.up and peer.node not in alive:
-                    # It lists nobody of it yet, perhaps; but it would if somebody told it of one.
+                    # Even if no members of the dead peer are visible yet, gossip could add some.
                     return f"node {process.index} still holds the dead life {peer.node[:6]} up"
         for scope in sorted({s for p in running for s in self.scopes[p.node]}):
             inside = [p for p in running if scope in self.scopes[p.node]]
             for process in inside:
                 far = self.world.network.hops(process.index, [p.index for p in running])
                 # News travels only through nodes that take part in the scope.
-                told = self.world.network.hops(process.index, [p.index for p in inside])
-                if len(told) < len(inside):
-                    continue  # who knows of a removal may be beyond reach (seed 192)
+                in_scope = self.world.network.hops(process.index, [p.index for p in inside])
+                if len(in_scope) < len(inside):
+                    continue  # the node that knows a removal may be unreachable (seed 192)
                 for owner in inside:
                     if owner.index not in far:
                         continue
@@ -344,31 +347,31 @@ class Checks:
     def _wrong(self, process: Process, owner: Process, scope: str) -> str | None:
         history = self.journal.history(scope, owner.node)
         members = process.engine.set_of(scope)
-        who = f"node {process.index} about node {owner.index} in scope {scope}"
+        context = f"node {process.index} about node {owner.index} in scope {scope}"
         if not members.holds(owner.node):
-            return f"{who}: not admitted"
+            return f"{context}: not admitted"
         if owner.node in self.hidden[process.node]:
-            return f"{who}: held down"
+            return f"{context}: held down"
         theirs = owner.engine.set_of(scope)
         live = self._live(members, owner.node)
         if lost := history.certain() & ~live:
-            return f"{who}: lost {list(bits(lost))}"
+            return f"{context}: lost {list(bits(lost))}"
         if extra := live & ~history.possible():
-            return f"{who}: resurrected or not yet removed {list(bits(extra))}"
+            return f"{context}: resurrected or not yet removed {list(bits(extra))}"
         if members.seen(owner.node) != theirs.seen(owner.node):
-            return f"{who}: seen {members.seen(owner.node)}, there {theirs.seen(owner.node)}"
+            return f"{context}: seen {members.seen(owner.node)}, there {theirs.seen(owner.node)}"
         if members.sum(owner.node) != theirs.sum(owner.node):
-            return f"{who}: sums differ"
-        told = set(self.listed[scope, process.node].get(owner.node, {}).values())
+            return f"{context}: sums differ"
+        reported = set(self.listed[scope, process.node].get(owner.node, {}).values())
         want = {b for b in bits(live) if history.keys[b][1] != DECLARATION}
-        if told != want:
-            return f"{who}: lists {sorted(told)}, holds {sorted(want)}"
+        if reported != want:
+            return f"{context}: lists {sorted(reported)}, holds {sorted(want)}"
         if due := self.journal.exits_due(scope, owner.node):
-            return f"{who}: Exits missing for births {list(bits(due))}"
+            return f"{context}: Exits missing for births {list(bits(due))}"
         return None
 
     def final(self) -> None:
-        """All that is too dear for every step, when the world has converged."""
+        """Run the checks that are too expensive for every step. Call after convergence."""
         if (unequal := self.unequal()) is not None:
             self.fail(unequal)
         for process in self.world.running():

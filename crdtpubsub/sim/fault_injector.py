@@ -1,4 +1,4 @@
-"""What goes wrong in a random world: one method a kind of accident, and how it is mended."""
+"""Random faults: one method for each kind, which also schedules any recovery."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from crdtpubsub.sim.faults import ALL_FAULTS, CutMode, Fault
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World
 
-__all__ = ["SIDE", "Devil"]
+__all__ = ["SIDE", "FaultInjector"]
 
 SIDE: Final = "side"
-"""The second scope, which comes and goes."""
+"""A second scope, which nodes open and close during the simulation."""
 
 _RUNNING_MIN: Final = 3
 _ALWAYS: Final = (Fault.PARTITION, Fault.CUT, Fault.ONE_WAY, Fault.RESET, Fault.LATE)
 
 
-class Devil:
-    """The devil's part in one world."""
+class FaultInjector:
+    """Injects random faults into one simulation."""
 
     def __init__(self, world: World, rng: Random, summary: Summary) -> None:
         self.world = world
@@ -29,7 +29,7 @@ class Devil:
         self.summary = summary
         kinds = rng.sample(ALL_FAULTS, rng.randint(3, len(ALL_FAULTS)))
         if not any(kind in _ALWAYS for kind in kinds):
-            # Who can only kill has no victim left before the fifth accident (seed 30).
+            # Faults that only kill nodes run out of nodes before the fifth fault (seed 30).
             kinds.append(rng.choice(_ALWAYS))
         self.kinds = [kind for kind in ALL_FAULTS if kind in kinds]
         self.channels = [f"ch{n}" for n in range(rng.randint(2, 6))]
@@ -37,7 +37,7 @@ class Devil:
         self.side = rng.random() < 0.4 or Fault.SCOPE in kinds
         self.published = 0
         self.joined = 0
-        self.doers: dict[Fault, Callable[[], bool]] = {
+        self.injectors: dict[Fault, Callable[[], bool]] = {
             Fault.CRASH: self._crash,
             Fault.CRASH_MANY: self._crash_many,
             Fault.VANISH: self._vanish,
@@ -57,30 +57,30 @@ class Devil:
             Fault.SCOPE: self._scope,
         }
 
-    def some(self) -> int:
-        """A node whose application can call it now."""
-        able = [p.index for p in self.world.running() if not p.paused]
-        return self.rng.choice(able)
+    def pick_active(self) -> int:
+        """Return the number of a random node that is running and not paused."""
+        active = [p.index for p in self.world.running() if not p.paused]
+        return self.rng.choice(active)
 
-    def able(self) -> bool:
-        """Whether any node's application can call it now."""
+    def any_active(self) -> bool:
+        """Return whether any node is running and not paused."""
         return any(not p.paused for p in self.world.running())
 
-    # ---------------------------------------------------------------- what goes wrong
+    # ---------------------------------------------------------------- faults
 
     def fault(self) -> None:
-        """One accident, of a kind that this world knows."""
+        """Try to inject one fault of a kind that is enabled in this simulation."""
         kind = self.rng.choice(self.kinds)
-        if self.doers[kind]():
+        if self.injectors[kind]():
             self.summary.faults[kind.value] = self.summary.faults.get(kind.value, 0) + 1
 
     def faults(self) -> int:
-        """How many there were."""
+        """Return the number of faults injected so far."""
         return sum(self.summary.faults.values())
 
     def _spare(self) -> int | None:
-        able = [p.index for p in self.world.running() if not p.paused]
-        return self.rng.choice(able) if len(able) > _RUNNING_MIN else None
+        active = [p.index for p in self.world.running() if not p.paused]
+        return self.rng.choice(active) if len(active) > _RUNNING_MIN else None
 
     def _open_side(self, i: int) -> None:
         if self.side and self.rng.random() < 0.8:
@@ -89,15 +89,15 @@ class Devil:
     def _crash(self) -> bool:
         if (i := self._spare()) is None:
             return False
-        self._last_words(i)
+        self._maybe_leave_gap(i)
         self.world.crash(i)
         return True
 
     def _crash_many(self) -> bool:
-        able = [p.index for p in self.world.running() if not p.paused]
-        if len(able) < _RUNNING_MIN + 2:
+        active = [p.index for p in self.world.running() if not p.paused]
+        if len(active) < _RUNNING_MIN + 2:
             return False
-        for i in self.rng.sample(able, len(able) - _RUNNING_MIN):
+        for i in self.rng.sample(active, len(active) - _RUNNING_MIN):
             after_s = self.rng.uniform(0.0, 0.02)
             self.world.later(after_s, self._crash_if, self.world.slots[i].node, i)
         return True
@@ -109,7 +109,7 @@ class Devil:
     def _vanish(self) -> bool:
         if (i := self._spare()) is None:
             return False
-        self._last_words(i)
+        self._maybe_leave_gap(i)
         self.world.vanish(i)
         return True
 
@@ -119,10 +119,10 @@ class Devil:
         self.world.goodbye(i)
         return True
 
-    def _last_words(self, i: int) -> None:
-        """Now and then the dying one says something that nobody hears, and something after it.
+    def _maybe_leave_gap(self, i: int) -> None:
+        """Half of the time, lose two joins of a node that is about to stop, then send two more.
 
-        So that a gap is left that no survivor can fill.
+        The lost joins leave a gap in the sequence numbers that no survivor can fill.
         """
         world, node_id = self.world, self.world.slots[i].node
         if self.rng.random() < 0.5:
@@ -136,7 +136,7 @@ class Devil:
         world.later(0.5, self._look_for_gap, node_id)
 
     def _join_anew(self, i: int, clients: int) -> None:
-        """Clients that were never members join, one push each."""
+        """Join new clients, each in a separate push."""
         for _ in range(clients):
             self.joined += 1
             if self.world.slots[i].running:
@@ -151,7 +151,7 @@ class Devil:
         if (i := self._spare()) is None:
             return False
         self.world.intrude(i)
-        self.world.later(self._lasting(), self.world.expel, i)
+        self.world.later(self._random_duration_s(), self.world.expel, i)
         return True
 
     def _restart(self, *, new_port: bool) -> bool:
@@ -161,7 +161,7 @@ class Devil:
         if process.running and (process.paused or self._spare() is None):
             return False
         if process.running:
-            self._last_words(i)
+            self._maybe_leave_gap(i)
             (world.crash if rng.random() < 0.5 else world.vanish)(i)
         world.run_for(rng.choice((0.0, 0.05, 3.0)))
         if world.slots[i].running:
@@ -176,7 +176,7 @@ class Devil:
         self._open_side(self.world.add_node())
         return True
 
-    def _lasting(self) -> float:
+    def _random_duration_s(self) -> float:
         return self.rng.choice((0.3, 1.0, 3.0, 9.0)) * (0.5 + self.rng.random())
 
     def _pause(self, *, clock_stands: bool) -> bool:
@@ -184,7 +184,9 @@ class Devil:
             return False
         self.world.pause(i, clock_stands=clock_stands)
         frames_first = self.rng.random() < 0.5
-        self.world.later(self._lasting(), self._resume, self.world.slots[i].node, i, frames_first)
+        self.world.later(
+            self._random_duration_s(), self._resume, self.world.slots[i].node, i, frames_first
+        )
         return True
 
     def _resume(self, node: str, i: int, frames_first: bool) -> None:
@@ -195,11 +197,11 @@ class Devil:
         indexes = list(range(len(self.world.slots)))
         side = self.rng.sample(indexes, self.rng.randint(1, len(indexes) - 1))
         self.world.partition(side, mode=self.rng.choice(list(CutMode)))
-        self.world.later(self._lasting(), self._heal)
+        self.world.later(self._random_duration_s(), self._heal)
         return True
 
     def _heal(self) -> None:
-        if not self.summary.topology:  # from then on what is cut stays cut
+        if not self.summary.topology:  # cuts of the final topology are permanent
             self.world.heal()
 
     def _pair(self) -> tuple[int, int]:
@@ -209,7 +211,7 @@ class Devil:
     def _cut(self, *, one_way: bool) -> bool:
         i, j = self._pair()
         self.world.cut(i, j, one_way=one_way, mode=self.rng.choice(list(CutMode)))
-        self.world.later(self._lasting(), self._heal)
+        self.world.later(self._random_duration_s(), self._heal)
         return True
 
     def _reset(self, *, late_s: float) -> bool:
@@ -218,17 +220,17 @@ class Devil:
         return True
 
     def _lag(self) -> bool:
-        if len(self.world.running()) < 2 or not self.able():
+        if len(self.world.running()) < 2 or not self.any_active():
             return False
-        i = self.some()
+        i = self.pick_active()
         self.world.lag(i, self.rng.choice([p.index for p in self.world.running() if p.index != i]))
         if self.rng.random() < 0.8:
             self._join_anew(i, 35)  # more than the outbox holds
-        self.world.later(self._lasting(), self.world.unlag)
+        self.world.later(self._random_duration_s(), self.world.unlag)
         return True
 
     def _scope(self) -> bool:
-        i = self.some()
+        i = self.pick_active()
         node = self.world.slots[i].node
         if SIDE not in self.world.checks.scopes[node]:
             self.world.open_scope(i, SIDE)

@@ -1,4 +1,4 @@
-"""What may go wrong in a world: the weather on its links, and the kinds of accidents.
+"""Link conditions and the kinds of faults in a simulation.
 
 Swarm testing (Groce et al., ISSTA 2012): each world has only some kinds switched on. When all
 are on at once they hide each other: a world that resets every link never builds up a gap.
@@ -28,18 +28,18 @@ class Fault(StrEnum):
     CRASH = "crash"  # the process dies; its host refuses connections from then on
     CRASH_MANY = "crash_many"  # several processes die within milliseconds
     VANISH = "vanish"  # the host is gone: silence
-    RESTART = "restart"  # another life on the same endpoint
-    INTRUDER = "intruder"  # for a while another life listens at the endpoint of one that runs
-    MOVE = "move"  # another life of the same name on another port
+    RESTART = "restart"  # a new process on the same endpoint
+    INTRUDER = "intruder"  # another process takes a running node's endpoint for a while
+    MOVE = "move"  # a new process with the same name on another port
     GOODBYE = "goodbye"
     LATE_JOINER = "late_joiner"
     PAUSE = "pause"  # a stalled loop: frames queue at its socket
-    SLEEP = "sleep"  # the same, and its clock stands still
+    SLEEP = "sleep"  # like PAUSE, and the clock stops too
     PARTITION = "partition"
     CUT = "cut"
     ONE_WAY = "one_way"
     RESET = "reset"  # connections break and are made again: a suffix in flight is lost
-    LATE = "late"  # the same, and what is not lost arrives after frames of the next link
+    LATE = "late"  # like RESET, and surviving frames arrive after those of the next connection
     LAG = "lag"  # a peer reads nothing: its outbox overflows
     SCOPE = "scope"  # a scope is closed and, perhaps, opened again
 

@@ -1,8 +1,8 @@
-"""Shared work in a random world: queue groups, confirmed jobs, requests, and whether all is true.
+"""A random workload of queue groups, confirmed jobs and requests, with its checks.
 
-What a driver does with the engine's turns, this does for the world; of what is asked it keeps a
-journal of its own, and compares it with what the clients got. It rolls dice of its own, so that a
-world without work is the same as ever.
+The workload picks members as the real driver does, records each job and request, and compares them
+with the deliveries. It has its own random generator, so that it does not shift the random choices
+of the main script.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = ["Work"]
 
 _CHANNEL: Final = "work"
 _GROUP_OF: Final = {"p0": "pack", "p1": "pack", "s0": "ship"}
-"""Nobody changes sides: who does may get what was said to both, from each."""
+"""Clients never change groups: a client that did could get one message from both groups."""
 
 _REPLY_S: Final = 5.0
 _SLACK_S: Final = 0.5
@@ -36,25 +36,25 @@ _SLACK_S: Final = 0.5
 
 @dataclass(slots=True)
 class _Job:
-    """A confirmed publication to one of a group."""
+    """A confirmed publication to one member of a queue group."""
 
     asker: Process
     group: str
     payload: bytes
-    number: int  # under which it is settled
-    deadline: float  # of the world
-    last: bool  # asked when all was well, of a group with somebody in reach
+    number: int  # the key in `Process.settled`
+    deadline: float  # on the world's clock
+    last: bool  # sent after the faults stopped, to a group with a reachable member
 
 
 @dataclass(slots=True)
 class _Question:
-    """A request, and whom it was given to."""
+    """A request and the members that it was sent to."""
 
     asker: Process
-    said: Request
+    request: Request
     deadline: float
     last: bool
-    member: InGroup = ("", NodeId(""))  # who was asked last
+    member: InGroup = ("", NodeId(""))  # the latest recipient
     counter: int = 0
     refused: list[InGroup] = field(default_factory=list)
     outcome: Outcome | None = None
@@ -62,47 +62,47 @@ class _Question:
 
 
 class Work:
-    """The workers of one world, who gives them work, and what became of it."""
+    """The queue group and request workload of one simulation."""
 
     def __init__(self, world: World, seed: int) -> None:
-        """In that world."""
+        """Create the workload for `world`."""
         self._world = world
         self._rng = Random(f"work {seed}")
-        self._said = 0
+        self._payload_count = 0
         self._jobs: list[_Job] = []
         self._questions: list[_Question] = []
         self._open: list[_Question] = []
-        self._answered: dict[NodeId, int] = {}  # how many of the requests it got
+        self._answered: dict[NodeId, int] = {}  # number of requests that each node has answered
 
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
-        """Somebody does something about work now and then, and the workers answer."""
+        """Sometimes perform a random operation on a random node, then let the workers answer."""
         rng = self._rng
         if rng.random() < 0.65:
             return
-        able = [process for process in self._world.running() if not process.paused]
-        if not able:
+        active = [process for process in self._world.running() if not process.paused]
+        if not active:
             return
-        process = rng.choice(able)
+        process = rng.choice(active)
         suspects = any(p.state is PeerState.SUSPECT for p in process.engine.peers())
-        roll = 1.0 if suspects else rng.random()  # a suspect is one for a moment only
+        roll = 1.0 if suspects else rng.random()  # suspicions are brief: send a request now
         if roll < 0.35:
-            self._shift(process)
+            self._change_worker(process)
         elif roll < 0.45:
             self._world.publish(process.index, _CHANNEL, self._payload())
         elif roll < 0.75:
             self._ask_groups(process, rng.choice((0.2, 1.0, 3.0)))
         else:
             self._request(process, rng.choice((0.3, 1.0, 4.0)))
-        self._go_on(able, 0.6)
+        self._advance(active, 0.6)
 
     def _payload(self) -> bytes:
-        self._said += 1
-        return b"work %d" % self._said
+        self._payload_count += 1
+        return b"work %d" % self._payload_count
 
-    def _shift(self, process: Process) -> None:
-        """A worker comes or goes, or has no more room."""
+    def _change_worker(self, process: Process) -> None:
+        """Let a worker join or leave, or change which workers have full queues."""
         world, rng, i = self._world, self._rng, process.index
         client = rng.choice(tuple(_GROUP_OF))
         match rng.randrange(8):
@@ -129,17 +129,23 @@ class Work:
 
     def _request(self, process: Process, wait_s: float, *, last: bool = False) -> None:
         payload = self._payload()
-        said = Request(
-            0, DEFAULT_SCOPE, _CHANNEL, "", payload, id=self._said, within_ms=int(wait_s * 1000)
+        request = Request(
+            0,
+            DEFAULT_SCOPE,
+            _CHANNEL,
+            "",
+            payload,
+            id=self._payload_count,
+            within_ms=int(wait_s * 1000),
         )
-        question = _Question(process, said, self._world.now + wait_s, last)
+        question = _Question(process, request, self._world.now + wait_s, last)
         self._questions.append(question)
         self._open.append(question)
-        self._give(question)
+        self._dispatch(question)
 
-    def _give(self, question: _Question) -> None:
-        """To the next whose turn it is: what `Node.request` does."""
-        process, said = question.asker, question.said
+    def _dispatch(self, question: _Question) -> None:
+        """Send the request to the next member in turn, as `Node.request` does."""
+        process, request = question.asker, question.request
         engine = process.engine
         process.feed(Flush(DEFAULT_SCOPE))
         everybody = engine.picking.everybody(DEFAULT_SCOPE, _CHANNEL)
@@ -147,37 +153,37 @@ class Work:
         for member in turns.order(_CHANNEL, NO_GROUP, everybody):
             if member in question.refused:
                 continue
-            self._look_at_turn(process, member, everybody, question.refused)
+            self._check_pick(process, member, everybody, question.refused)
             turns.took(_CHANNEL, NO_GROUP, member)
             question.member = member
             client, owner = member
-            one = Request(
+            attempt = Request(
                 0,
                 DEFAULT_SCOPE,
                 _CHANNEL,
                 client,
-                said.payload,
-                id=said.id,
-                within_ms=said.within_ms,
+                request.payload,
+                id=request.id,
+                within_ms=request.within_ms,
             )
             if owner == process.node:
-                question.outcome = process.ask_own(one)
+                question.outcome = process.ask_own(attempt)
             else:
                 left_s = question.deadline - self._world.now
-                question.counter = process.ask(one, (owner,), left_s)
+                question.counter = process.ask(attempt, (owner,), left_s)
             return
         question.over = True
         if not everybody and process.engine.members(DEFAULT_SCOPE, _CHANNEL):
             self._world.checks.fail(f"node {process.index} says that nobody is there to ask")
 
-    def _look_at_turn(
+    def _check_pick(
         self,
         process: Process,
         member: InGroup,
         everybody: tuple[InGroup, ...],
         refused: list[InGroup],
     ) -> None:
-        """A suspect is asked only if nobody better is in reach."""
+        """Fail if a suspect or lagging member was picked while a healthy one is reachable."""
         peers = {peer.node: peer for peer in process.engine.peers()}
         doubtful = [
             other
@@ -197,44 +203,44 @@ class Work:
             self._world.checks.fail(f"node {process.index} asks {member}, a suspect, not {good[0]}")
         self._world.rare["suspect_passed"] += bool(doubtful and good)
 
-    # ---------------------------------------------------------------- what becomes of it
+    # ---------------------------------------------------------------- replies and retries
 
-    def _go_on(self, able: Iterable[Process], answering: float) -> None:
-        """Workers answer, and who waits looks at what has come."""
-        for process in able:
+    def _advance(self, active: Iterable[Process], answering: float) -> None:
+        """Let workers reply with probability `answering`, then poll the open requests."""
+        for process in active:
             done = self._answered.get(process.node, 0)
             while done < len(process.asked) and self._rng.random() < answering:
-                asker, said = process.asked[done]
+                asker, request = process.asked[done]
                 done += 1
-                reply = Reply(0, said.id, b"re " + said.payload)
+                reply = Reply(0, request.id, b"re " + request.payload)
                 if asker == process.node:
                     process.replies.append((asker, reply))
                 elif process.engine.listed(asker):
                     process.ask(reply, (asker,), _REPLY_S)
             self._answered[process.node] = done
         for question in self._open:
-            self._look(question)
+            self._poll(question)
         self._open = [question for question in self._open if not question.over]
 
-    def _look(self, question: _Question) -> None:
+    def _poll(self, question: _Question) -> None:
         process, (_, owner) = question.asker, question.member
         if process.paused or not process.running:
             question.over = not process.running
             return
         if question.counter:
-            told = process.settled[question.counter].get(owner)
-            question.outcome = None if told is None else told[0]
+            outcomes = process.settled[question.counter].get(owner)
+            question.outcome = None if outcomes is None else outcomes[0]
         if question.outcome is not None and question.outcome.refused:
             question.refused.append(question.member)
             question.outcome, question.counter = None, 0
             question.over = self._world.now >= question.deadline
             if not question.over:
                 self._world.rare["asked_again"] += 1
-                self._give(question)
-        elif any(reply.id == question.said.id for _, reply in process.replies):
+                self._dispatch(question)
+        elif any(reply.id == question.request.id for _, reply in process.replies):
             question.over = True
         elif owner != process.node and not process.engine.listed(owner):
-            question.over = True  # gone: it may have been done, so nobody else is asked
+            question.over = True  # the lost member may have handled the request: do not retry
             self._world.rare["asked_gone"] += 1
         elif self._world.now >= question.deadline:
             question.over = True
@@ -242,20 +248,20 @@ class Work:
     # ---------------------------------------------------------------- when the faults stopped
 
     def last_round(self) -> None:
-        """All is well, and everybody knows: what is asked now is done."""
+        """Send jobs and requests that must succeed after convergence, then check all results."""
         world = self._world
         running = world.running()
         for process in running:
             process.full = set()
-        self._go_on(running, 1.0)
+        self._advance(running, 1.0)
         for process in self._rng.sample(running, min(2, len(running))):
             self._ask_groups(process, 3.0, last=True)
             self._request(process, 3.0, last=True)
         fair = self._publish_fairly(self._rng.choice(running))
         world.run_for(1.0)
-        self._go_on(running, 1.0)
+        self._advance(running, 1.0)
         world.run_for(1.0)
-        self._go_on(running, 1.0)
+        self._advance(running, 1.0)
         self._judge(fair)
 
     def _in_reach(self, process: Process, members: Iterable[InGroup]) -> list[InGroup]:
@@ -273,7 +279,7 @@ class Work:
         ]
 
     def _publish_fairly(self, process: Process) -> dict[str, tuple[set[bytes], int]]:
-        """Two turns of each group: what was said to it, and how many it has."""
+        """Publish at least two rounds; return the payloads and size of each healthy group."""
         engine = process.engine
         groups = dict(engine.route(DEFAULT_SCOPE, _CHANNEL).groups)
         good = {peer.node for peer in engine.peers() if peer.state is PeerState.ALIVE}
@@ -283,10 +289,10 @@ class Work:
             if self._in_reach(process, members) == list(members)
             and all(owner == process.node or owner in good for _, owner in members)
         }
-        said = {self._payload() for _ in range(2 * max(fair.values(), default=0))}
-        for payload in sorted(said):
+        payloads = {self._payload() for _ in range(2 * max(fair.values(), default=0))}
+        for payload in sorted(payloads):
             self._world.publish(process.index, _CHANNEL, payload)
-        return {group: (said, size) for group, size in fair.items()}
+        return {group: (payloads, size) for group, size in fair.items()}
 
     def _judge(self, fair: dict[str, tuple[set[bytes], int]]) -> None:
         fail = self._world.checks.fail
@@ -306,28 +312,31 @@ class Work:
             replies = Counter(reply.id for _, reply in process.replies)
             if twice_replied := [number for number, times in replies.items() if times > 1]:
                 fail(f"node {process.index}: two answers to {twice_replied[:3]}")
-        for group, (said, size) in sorted(fair.items()):
+        for group, (payloads, size) in sorted(fair.items()):
             each = Counter(
                 (process.node, client)
                 for process in self._world.processes
                 for of, client, payload in process.worked
-                if of == group and payload in said
+                if of == group and payload in payloads
             )
-            if sorted(each.values()) != [len(said) // size] * size and len(said) % size == 0:
-                fail(f"of {size} in {group} each got {sorted(each.values())} of {len(said)}")
-            if sum(each.values()) != len(said):
-                fail(f"{group} got {sum(each.values())} of {len(said)}, and all was well")
+            if (
+                sorted(each.values()) != [len(payloads) // size] * size
+                and len(payloads) % size == 0
+            ):
+                fail(f"of {size} in {group} each got {sorted(each.values())} of {len(payloads)}")
+            if sum(each.values()) != len(payloads):
+                fail(f"{group} got {sum(each.values())} of {len(payloads)}, and all was well")
 
     def _judge_job(self, job: _Job, times: int) -> None:
         if not job.asker.running:
-            return  # nobody is told
-        fail, told = self._world.checks.fail, job.asker.settled[job.number]
+            return  # a stopped publisher gets no receipt
+        fail, outcomes = self._world.checks.fail, job.asker.settled[job.number]
         what = f"{job.payload!r} of node {job.asker.index} to {job.group}"
-        if not told:
+        if not outcomes:
             if self._world.now > job.deadline + _SLACK_S:
                 fail(f"{what}: never settled")
             return
-        ((owner, (outcome, clients)),) = told.items()
+        ((owner, (outcome, clients)),) = outcomes.items()
         if outcome is Outcome.DELIVERED and (times, clients) != (1, 1):
             fail(f"{what}: said to be delivered to {clients}, came {times} times")
         if outcome.refused and times:
@@ -336,28 +345,29 @@ class Work:
             fail(f"{what}: {outcome}, though all was well")
 
     def _forgot(self, owner: NodeId, outcome: Outcome | None) -> bool:
-        """Whether it is unknown for a good reason: who was forgotten there is told of it only now.
+        """Return whether a purge at the owner explains an UNKNOWN outcome.
 
-        It was said under a table of answers that the owner has no more (seed 847).
+        The publisher learns only now that it was purged: its message referred to a table of answers
+        that the owner has dropped (seed 847).
         """
         processes = [process for process in self._world.processes if process.node == owner]
         return outcome is Outcome.UNKNOWN and processes[0].engine.counters["purged"] > 0
 
     def _judge_question(self, question: _Question) -> None:
         fail, process = self._world.checks.fail, question.asker
-        payload = question.said.payload
+        payload = question.request.payload
         what = f"request {payload!r} of node {process.index}"
         got = [
-            (said.client, process.node)
+            (request.client, process.node)
             for process in self._world.processes
-            for _, said in process.asked
-            if said.payload == payload
+            for _, request in process.asked
+            if request.payload == payload
         ]
         if len(got) > 1:
             fail(f"{what} was handled {len(got)} times: {got}")
         if lied := [member for member in got if member in question.refused]:
             fail(f"{what}: {lied} refused it, and has it")
-        replies = [r for r in process.replies if r[1].id == question.said.id]
+        replies = [r for r in process.replies if r[1].id == question.request.id]
         for sender, reply in replies:
             if sender != question.member[1] or got != [question.member]:
                 fail(f"{what}: {sender[:6]} answered, {question.member} was asked")

@@ -1,4 +1,4 @@
-"""What the script did, and what follows from it. It asks no node what it holds."""
+"""The reference model of membership, built from the operations of the script."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Key = tuple[str, str]
 
 
 def bits(mask: int) -> Iterator[int]:
-    """The births in a mask, rising."""
+    """Yield the sequence numbers in a bit mask, in ascending order."""
     while mask:
         low = mask & -mask
         yield low.bit_length() - 1
@@ -23,62 +23,62 @@ def bits(mask: int) -> Iterator[int]:
 
 @dataclass(slots=True)
 class OwnerHistory:
-    """One life in one scope: every birth it ever minted, as masks (bit b stands for birth b).
+    """All joins of one process in one scope, as bit masks: bit n is sequence number n.
 
-    The textbook set with tombstones (Shapiro et al., 2011): too fat to ship, too plain to be
-    wrong.
+    This is the textbook set with tombstones (Shapiro et al., 2011). It needs too much memory for
+    production, but is easy to verify.
     """
 
     added: int = 0
-    removed: int = 0  # by anybody who had seen it
+    removed: int = 0  # by any node that had seen the join
     by_others: int = 0  # not through the client's own handle: one Exit is due
     exited: int = 0
     own_end: int = 0  # ended by the owner itself, through the handle or with the scope
-    doubtful: int = 0  # removed, but all who knew died: the stated price
-    top: int = 0  # the last birth minted
+    doubtful: int = 0  # removed, but every node that knew died or forgot; may reappear
+    top: int = 0  # the last sequence number assigned
     keys: dict[int, Key] = field(default_factory=dict)
-    mine: dict[Key, int] = field(default_factory=dict)  # live at the owner, as Exits tell it
+    mine: dict[Key, int] = field(default_factory=dict)  # live at the owner, judging by Exits
     open: bool = True
 
     def minted(self, seq: int, key: Key) -> None:
-        """The owner joined a client."""
+        """Record a join."""
         self.added |= 1 << seq
         self.top = seq
         self.keys[seq] = key
         self.mine[key] = seq
 
     def certain(self) -> int:
-        """The births that must be live in the end."""
+        """Return the mask of joins that must be live after convergence."""
         return self.added & ~self.removed
 
     def possible(self) -> int:
-        """The births that may be."""
+        """Return the mask of joins that may be live after convergence."""
         return self.certain() | (self.doubtful & ~self.own_end)
 
 
 class Journal:
-    """All lives in all scopes."""
+    """The histories of all processes in all scopes."""
 
     def __init__(self) -> None:
         self.histories: dict[tuple[str, NodeId], OwnerHistory] = {}
         self.knows: dict[tuple[str, NodeId], dict[NodeId, int]] = {}
-        """Who knows which removals: (scope, observer) -> owner -> mask."""
+        """The removals that each node knows: (scope, observer) -> owner -> mask."""
 
     def history(self, scope: str, node: NodeId) -> OwnerHistory:
-        """The journal of one life; made on first use."""
+        """Return the history of a process, creating it on first use."""
         found = self.histories.get((scope, node))
         if found is None:
             found = self.histories[scope, node] = OwnerHistory()
         return found
 
     def removal(self, scope: str, node: NodeId, seqs: int) -> None:
-        """Somebody who had seen them ended these births, not through the clients' handles."""
+        """Record removals that did not go through the clients' own handles."""
         history = self.history(scope, node)
         history.removed |= seqs
         history.by_others |= seqs
 
     def own_removal(self, scope: str, node: NodeId, key: Key) -> None:
-        """A client left through its own handle."""
+        """Record that a client left through its own handle."""
         history = self.history(scope, node)
         seq = history.mine.pop(key, None)
         if seq is not None:
@@ -86,7 +86,7 @@ class Journal:
             history.own_end |= 1 << seq
 
     def closed(self, scope: str, node: NodeId) -> None:
-        """A life closed a scope: all it had there is over."""
+        """Record that a process closed a scope, which ends all its memberships there."""
         history = self.history(scope, node)
         history.removed |= history.added
         history.own_end |= history.added
@@ -94,7 +94,7 @@ class Journal:
         history.open = False
 
     def exit(self, scope: str, node: NodeId, key: Key) -> str | None:
-        """A client got an Exit; what is wrong with that, if anything."""
+        """Record an Exit; return a description of the violation if no Exit was due."""
         history = self.history(scope, node)
         seq = history.mine.pop(key, None)
         if seq is None:
@@ -106,7 +106,7 @@ class Journal:
         return None
 
     def forgets(self, scope: str, observer: NodeId, owner: NodeId | None = None) -> None:
-        """`observer` is gone, or it purged `owner`: what only it knew is in doubt."""
+        """Mark removals that only `observer` knew as doubtful: it stopped, or purged `owner`."""
         known = self.knows.get((scope, observer), {})
         for about in [owner] if owner is not None else list(known):
             mine = known.pop(about, 0)
@@ -116,7 +116,7 @@ class Journal:
             self.history(scope, about).doubtful |= mine
 
     def exits_due(self, scope: str, node: NodeId) -> int:
-        """Births of a running life whose Exit must have come by now, all being converged."""
+        """Return the mask of removed joins whose Exit is missing. Call after convergence."""
         history = self.history(scope, node)
         clients = sum(1 << b for b, (_, client) in history.keys.items() if client != DECLARATION)
         return history.by_others & ~history.doubtful & ~history.own_end & ~history.exited & clients

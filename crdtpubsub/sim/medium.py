@@ -19,8 +19,8 @@ from crdtpubsub.wire.decode import Bodies
 __all__ = ["Group", "Medium"]
 
 _REDIAL_MAX_S: Final = 5.0
-_FRAMES_A_SECOND_MAX: Final = 4000  # a node; random worlds see some hundred
-_GREETINGS_MAX: Final = 20  # a link; all n * n may form within one second, with 4 frames each
+_FRAMES_A_SECOND_MAX: Final = 4000  # per node; random simulations reach a few hundred
+_GREETINGS_MAX: Final = 20  # per link; all n * n may form within one second, with 4 frames each
 _WHERE_AND_WHEN: Final = Struct("<Id")
 
 Group = int | Iterable[int]
@@ -36,7 +36,7 @@ class Medium:
         self.now = 0.0
         self.rng = Random(seed)
         self.network = Network(Random(self.rng.getrandbits(64)), weather)
-        self.slots: list[Process] = []  # the newest life of each node, running or not
+        self.slots: list[Process] = []  # the newest process of each node, running or not
         self.processes: list[Process] = []
         self.dice, self.lives = self.rng, self.processes  # aliases: these names are public
         self.listening: dict[str, Process] = {}
@@ -85,7 +85,7 @@ class Medium:
         self.network.heal([pair for pair in self.network.cuts if pair not in kept])
 
     def reset(self, i: int, j: int, *, late_s: float = 0.0) -> None:
-        """The connection from `i` to `j` breaks; a suffix of what is in flight is lost.
+        """Break the connection from `i` to `j`, and lose a suffix of the frames in flight.
 
         With `late_s` the rest arrives that much later, after frames of the next connection.
         """
@@ -97,7 +97,9 @@ class Medium:
                     if number >= kept or late_s:
                         flight.lost = True
                     if number < kept and late_s:
-                        self._fly(Flight(link, flight.peer, flight.data), self.now + late_s)
+                        self._schedule_arrival(
+                            Flight(link, flight.peer, flight.data), self.now + late_s
+                        )
                 self.break_link(link, refused=False)
 
     def lag(self, i: int, j: int) -> None:
@@ -115,12 +117,12 @@ class Medium:
                 link.owner.send_queued()
 
     def send(self, link: Link, data: bytes) -> None:
-        """A frame goes out on a connection."""
+        """Send a frame on a connection."""
         assert link.peer is not None
         for at in self.network.arrivals(link, link.peer.index, self.now):
-            self._fly(Flight(link, link.peer, data), at)
+            self._schedule_arrival(Flight(link, link.peer, data), at)
 
-    def _fly(self, flight: Flight, at: float) -> None:
+    def _schedule_arrival(self, flight: Flight, at: float) -> None:
         number = self._count
         self.at(at, self._arrive, number, flight)
         flight.link.flights[number] = flight
@@ -141,7 +143,7 @@ class Medium:
             self.break_link(link, refused=peer.endpoint not in self.listening)
 
     def _guard_against_storms(self) -> None:
-        """What answers itself more than once never ends, and looks like a world that hangs."""
+        """Fail on a storm of answers to answers, which would look like a hung simulation."""
         second = int(self.now)
         if second != self._second:
             self._second, self._arrived = second, 0
@@ -159,32 +161,32 @@ class Medium:
         if link.closed or number != link.dials:
             return
         target = self.listening.get(link.endpoint)
-        me = link.owner
-        if target is None or not self.network.passes(me.index, target.index):
-            self._tell_refused(link, target)
+        source = link.owner
+        if target is None or not self.network.passes(source.index, target.index):
+            self._report_refusal(link, target)
             self.dial_later(link, link.redial_s)
             link.redial_s = min(2 * link.redial_s, _REDIAL_MAX_S)
             return
-        me.feed(LinkUp(link.endpoint, me.connected(link, target)))
+        source.feed(LinkUp(link.endpoint, source.connected(link, target)))
 
-    def _tell_refused(self, link: Link, target: Process | None) -> None:
-        """At the first dial: the host is there, and nobody listens or a firewall rejects."""
+    def _report_refusal(self, link: Link, target: Process | None) -> None:
+        """Report a refusal of the first dial, if the port is closed or a firewall rejects it."""
         there = (
             [p for p in self.processes if p.endpoint == link.endpoint] if not link.checked else []
         )
         link.checked = True
         if not there:
             return
-        me, host = link.owner.index, there[-1].index
-        passes = self.network.passes(me, host) and self.network.passes(host, me)
-        if self.network.rejects(me, host) or (
+        source, host = link.owner.index, there[-1].index
+        passes = self.network.passes(source, host) and self.network.passes(host, source)
+        if self.network.rejects(source, host) or (
             target is None and passes and host not in self.vanished
         ):
             self.checks.refused(link.owner.node, there[-1].node)
             self.later(0.001, link.owner.feed, LinkRefused(link.endpoint))
 
     def break_link(self, link: Link, *, refused: bool) -> None:
-        """A connection breaks; its owner hears of it, and of a refusal right after."""
+        """Break a connection; its owner gets `LinkDown`, then `LinkRefused` if `refused`."""
         if link.closed or link.peer is None:
             return
         if refused:
@@ -197,7 +199,7 @@ class Medium:
         self.dial_later(link, link.redial_s)
 
     def redial(self, link: Link) -> None:
-        """The driver gives up a connection that hangs, and dials afresh."""
+        """Drop a connection that hangs, and dial again."""
         link.redial_s, link.checked = REDIAL_MIN_S, False
         if link.peer is not None:
             self.break_link(link, refused=False)
@@ -205,14 +207,14 @@ class Medium:
             self.dial_later(link, link.redial_s)
 
     def close(self, link: Link) -> None:
-        """The driver drops a link with whatever is queued."""
+        """Close a link, and stop dialling."""
         link.closed = True
 
     def _all_links(self) -> list[Link]:
         return [link for process in self.running() for link in process.links.values()]
 
     def links_to(self, peer: Process) -> list[Link]:
-        """The connections to a process."""
+        """Return the connections to a process."""
         return [link for link in self._all_links() if link.peer is peer]
 
     # ---------------------------------------------------------------- time

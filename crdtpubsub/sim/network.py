@@ -1,4 +1,4 @@
-"""Links on invented time: who reaches whom, and what becomes of a frame on its way."""
+"""The simulated network: reachability, and the delay, loss and duplication of frames."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Network"]
 
 
 class Network:
-    """The ether between hosts, which are numbered like the nodes of the world."""
+    """The network between hosts, which are numbered like the nodes."""
 
     def __init__(self, rng: Random, weather: Weather) -> None:
         self._rng = rng
@@ -29,7 +29,7 @@ class Network:
         return self.cuts.get((a, b)) is CutMode.REJECT
 
     def hops(self, a: int, hosts: Iterable[int]) -> dict[int, int]:
-        """How far from `a` the other hosts are, counting only links that work both ways."""
+        """Return the hop count from `a` to each reachable host, using only two-way links."""
         far = {a: 0}
         edge = [a]
         left = sorted(set(hosts) - {a})
@@ -42,7 +42,7 @@ class Network:
         return far
 
     def cut(self, pairs: Iterable[tuple[int, int]], mode: CutMode) -> list[tuple[int, int]]:
-        """Cut these directions; say which are newly cut."""
+        """Cut these directions, and return those that were not cut before."""
         new = [pair for pair in pairs if pair not in self.cuts and pair[0] != pair[1]]
         for pair in new:
             self.cuts[pair] = mode
@@ -54,11 +54,11 @@ class Network:
             self.cuts.pop(pair, None)
 
     def calm(self) -> None:
-        """Loss, repeats and overtaking stop; delays stay."""
+        """Stop loss, duplication and reordering; keep the delays."""
         self.weather = replace(self.weather, loss=0.0, duplicate=0.0, shuffle=0.0)
 
     def arrivals(self, link: Link, to: int, now: float) -> list[float]:
-        """When a frame sent now arrives: never, once, or more than once."""
+        """Return the arrival times of a frame sent now: none if lost, two if duplicated."""
         if not self.passes(link.owner.index, to):
             return []
         weather, rng = self.weather, self._rng

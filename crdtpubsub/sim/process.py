@@ -65,7 +65,7 @@ CLUSTER: Final = cluster_tag("sim")
 REDIAL_MIN_S: Final = 0.1
 
 _OUTBOX_BYTES: Final = 2048
-"""So small that small worlds know lagging peers."""
+"""Small enough that outboxes overflow even in small simulations."""
 
 _NEVER: Final = float("inf")
 _TURN_S: Final = 0.0001  # a driver cannot turn its loop more often than this
@@ -75,7 +75,7 @@ _ANSWERS: Final = (Welcome, Ack, Echo)
 
 @dataclass(slots=True, eq=False)
 class Flight:
-    """A frame on its way."""
+    """A frame in flight."""
 
     link: Link
     peer: Process
@@ -94,13 +94,13 @@ class Link:
     closed: bool = False
     redial_s: float = REDIAL_MIN_S
     dials: int = 0  # invalidates the dial that is under way
-    checked: bool = False  # its owner was told that nobody listens, or will not be
+    checked: bool = False  # the first refusal was reported to the owner, or will not be
     last_arrival: float = 0.0
     flights: dict[int, Flight] = field(default_factory=dict)
 
 
 class Observer(Protocol):
-    """What looks for violations. `Checks` is one."""
+    """The invariant checker as a process sees it. `Checks` implements this protocol."""
 
     def fail(self, text: str) -> NoReturn:
         """Report a violation."""
@@ -128,7 +128,7 @@ class Surroundings(Protocol):
 
     @property
     def checks(self) -> Observer:
-        """What looks for violations."""
+        """The invariant checker."""
         ...
 
     def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
@@ -190,14 +190,14 @@ class Process:
         self.resumed_at: float | None = None
         self.slept_at: float | None = None  # since when its clock stands still
         self.links: dict[str, Link] = {}
-        self.answered: set[NodeId] = set()  # lives that answered a frame of mine, or were relayed
+        self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
         self.delivered: list[tuple[str, str, bytes]] = []  # (client, channel, payload)
         self.full: set[str] = set()  # clients whose queues have no room
-        self.settled: dict[int, dict[NodeId, tuple[Outcome, int]]] = {}  # what was asked
+        self.settled: dict[int, dict[NodeId, tuple[Outcome, int]]] = {}  # outcomes by counter
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
-        self.asked: list[tuple[NodeId, Request]] = []  # requests that a client of mine got
-        self.replies: list[tuple[NodeId, Reply]] = []  # that came, to whatever
-        self.worked: list[tuple[str, str, bytes]] = []  # (group, client, payload): it was picked
+        self.asked: list[tuple[NodeId, Request]] = []  # requests that local clients received
+        self.replies: list[tuple[NodeId, Reply]] = []  # all replies received
+        self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
         self.exits: list[Exited] = []
         self.changes: list[Changed] = []
         self.notes: list[Noted] = []
@@ -236,7 +236,7 @@ class Process:
         )
 
     def clock(self) -> float:
-        """What this host's monotonic clock shows."""
+        """Return the time on this host's monotonic clock."""
         return self.world.now - self.clock_behind
 
     # ---------------------------------------------------------------- in
@@ -253,7 +253,7 @@ class Process:
         return count
 
     def receive(self, data: bytes) -> None:
-        """A frame arrived at the socket."""
+        """Handle an incoming frame, or queue it while the process is paused."""
         if not self.running:
             return
         if self.paused:
@@ -264,7 +264,7 @@ class Process:
         except WireError:
             self.faulty_frames += 1
             return
-        writes, size_bytes, now = self._look_at(arrived), len(data), self.clock()
+        writes, size_bytes, now = self._inspect_frame(arrived), len(data), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
             self.perform(run, writes=writes)
             return
@@ -274,7 +274,7 @@ class Process:
             self.perform(writes=writes)
 
     def resume(self, *, frames_first: bool) -> None:
-        """Run again. What queued at the socket is read before or after the timers fire."""
+        """Resume the process; read queued input before the timers fire if `frames_first`."""
         self.paused, self.resumed_at = False, self.world.now
         inbox, self._inbox = self._inbox, []
         if not frames_first:
@@ -288,9 +288,9 @@ class Process:
             self._tick_now()
 
     def tick(self, when: float) -> None:
-        """The deadline for which the world was asked has come."""
+        """Run the timer that was scheduled for `when`."""
         if when != self._tick_at or not self.running:
-            return  # an earlier one was asked for since
+            return  # stopped, or superseded by an earlier timer
         self._tick_at = _NEVER
         if not self.paused:
             self._tick_now()
@@ -302,18 +302,18 @@ class Process:
             self.assemblies.sweep()
             self.perform()
         else:
-            self._ask_for_tick()
+            self._schedule_tick()
 
     def _guard_against_spinning(self) -> None:
         second = float(int(self.world.now))
         if second != self._spin_second:
             self._spin_second, self._spins = second, 0
         self._spins += 1
-        if self._spins == _SPINS_MAX + 4 * len(self.world.slots):  # each peer is a reason for some
+        if self._spins == _SPINS_MAX + 4 * len(self.world.slots):  # each peer adds a few timers
             self.world.checks.fail(f"node {self.index} ticks {self._spins} times in one second")
 
-    def _look_at(self, arrived: Frame) -> list[NodeId]:
-        """Note who answered; whose memberships the frame can change."""
+    def _inspect_frame(self, arrived: Frame) -> list[NodeId]:
+        """Record which peers answered; return the owners whose members the frame can change."""
         writes: list[NodeId] = []
         for message in arrived.messages:
             if isinstance(message, Deltas):
@@ -330,18 +330,18 @@ class Process:
 
     # ---------------------------------------------------------------- out
 
-    def perform(self, *heard: DeliverRun, writes: Iterable[NodeId] | None = None) -> None:
-        """Deliver that, and do what the engine asked for; `writes`: `Checks.after`."""
-        for run in heard:
+    def perform(self, *runs: DeliverRun, writes: Iterable[NodeId] | None = None) -> None:
+        """Deliver `runs` and perform the engine's effects. See `Checks.after` for `writes`."""
+        for run in runs:
             self.deliver_run(run)
-        effects = [*heard, *self._performer.perform()]
+        effects = [*runs, *self._performer.perform()]
         for effect in effects:
             if isinstance(effect, Send):
                 self._count(effect.message)
         self._performer.send_taken()
         self.world.checks.after(self, effects, writes=writes)
         self.send_queued()
-        self._ask_for_tick()
+        self._schedule_tick()
 
     def _count(self, message: Message) -> None:
         kind = type(message).__name__
@@ -374,14 +374,14 @@ class Process:
     send_asleep = try_send
 
     def connected(self, link: Link, peer: Process) -> int:
-        """A handshake is done: a new connection, counted from the first this life made."""
+        """Record a completed handshake; return the connection's number within this process."""
         self._links_made += 1
         link.peer, link.redial_s, link.last_arrival = peer, REDIAL_MIN_S, self.world.now
         self.sender.connected(link.endpoint, self._links_made)
         return self._links_made
 
     def publish(self, route: Route, publication: Publication) -> None:
-        """What the driver's publish does: one record to each owner, my own clients directly."""
+        """Publish as the real driver does: one record per owner, local clients directly."""
         self.delivered += [
             (client, publication.channel, publication.payload) for client in route.clients
         ]
@@ -400,34 +400,38 @@ class Process:
         for endpoint in endpoints:
             self.sender.publish(endpoint, record, [])
 
-    def _pick(self, said: Publication, group: str, member: InGroup) -> None:
+    def _pick(self, message: Publication, group: str, member: InGroup) -> None:
         client, owner = member
         if owner == self.node:
-            self.delivered.append((client, said.channel, said.payload))
-            self.worked.append((group, client, said.payload))
+            self.delivered.append((client, message.channel, message.payload))
+            self.worked.append((group, client, message.payload))
         elif (endpoint := self.engine.link_of(owner)) is not None:
-            one = Addressed(0, said.scope, said.channel, client, said.payload, group=group)
-            self._publish((endpoint,), one)
+            addressed = Addressed(
+                0, message.scope, message.channel, client, message.payload, group=group
+            )
+            self._publish((endpoint,), addressed)
 
     def ask_one(self, message: Addressed, wait_s: float) -> int:
-        """The same for one member of `message.group`."""
+        """Send a confirmed message to one member of its group; return its key in `settled`."""
         now = self.clock()
         number = self.engine.picking.ask(message, now + wait_s, now)
         self.settled[number] = {}
         self.perform()
         return number
 
-    def ask_own(self, said: Request) -> Outcome:
-        """The same of a client of mine: what comes of it is known at once."""
-        if said.client not in self.engine.set_of(said.scope).clients(self.node, said.channel):
+    def ask_own(self, message: Request) -> Outcome:
+        """Deliver a request to a local client, and return the outcome."""
+        if message.client not in self.engine.set_of(message.scope).clients(
+            self.node, message.channel
+        ):
             return Outcome.REFUSED_NOBODY
-        if said.client in self.full:
+        if message.client in self.full:
             return Outcome.REFUSED_FULL
-        self.asked.append((self.node, said))
+        self.asked.append((self.node, message))
         return Outcome.DELIVERED
 
     def ask(self, message: Counted, owners: Iterable[NodeId], wait_s: float) -> int:
-        """What the driver's confirmed publish does, but for its own clients; the counter."""
+        """Send a confirmed message to remote owners; return its key in `settled`."""
         now = self.clock()
         counter = self.engine.ask(message, owners, now + wait_s, now)
         self.settled[counter] = {}
@@ -453,7 +457,7 @@ class Process:
                     self.world.close(gone)
 
     def deliver(self, effect: Deliver) -> None:
-        """Write down who got the message, and answer a confirmed one."""
+        """Record which clients received the message, and acknowledge it if it is confirmed."""
         publication, clients = effect.publication, effect.clients
         confirmed = isinstance(publication, Addressed) and publication.counter
         took = [client for client in clients if not (confirmed and client in self.full)]
@@ -469,36 +473,36 @@ class Process:
             self.engine.answered(effect.sender, confirmed, took=len(took), full=full)
 
     def deliver_run(self, effect: DeliverRun) -> None:
-        """Write down who got the messages."""
+        """Record which clients received the messages."""
         for payload in effect.payloads:
             self.delivered += [(client, effect.channel, payload) for client in effect.clients]
 
     def on_reply(self, effect: Replied) -> None:
-        """Write it down, and take it."""
+        """Record and acknowledge a reply."""
         self.replies.append((effect.sender, effect.reply))
         self.engine.answered(effect.sender, effect.reply.counter, took=1, full=0)
 
     def on_settled(self, effect: Settled) -> None:
-        """Write down what became of a confirmed message; each node settles it once."""
-        told = self.settled[effect.counter]
-        if effect.node in told:
+        """Record the outcome of a confirmed message; fail if a node settles it twice."""
+        outcomes = self.settled[effect.counter]
+        if effect.node in outcomes:
             number = effect.counter
             self.world.checks.fail(f"node {self.index}: publication {number} is settled twice")
-        told[effect.node] = (effect.outcome, effect.clients)
+        outcomes[effect.node] = (effect.outcome, effect.clients)
 
     def on_changed(self, effect: Changed) -> None:
-        """Write it down."""
+        """Record a membership change."""
         self.changes.append(effect)
 
     def on_exited(self, effect: Exited) -> None:
-        """Write it down."""
+        """Record an Exit."""
         self.exits.append(effect)
 
     def on_progress(self, effect: Agreed | Bind | Release) -> None:
         """Do nothing: the script asks `Engine.unequal` itself."""
 
     def report(self, effect: Gap | Limited | Noted | PeerChanged) -> None:
-        """Write down what the checks look at."""
+        """Record gaps and notices, and trace changes of peer state."""
         match effect:
             case Gap(node, publications):
                 self.gaps[node] = self.gaps.get(node, 0) + publications
@@ -509,7 +513,7 @@ class Process:
 
     # ---------------------------------------------------------------- time
 
-    def _ask_for_tick(self) -> None:
+    def _schedule_tick(self) -> None:
         due = self.engine.next_deadline() + self.clock_behind
         due = max(due, self.world.now + _TURN_S)
         if due < self._tick_at:

@@ -1,4 +1,4 @@
-"""Random worlds: one seed draws a cluster, its weather, its accidents and what its users do."""
+"""Random simulations: a seed determines the cluster, link conditions, faults and operations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import HIDDEN, PATTERN
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
-from crdtpubsub.sim.fault_injector import SIDE, Devil
+from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
 from crdtpubsub.sim.faults import CutMode, Fault, Weather
 from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.shards import Shards
@@ -22,7 +22,7 @@ __all__ = ["Summary", "run_world"]
 _OPS_MIN: Final = 200
 _FAULTS_MIN: Final = 5
 _QUIET_MAX_S: Final = 150.0
-_WORK_IN: Final = 6  # one of so many worlds shares work too, and another has a sharded scope
+_WORK_IN: Final = 6  # one seed in this many adds queue groups, and another adds a sharded scope
 
 
 def _draw_config(rng: Random) -> Config:
@@ -30,7 +30,7 @@ def _draw_config(rng: Random) -> Config:
     return Config(
         suspicion_mult=mult,
         suspicion_max_mult=2.0,
-        # 10 s is less than the longest partition: lives are purged, and return.
+        # 10 s is less than the longest partition: nodes are purged, and return.
         forget_after_s=rng.choice((10.0 * mult, 10.0 * mult, 1200.0)),
         slice_births=rng.choice((2, 16, 256)),
         transfer_births=rng.choice((1, 4, 1500)),
@@ -40,15 +40,15 @@ def _draw_config(rng: Random) -> Config:
     )
 
 
-class _Script(Devil):
-    """The users' part beside the devil's, and how a world begins and ends."""
+class _Script(FaultInjector):
+    """Mixes user operations with faults, and runs the phases of a simulation."""
 
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
-        """One operation somewhere."""
+        """Perform a random operation on a random node."""
         world, rng = self.world, self.rng
-        i = self.some()
+        i = self.pick_active()
         channel = rng.choice(self.channels)
         client = rng.choice(self.clients)
         scope = DEFAULT_SCOPE
@@ -57,7 +57,7 @@ class _Script(Devil):
         roll = rng.random()
         if roll < 0.45:
             meta = rng.randbytes(3) if rng.random() < 0.3 else None
-            if meta is not None and meta[0] < 64:  # a quarter of these is in no list
+            if meta is not None and meta[0] < 64:  # a quarter of these joins are unlisted
                 meta = HIDDEN if meta[1] < 128 else PATTERN
             world.join(i, channel, client, meta=meta, scope=scope)
         elif roll < 0.62:
@@ -79,10 +79,10 @@ class _Script(Devil):
             world.publish(i, channel, b"%d" % self.published, scope=scope)
         self.summary.ops += 1
 
-    # ---------------------------------------------------------------- the story
+    # ---------------------------------------------------------------- phases
 
     def act(self, ops: int, faults: int, work: Work | None, shards: Shards | None) -> None:
-        """Users and the devil take turns."""
+        """Interleave user operations with faults."""
         world, rng = self.world, self.rng
         for i in range(len(world.slots)):
             self._open_side(i)
@@ -94,7 +94,7 @@ class _Script(Devil):
             while when and when[0] <= self.summary.ops:
                 when.pop(0)
                 self.fault()
-            if self.able():
+            if self.any_active():
                 self.operate()
                 if work is not None:
                     work.operate()
@@ -104,15 +104,15 @@ class _Script(Devil):
             self.fault()
             world.run_for(0.2)
 
-    def exile(self) -> None:
-        """Now and then somebody is away for so long that he is forgotten, and returns."""
+    def isolate_until_purged(self) -> None:
+        """Sometimes partition a node for so long that its peers purge it."""
         forgotten_s = self.world.config.forget_after_s
         if forgotten_s <= 10.0 and self.rng.random() < 0.5:
-            self.world.partition(self.some(), mode=self.rng.choice(list(CutMode)))
+            self.world.partition(self.pick_active(), mode=self.rng.choice(list(CutMode)))
             self.world.run_for(forgotten_s + 8.0)
 
-    def mend(self) -> None:
-        """All faults stop, but the topology may stay poor."""
+    def stop_faults(self) -> None:
+        """Stop all faults, and choose a final topology, which may keep some links cut."""
         world, rng = self.world, self.rng
         world.network.calm()
         for i in sorted(world.intruders):
@@ -137,11 +137,11 @@ class _Script(Devil):
         for i, j in cut:
             world.cut(i, j, mode=rng.choice(list(CutMode)))
         if cut:
-            # Until everybody has noticed: a probe, and the longest suspicion.
+            # Wait until all nodes have noticed: a probe, and the longest suspicion.
             world.run_for(3.0 + 2.0 * world.config.suspicion_max_s(len(indexes)))
 
     def _introduce(self, edges: list[tuple[int, ...]]) -> None:
-        """Nobody can dial an address that it never heard of and that no seed can tell it."""
+        """Heal the network for a while if neighbours in the tree lack each other's address."""
         slots = self.world.slots
         if any(
             slots[j].endpoint not in slots[i].links and slots[i].endpoint not in slots[j].links
@@ -203,9 +203,9 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         script.act(ops, faults, shared, shards)
         if until is not None:
             world.run_for(max(0.0, until - world.now))
-        if script.able():
-            script.exile()
-        script.mend()
+        if script.any_active():
+            script.isolate_until_purged()
+        script.stop_faults()
         summary.converged_after_s = world.run_until_quiet(_QUIET_MAX_S)
         if shared is None:
             world.run_for(2.0)

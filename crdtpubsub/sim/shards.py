@@ -1,8 +1,8 @@
-"""A sharded scope in a random world: what users do there, and whether all is true.
+"""A random workload in a sharded scope, with its checks.
 
-Some nodes hold all members, the others only marks of them. What must hold is told by the owners of
-the members alone. It draws random numbers of its own, so a world without such a scope is the same
-as before.
+Some nodes store all members, the others only marks. The checks take each owner's own state as the
+truth. The workload has its own random generator, so that it does not shift the random choices of
+the main script.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _SETTLED_S: Final = 30.0
 
 
 def sharded_state(process: Process) -> ShardedState | None:
-    """Return the scope of that name on a node that has it sharded."""
+    """Return the node's state of the scope `SHARDED`, or None unless it is open and sharded."""
     found = process.engine._replication.sharded.values()  # noqa: SLF001  (the oracle)
     return next((state for state in found if state.scope == SHARDED), None)
 
@@ -58,25 +58,25 @@ class _Asked:
 
 
 class Shards:
-    """The users of the sharded scope of one world, and what became of what they did."""
+    """The sharded scope workload of one simulation."""
 
     def __init__(self, world: World, seed: int) -> None:
-        """In that world."""
+        """Create the workload for `world`."""
         self._world = world
         self._rng = Random(f"shards {seed}")
         self._full = self._rng.choice((0.0, 0.0, 0.4))
-        self._said = 0
+        self._payload_count = 0
         self._asked: list[_Asked] = []
 
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
-        """Somebody does something there now and then."""
+        """Sometimes perform a random operation on a random node."""
         rng = self._rng
-        able = [process for process in self._world.running() if not process.paused]
-        if not able or rng.random() < 0.4:
+        active = [process for process in self._world.running() if not process.paused]
+        if not active or rng.random() < 0.4:
             return
-        process = rng.choice(able)
+        process = rng.choice(active)
         if SHARDED not in process.engine.scopes():
             process.feed(OpenScope(SHARDED, sharded=rng.random() >= self._full))
         channel, client = rng.choice(_CHANNELS), rng.choice(_CLIENTS)
@@ -113,18 +113,18 @@ class Shards:
         process.feed(AskToRemove(SHARDED, elsewhere))
 
     def _payload(self) -> bytes:
-        self._said += 1
-        return b"sharded %d" % self._said
+        self._payload_count += 1
+        return b"sharded %d" % self._payload_count
 
     def _publish(self, process: Process, channel: str) -> bytes:
         payload = self._payload()
-        self._look_at_route(process, channel)
+        self._check_route(process, channel)
         self._world.publish(process.index, channel, payload, scope=SHARDED)
         return payload
 
     def _ask(self, process: Process, channel: str, wait_s: float) -> bytes:
         payload = self._payload()
-        self._look_at_route(process, channel)
+        self._check_route(process, channel)
         counter, owners = self._world.ask(
             process.index, channel, payload, confirm_s=wait_s, scope=SHARDED
         )
@@ -134,8 +134,8 @@ class Shards:
 
     # ---------------------------------------------------------------- what must hold
 
-    def _look_at_route(self, process: Process, channel: str) -> None:
-        """Whoever has members there gets it, unless its mark is still on its way."""
+    def _check_route(self, process: Process, channel: str) -> None:
+        """Check that the route includes each peer with members, unless its mark is in flight."""
         state = sharded_state(process)
         if state is None:
             return
@@ -148,8 +148,8 @@ class Shards:
                 continue
             if other.node in state.interests.untold or other.node in state.unheard:
                 self._fail(process, f"sends nothing to {other.index}, which has told nothing")
-            theirs, told = sharded_state(other), state.interests.peers.get(other.node)
-            if theirs is None or told is None or told.version != theirs.marks.version:
+            theirs, known = sharded_state(other), state.interests.peers.get(other.node)
+            if theirs is None or known is None or known.version != theirs.marks.version:
                 continue
             subscribed = other.node in theirs.members.subscribers(channel)
             if subscribed and other.node in state.interests.owners(PATTERNS):
@@ -171,7 +171,7 @@ class Shards:
         )
 
     def _unequal(self) -> str | None:
-        """Return what one node does not know of another one to which it is linked."""
+        """Describe the first disagreement between two linked nodes, or return None."""
         running = self._world.running()
         for process in running:
             state = sharded_state(process)
@@ -188,11 +188,11 @@ class Shards:
         if state is None or theirs is None:  # one of them is a full node
             same = members.sum(other.node) == own.sum(other.node)
             return None if same else "holds other members"
-        told = state.interests.peers.get(other.node)
-        if told is None or not told.version:
+        known = state.interests.peers.get(other.node)
+        if known is None or not known.version:
             return "knows no marks"
-        if (told.version, told.count) != (theirs.marks.version, len(theirs.marks)):
-            return f"knows marks {told.version}, there are {theirs.marks.version}"
+        if (known.version, known.count) != (theirs.marks.version, len(theirs.marks)):
+            return f"knows marks {known.version}, there are {theirs.marks.version}"
         for channel in _CHANNELS:
             marked = other.node in state.interests.owners(mark_of(channel))
             if marked != bool(theirs.marks.kinds(channel) & 1):
@@ -206,7 +206,7 @@ class Shards:
     # ---------------------------------------------------------------- when the faults stopped
 
     def last_round(self) -> None:
-        """All is well: marks are right, followers see the truth, and each member gets a message."""
+        """Check after convergence that marks and followers are current and messages arrive."""
         world, running = self._world, self._world.running()
         for process in running:
             if SHARDED not in process.engine.scopes():
@@ -229,12 +229,12 @@ class Shards:
         for process, channel, payload in plain + confirmed:
             for other in running:
                 if self._linked(process, other):
-                    self._look_at_delivery(process, other, channel, payload)
+                    self._check_delivery(process, other, channel, payload)
         for process, channel, payload in plain:
-            self._look_at_delivery(process, process, channel, payload)
+            self._check_delivery(process, process, channel, payload)
         self._judge()
 
-    def _look_at_delivery(
+    def _check_delivery(
         self, process: Process, other: Process, channel: str, payload: bytes
     ) -> None:
         members = other.engine.set_of(SHARDED)
@@ -246,7 +246,7 @@ class Shards:
             self._fail(process, what)
 
     def _judge(self) -> None:
-        """No client gets a message twice, and each receipt is true."""
+        """Check that no client received a message twice, and that each receipt is correct."""
         got = Counter[tuple[NodeId, bytes]]()
         for process in self._world.processes:
             each = Counter((client, data) for client, _, data in process.delivered)
@@ -255,9 +255,11 @@ class Shards:
                     got[process.node, data] += 1
                     if times > 1:
                         self._fail(process, f"gave {data!r} to {client} {times} times")
-        for one in self._asked:
-            for owner, (outcome, clients) in one.asker.settled[one.counter].items():
-                took = got[owner, one.payload]
+        for sent in self._asked:
+            for owner, (outcome, clients) in sent.asker.settled[sent.counter].items():
+                took = got[owner, sent.payload]
                 if (outcome is Outcome.DELIVERED and took != clients) or (outcome.refused and took):
-                    said = f"{outcome}, {clients} clients"
-                    self._fail(one.asker, f"is told of {one.payload!r}: {said}; {took} have it")
+                    receipt = f"{outcome}, {clients} clients"
+                    self._fail(
+                        sent.asker, f"is told of {sent.payload!r}: {receipt}; {took} have it"
+                    )

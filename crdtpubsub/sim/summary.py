@@ -1,4 +1,4 @@
-"""What is told of a random world."""
+"""The result of a random simulation, and the coverage of rare code paths."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ RARE: Final = (
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted by an answer through another
     "returned",  # a node that was down came back
-    "scope_closed_unheard",  # a scope was closed while nobody could hear of it
+    "scope_closed_unheard",  # a node closed a scope while it was partitioned
     "slept",  # a node was away for longer than a suspicion
     "stubborn",  # ranges that stay unequal were compared where both have seen
     "sums",  # SUMS were compared
@@ -49,8 +49,8 @@ class Summary:
     faults: dict[str, int] = field(default_factory=dict)
     topology: str = ""
     converged: bool = False
-    converged_after_s: float = 0.0  # invented seconds since the last fault was mended
-    lasted_s: float = 0.0  # invented seconds in all
+    converged_after_s: float = 0.0  # simulated seconds since the last fault ended
+    lasted_s: float = 0.0  # simulated seconds in total
     counters: dict[str, int] = field(default_factory=dict)
     digest: str = ""
     failure: str = ""
@@ -63,7 +63,7 @@ class Summary:
 
 
 class RareWalks:
-    """How often a batch of worlds walked each rare path, and in how many of them."""
+    """How often a batch of simulations took each rare path, and how many simulations did."""
 
     def __init__(self) -> None:
         self.times = dict.fromkeys(RARE, 0)

@@ -1,8 +1,8 @@
-"""Whether somebody was given up too early: what a node holds of others, against what befell them.
+"""A check that no node is declared down too early.
 
-Each running life has the shortest suspicion to answer. Only these are held down sooner: a life
-that died, one that two nodes were refused by (or one, if it has nobody to ask), one at whose
-endpoint another life answers, and whomever a node knew before it slept.
+A running node has at least the minimum suspicion timeout to answer. A node may be declared down
+sooner only if it died, if it refused the connections of two nodes (or of one that has no peer to
+ask), if another process has used its endpoint, or if the observer has just resumed from a pause.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ __all__ = ["Suspicions"]
 
 
 class Suspicions:
-    """Since when whom is suspected where, and who was refused by whom."""
+    """Tracks the start of each suspicion, and refused connections."""
 
     def __init__(self, world: Medium) -> None:
         self._world = world
         self._since: dict[tuple[NodeId, NodeId], float] = {}  # (observer, suspect)
-        self._refused: dict[NodeId, set[NodeId]] = {}  # whom the ground refused, dialling whom
+        self._refused: dict[NodeId, set[NodeId]] = {}  # target -> the nodes that were refused
 
     def refused(self, observer: NodeId, node_id: NodeId) -> None:
-        """The ground told `observer` that nobody listens where it was linked to `node_id`."""
+        """Record that a connection from `observer` to `node_id` was refused."""
         self._refused.setdefault(node_id, set()).add(observer)
 
     def changed(self, process: Process, effect: PeerChanged) -> str | None:
-        """What is wrong with what a node holds of a life from now on, if anything."""
+        """Record a change of peer state; describe the violation if the peer is down too early."""
         pair, now = (process.node, effect.node), self._world.now
         if effect.state == "suspect":
             self._since[pair] = now

@@ -29,9 +29,8 @@ from crdtpubsub.wire.messages import Addressed, Publication
 __all__ = ["Sent", "World"]
 
 
-_REDIAL_MAX_S: Final = 5.0
-_SEEDS: Final = 2  # the first nodes are everybody's seeds
-_TOLD: Final = 16
+_SEEDS: Final = 2  # the first nodes are seeds of every node
+_RUNNING_SEEDS_MAX: Final = 16
 
 
 class Sent(tuple[int, int, int]):
@@ -112,13 +111,12 @@ class World(Medium):
         return process
 
     def _seeds(self) -> tuple[str, ...]:
-        """The first nodes, dead or not, and those that run: what a name service would say.
+        """Return the first nodes, even dead ones, and running nodes, as a name service would.
 
-        All of them: who is told of one node only, and is cut from that one for ever, is alone
-        (seed 571).
+        A node with a single seed stays alone if the link to that seed is cut for good (seed 571).
         """
         first = [self._endpoint(s) for s in range(min(_SEEDS, len(self._ports)))]
-        running = [process.endpoint for process in self.running()[:_TOLD]]
+        running = [process.endpoint for process in self.running()[:_RUNNING_SEEDS_MAX]]
         return tuple(dict.fromkeys(first + running))
 
     def _endpoint(self, index: int) -> str:
@@ -157,7 +155,7 @@ class World(Medium):
         if self.listening.get(process.endpoint) is process:
             del self.listening[process.endpoint]
         for link in process.links.values():
-            link.closed = True  # what was sent is sent
+            link.closed = True  # frames in flight still arrive
         self.checks.gone(process)
         return process
 
@@ -260,7 +258,7 @@ class World(Medium):
 
     def open_scope(self, i: int, scope: str, *, sharded: bool = False) -> None:
         """Open a scope on node `i`."""
-        if sharded:  # what must hold there is another matter, see `sim/shards.py`
+        if sharded:  # sharded scopes have their own checks in `sim/shards.py`
             self.slots[i].feed(OpenScope(scope, sharded=True))
             return
         self.checks.opening(self.slots[i], scope)
@@ -358,7 +356,7 @@ class World(Medium):
         return self.now - start
 
     def counters(self) -> dict[str, int]:
-        """How often rare paths fired, over all lives."""
+        """Return the counters of rare code paths, summed over all processes."""
         total: dict[str, int] = dict(self.rare)
         for process in self.processes:
             for name, count in process.engine.counters.items():
