@@ -1,4 +1,4 @@
-"""What every benchmark needs: child processes, facts about the machine, percentiles, JSON lines.
+"""Shared helpers: child processes, machine details, percentiles and JSON output.
 
 All times are `time.monotonic()`, which is one clock for all processes of a Linux machine, so a
 one-way latency is the difference of a stamp taken here and a stamp taken there.
@@ -51,18 +51,20 @@ __all__ = [
 ]
 
 HEAR_S: Final = 120.0
-"""A child that says nothing for this long has hung: the benchmark fails and says which."""
+"""A child that is silent for this long has hung, and fails the benchmark."""
 
 _FRESH: Final = multiprocessing.get_context("forkserver")
 _FRESH.set_forkserver_preload(["benchmarks.common", "benchmarks.bare"])
-"""Forked from a process that has imported what all need, and has done nothing: half a second of
-imports less for each child, of which some cases start fifty."""
+"""Children fork from a server that has only imported the common modules.
+
+This saves half a second of imports per child, and some cases start fifty.
+"""
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
 
 
 class Pipe:
-    """One end of the pipe between a benchmark and its child. What is said is any picklable."""
+    """One end of the pipe between a benchmark and its child, for any picklable value."""
 
     def __init__(self, connection: Connection, what: str) -> None:
         self._connection = connection
@@ -72,7 +74,7 @@ class Pipe:
         self._connection.send(said)
 
     def hear(self, timeout_s: float = HEAR_S) -> Any:
-        """The next thing said; raises what the child died of, or TimeoutError."""
+        """Return the next value; raise the child's exception, or TimeoutError."""
         if not self._connection.poll(timeout_s):
             raise TimeoutError(f"{self._what} said nothing for {timeout_s} s")
         said = self._connection.recv()
@@ -81,7 +83,7 @@ class Pipe:
         return said
 
     async def heard(self, timeout_s: float = HEAR_S) -> Any:
-        """The same from an event loop, which goes on."""
+        """Return the next value without blocking the event loop."""
         return await asyncio.to_thread(self.hear, timeout_s)
 
 
@@ -112,7 +114,7 @@ class Child(Pipe):
     """A process of its own, that shares nothing with this one, running `role(pipe, *args)`."""
 
     def __init__(self, role: Role, *args: Any, loop: str = "asyncio") -> None:
-        """`loop`: the module whose `new_event_loop` runs it."""
+        """Start the child; `loop` names the module that provides `new_event_loop`."""
         here, there = _FRESH.Pipe()
         what = f"{getattr(role, '__name__', role)}{args!r:.80}"
         super().__init__(here, what)
@@ -126,12 +128,12 @@ class Child(Pipe):
         return self.process.pid
 
     def ask(self, said: object, timeout_s: float = HEAR_S) -> Any:
-        """Say something and hear the answer."""
+        """Send a value, and return the answer."""
         self.tell(said)
         return self.hear(timeout_s)
 
     def stop(self) -> None:
-        """End it: every role ends when it hears None, and is killed if it does not."""
+        """Send None, which ends every role; kill the child if it keeps running."""
         with suppress(OSError):
             self.tell(None)
         self.process.join(5.0)
@@ -164,7 +166,7 @@ class Children:
 
 
 async def linked(node: Node, peers: int, timeout_s: float = 20.0) -> None:
-    """Until `node` has that many living peers it can send to."""
+    """Wait until `node` has links to that many live peers."""
     await wait_until(
         node._runtime.bell,  # noqa: SLF001  (fifty nodes that poll leave no core to meet on)
         lambda: sum(peer.linked and peer.state == "alive" for peer in node.peers()) >= peers,
@@ -174,7 +176,7 @@ async def linked(node: Node, peers: int, timeout_s: float = 20.0) -> None:
 
 
 async def counted(node: Node, channel: str, holds: Callable[[int], bool], timeout_s: float) -> None:
-    """Until `holds(members of channel)` here, woken by changes.
+    """Wait until the channel satisfies `holds`, checking after each change.
 
     As `Node.wait_for`, which knows no "at most" and returns the members: a hundred thousand
     objects that would be measured along.
@@ -191,7 +193,7 @@ async def counted(node: Node, channel: str, holds: Callable[[int], bool], timeou
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """Nearest rank; `values` need not be sorted."""
+    """Return the nearest-rank percentile; `values` need not be sorted."""
     ordered = sorted(values)
     rank = -(-len(ordered) * percent // 100)
     return ordered[max(0, int(rank) - 1)]
@@ -208,7 +210,7 @@ def spread_us(seconds: Sequence[float]) -> dict[str, float]:
 
 
 def medians(rows: Sequence[dict[str, float]]) -> dict[str, float]:
-    """Key by key, the median over some runs of the same case."""
+    """Return the median of each key over several runs of one case."""
     return {key: round(median(row[key] for row in rows), 3) for key in rows[0]}
 
 
@@ -236,12 +238,12 @@ def _fixed_facts() -> dict[str, object]:
 
 
 def facts() -> dict[str, object]:
-    """Where and with what a number was measured, and how busy the machine is by now."""
+    """Return the machine, the software versions and the current load."""
     return {**_fixed_facts(), "load": [round(x, 2) for x in os.getloadavg()]}
 
 
 def machine_busy() -> bool:
-    """Whether others had more than half a core before we began."""
+    """Return whether other processes used more than half a core before the run."""
     return os.getloadavg()[0] > 0.5
 
 

@@ -41,7 +41,7 @@ HOST: Final = "127.0.0.1"
 
 
 async def receiver(pipe: Pipe, port: int, advertise: str, seeds: list[str]) -> None:
-    """Counts how often each number came."""
+    """Count how often each message number arrives."""
     async with Node(f"tcp://{HOST}:{port}", advertise=advertise, seeds=seeds) as node:
         sure = await node.subscribe(SURE)
         loose = await node.subscribe(LOOSE)
@@ -70,7 +70,7 @@ async def receiver(pipe: Pipe, port: int, advertise: str, seeds: list[str]) -> N
 
 
 async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> None:
-    """Publishes, and notes what it was told."""
+    """Publish, and record the receipts."""
     async with Node(f"tcp://{HOST}:{port}", advertise=advertise) as node:
         pipe.tell(node.id)
         await linked(node, receivers)
@@ -115,12 +115,12 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
 
 
 class Proxy:
-    """What others dial in place of one node."""
+    """A TCP proxy in front of one node."""
 
     def __init__(self, target_port: int) -> None:
         self.target_port = target_port
         self.port = 0
-        self.speaks = asyncio.Event()  # cleared: what comes from those who dial is held back
+        self.speaks = asyncio.Event()  # while cleared, bytes from dialling peers are held back
         self.speaks.set()
         self._server: asyncio.Server | None = None
         self._links: set[asyncio.Task[None]] = set()
@@ -143,7 +143,7 @@ class Proxy:
         self.reset()
 
     async def close(self) -> None:
-        """No longer there; its links' sockets are closed when it returns."""
+        """Stop the proxy, and wait until its sockets are closed."""
         self.refuse()
         if self._links:
             await asyncio.wait(self._links)
@@ -188,7 +188,7 @@ class Proxy:
 
 
 async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[str]) -> None:
-    """One after the other, until cancelled. The first proxy is the publisher's."""
+    """Inject one fault at a time until cancelled. The first proxy is the publisher's."""
     rng = Random(seed)
     mine, *theirs = proxies
     while True:
@@ -274,7 +274,7 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
 
 
 async def settled(talker: Child, listeners: list[Child]) -> int:
-    """Wait until all that was sent unconfirmed was received or is reported; what is missing."""
+    """Wait until unconfirmed messages are received or reported lost; return how many are not."""
     missing = 1
     until = monotonic() + 30.0
     while missing and monotonic() < until:
@@ -289,7 +289,7 @@ async def settled(talker: Child, listeners: list[Child]) -> int:
 
 
 def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:
-    """What one receiver saw beside what the receipts said of it."""
+    """Compare the deliveries at one receiver with the receipts."""
     for number, said in enumerate(told):
         came = counts.get(number, 0)
         word = OUTCOMES[said] or "not_asked"  # it was down then: its members were not listed

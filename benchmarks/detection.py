@@ -40,7 +40,7 @@ TARGETS_MS = {("kill", 5): (12.0, 50.0), ("stop", 5): (5000.0, 5000.0), ("stop",
 
 
 async def owner(pipe: Pipe, seeds: list[str]) -> None:
-    """The one that will die."""
+    """Run the node that will fail."""
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         client = node.client("c")
         for n in range(MEMBERS):
@@ -51,7 +51,7 @@ async def owner(pipe: Pipe, seeds: list[str]) -> None:
 
 
 async def watcher(pipe: Pipe, seeds: list[str]) -> None:
-    """A survivor: says when the owner was gone, and when it was back."""
+    """Run a survivor, which reports when the owner disappeared and when it returned."""
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         pipe.tell(node.endpoint)
         while (said := await pipe.heard(1e6)) is not None:
@@ -75,7 +75,7 @@ def _all(watchers: Sequence[Child], *said: object) -> list[tuple[float, int]]:
 
 
 def _until_gone(watchers: Sequence[Child], pid: int, number: int) -> tuple[float, int]:
-    """Seconds until the last one saw it, and how many others were held down by then."""
+    """Return the seconds until the last watcher noticed, and the count of other down peers."""
     for child in watchers:
         child.tell(("gone", 0, 0))
     for child in watchers:
@@ -102,13 +102,13 @@ def kills(nodes: int, times: int) -> None:
             seconds, others = _until_gone(watchers, pid, signal.SIGKILL)
             took.append(seconds)
             false += others - earlier
-            earlier += len(watchers)  # each holds it down from now on
+            earlier += len(watchers)  # each watcher counts this owner as down from now on
             victim.process.join()
     _report("kill", nodes, took, false)
 
 
 def silences(nodes: int, times: int) -> None:
-    """In some clusters at once: what is waited for takes seconds and no CPU."""
+    """Measure several clusters in parallel: detection takes seconds but no CPU."""
     clusters = min(times, CLUSTERS)
     shares = [times // clusters + (n < times % clusters) for n in range(clusters)]
     with ThreadPoolExecutor(clusters) as pool:
@@ -118,7 +118,7 @@ def silences(nodes: int, times: int) -> None:
 
 
 def _silenced(nodes: int, times: int, seed: int) -> tuple[list[float], int]:
-    """One cluster; seconds until all saw each silence, and who was held down falsely."""
+    """Return the detection time of each silence in one cluster, and the false detections."""
     took: list[float] = []
     false = 0
     rng = Random(seed)

@@ -1,4 +1,4 @@
-"""What does one more cost: against nodes, channels, memberships, churn, and what changed apart?
+"""How does cost grow with nodes, channels, memberships, churn and changes during a partition?
 
 Sketch    A join is pushed to each peer once: 60 bytes a link. Idle: a probe and a row a second a
           node, whatever the number of nodes: CPU a node flat, bytes a link falling. A join's cost
@@ -48,9 +48,9 @@ CLIENTS = 1000
 WRITES = 1000
 LONG_S = 300.0
 SETTLED_S = 3.0
-"""For what forming, or a great change, left behind."""
+"""Time for traffic to end after cluster formation or a large change."""
 IDLE_AFTER_S = 12.0
-"""So long after they met nodes may have something to say of it."""
+"""Nodes may still gossip about cluster formation for this long."""
 CHURN_S = 3.0
 QUICK = {
     "nodes": [2],
@@ -68,7 +68,7 @@ Row = tuple[str, dict[str, Any]]
 
 
 async def grower(pipe: Pipe, seeds: list[str], nodes: int) -> None:
-    """A node that does what it is told, and says what it has cost so far."""
+    """Run a node that executes commands and reports its resource use."""
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         await node.client("me").join("all")
         pipe.tell((node.endpoint, os.getpid()))
@@ -135,7 +135,7 @@ def _hold(node: Node, memberships: int, each: int) -> None:
 
 
 async def _churn(node: Node, per_s: int, changes: int) -> None:
-    """By a timetable; what is late goes at once."""
+    """Join and leave at a fixed rate; make overdue changes at once."""
     client = node.client(f"churner-{per_s}")
     start = monotonic()
     for n in range(changes):
@@ -146,7 +146,7 @@ async def _churn(node: Node, per_s: int, changes: int) -> None:
 
 
 async def _change(node: Node, number: int) -> None:
-    """So many new memberships, the last of them in a channel that says that all are made."""
+    """Add `number` memberships; the last one is in a channel that signals completion."""
     client = node.client(f"changer-{monotonic()}")
     for n in range(number - 1):
         await client.join(f"change-{number}-{n:06}")
@@ -158,7 +158,7 @@ def _channel(number: int) -> str:
 
 
 class Cluster:
-    """So many growers, met."""
+    """A connected cluster of `grower` processes."""
 
     def __init__(self, children: Children, nodes: int) -> None:
         first = children.start(grower, [], nodes)
@@ -170,7 +170,7 @@ class Cluster:
             child.hear()
 
     def cost(self) -> dict[str, float]:
-        """What all of them have cost so far."""
+        """Return the total resource use of all nodes so far."""
         said = [child.ask(("say", 0)) for child in self.all]
         return {
             "bytes": sum(row["bytes"] for row in said),
@@ -179,7 +179,7 @@ class Cluster:
         }
 
     def idle(self, seconds: float) -> dict[str, float]:
-        """A second of nothing, all nodes together."""
+        """Return the cost of one idle second, summed over all nodes."""
         before = self.cost()
         sleep(seconds)
         after = self.cost()
@@ -202,7 +202,7 @@ class Cluster:
 
 
 def _each(**costs: dict[str, float]) -> dict[str, float]:
-    """What one of each costs, in bytes and CPU."""
+    """Return the bytes and CPU time of each kind of operation."""
     return {
         key: value
         for what, cost in costs.items()
@@ -233,12 +233,12 @@ def against_nodes(sizes: Sequence[int], seconds: float) -> Iterator[Row]:
 
 
 def against_members(sizes: Sequence[int]) -> Iterator[Row]:
-    """A join's cost where so many have joined."""
+    """Measure the cost of a join against the number of members."""
     with Children() as children:
         cluster = Cluster(children, 2)
         held = 0
         for turn, members in enumerate(sizes):
-            # Two holders in turn would share births; one holds, more each time.
+            # Two owners would split the sequence numbers, so one owner grows each time.
             before = cluster.cost()
             start = monotonic()
             cluster.all[0].ask(("hold", members), LONG_S)
@@ -260,7 +260,7 @@ def against_members(sizes: Sequence[int]) -> Iterator[Row]:
 
 
 def against_channels(sizes: Sequence[int]) -> Iterator[Row]:
-    """What a join and a publication cost where there are so many channels."""
+    """Measure the cost of a join and a publication against the number of channels."""
     for channels in sizes:
         with Children() as children:
             cluster = Cluster(children, 2)
@@ -281,7 +281,7 @@ def against_channels(sizes: Sequence[int]) -> Iterator[Row]:
 
 
 def against_churn(rates: Sequence[int]) -> Iterator[Row]:
-    """So many joins and leaves a second on one of five nodes, for some seconds."""
+    """Measure each rate of joins and leaves on one of five nodes."""
     with Children() as children:
         cluster = Cluster(children, 5)
         sleep(SETTLED_S)
@@ -383,7 +383,7 @@ def main() -> int:
 
 
 def run(args: Namespace) -> list[dict[str, Any]]:
-    """All that is asked; a line each, printed when it is known."""
+    """Run the selected cases, and print a line as each one finishes."""
     if args.sharded:
         sizes = HELD[:1] if args.quick else HELD
         return [_line(*row) for row in (*held(sizes), *spread(args.simulated))]

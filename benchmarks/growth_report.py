@@ -23,14 +23,14 @@ SECTIONS: Final = {
     "churn_per_s": "Against churn: joins and leaves a second on one of five nodes",
     "changes": "Heals: what two sides send each other after 1 % changed",
 }
-"""The key that a kind of line has, and what its section is called; the first that fits."""
+"""Identifying key -> section title. The first key that a line has decides."""
 
 _HIDDEN: Final = {"benchmark", "case", "facts"}
 _NOT_DRAWN: Final = {"took_cpu_s", "seen_by_all"}
 
 
 def sections(lines: Rows) -> dict[str, list[Mapping[str, Any]]]:
-    """The lines by the key that they grow with."""
+    """Group the lines by the parameter that varies."""
     found: dict[str, list[Mapping[str, Any]]] = {}
     for line in lines:
         kind = next(key for key in SECTIONS if key in line)

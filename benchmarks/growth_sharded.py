@@ -34,7 +34,7 @@ HELD: Final = (
 """Nodes, channels and memberships."""
 
 FULL_MAX: Final = 500_000
-"""More memberships are not held in full: what they cost is calculated from so many."""
+"""Above this many memberships, the cost of a full scope is extrapolated."""
 
 LOOKED_UP: Final = 2000
 SCOPE: Final = "chat"

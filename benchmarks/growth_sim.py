@@ -1,4 +1,4 @@
-"""Growth on invented time: more nodes than a machine has cores for, and cuts of half an hour.
+"""Growth on simulated time: more nodes than a machine has cores for, and cuts of half an hour.
 
 The engines and the codec are those of production, the bytes are those of its frames; time, and
 with it every CPU and latency figure of a network, is not.
@@ -18,7 +18,7 @@ from crdtpubsub.sim.process import Link
 __all__ = ["CUTS", "against_simulated_nodes", "cut"]
 
 QUIET_AFTER_S: Final = 12.0
-"""So long after they met nodes may have something to say of it."""
+"""Nodes may still gossip about cluster formation for this long."""
 IDLE_S: Final = 10.0
 JOINS: Final = 20
 MET_S: Final = 120.0
@@ -28,7 +28,7 @@ CUTS: Final = {
     "cut of 30 min": (30.0, Config()),
     "cut of 30 min, remembered for an hour": (30.0, Config(forget_after_s=3600.0)),
 }
-"""Minutes, and the configuration: by default a life that is down is forgotten after 20 min."""
+"""Minutes, and the configuration: by default a down node is purged after 20 min."""
 
 
 class Counting(World):
@@ -41,7 +41,7 @@ class Counting(World):
         super().send(link, data)
 
     def met(self) -> bool:
-        """Whether everybody holds everybody else for alive."""
+        """Return whether every node sees all other nodes as alive."""
         others = len(self.slots) - 1
         return all(
             sum(str(peer.state) == "alive" for peer in process.engine.peers()) >= others
@@ -50,20 +50,20 @@ class Counting(World):
 
 
 class Trusting(Checks):
-    """Looks at nothing: among a thousand nodes that is a good part of the work."""
+    """Skips the checks after each step, which are expensive with a thousand nodes."""
 
     def after(self, *_: object, **__: object) -> None:
         """See `Checks`."""
 
 
 class Crowd(Counting):
-    """One that nobody looks at."""
+    """A world without checks after each step."""
 
     checked_by = Trusting
 
 
 def against_simulated_nodes(sizes: Sequence[int]) -> list[tuple[str, dict[str, Any]]]:
-    """What forming, idling and joining costs among so many, in bytes and in work."""
+    """Measure the cost of formation, idling and joins for each cluster size."""
     rows = []
     for nodes in sizes:
         cpu_at = process_time()

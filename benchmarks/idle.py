@@ -40,7 +40,7 @@ async def sleeper(pipe: Pipe, seeds: list[str], nodes: int, seconds: float, dead
         await node.converged(timeout=30)
         pipe.tell("agreed")
         await pipe.heard()
-        if dead:  # until they are dialled no more often than they will be for ever
+        if dead:  # wait until the redial backoff has reached its maximum
             await asyncio.sleep(SETTLED_S)
         before, cpu_at, at = node.stats().counters, process_time(), monotonic()
         await asyncio.sleep(seconds)  # the thing measured

@@ -58,7 +58,7 @@ async def holder(pipe: Pipe, memberships: int) -> None:
 
 
 class MembershipWriter:
-    """Joins by a timetable, and remembers what each took and how late it could begin."""
+    """Join at a fixed rate, and record the duration and start delay of each join."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -79,8 +79,10 @@ class MembershipWriter:
 
 
 class Turns:
-    """How long the I/O thread is busy before it looks after all else again: its turns, but for the
-    time in which it waits for something to happen."""
+    """The duration of each loop iteration of the I/O thread.
+
+    Time spent waiting for events is excluded.
+    """
 
     def __init__(self) -> None:
         self.took_s: list[float] = []

@@ -40,13 +40,13 @@ WAIT_S = 30.0
 
 
 class Side(Protocol):
-    """One of the two who take turns, whatever it stands on."""
+    """One of two processes that take turns, independent of the system under test."""
 
     async def write(self, verb: str) -> None:
         """Join or leave."""
 
     async def seen(self, count: int) -> None:
-        """Until the other side's channel has `count` members here."""
+        """Wait until this process sees `count` members in the other side's channel."""
 
 
 class NodeSide:
@@ -97,7 +97,7 @@ class BareSide:
 
 
 async def play(pipe: Pipe, side: Side, *, first: bool) -> None:
-    """Rounds of join and leave, until told to end; tells when it wrote and when it saw."""
+    """Join and leave until stopped; report the times of writes and observations."""
     while (order := await pipe.heard()) is not None:
         rounds, pace_s = order
         stamps: Stamps = {

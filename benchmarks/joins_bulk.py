@@ -58,7 +58,7 @@ def allocated(*, traced: bool) -> int:
 
 
 class Beating:
-    """A task that wants every turn of the event loop, and the longest time without one."""
+    """A task that runs in every loop iteration, and records the longest pause."""
 
     def __init__(self) -> None:
         self._longest_s = 0.0
@@ -198,7 +198,7 @@ def main() -> None:
             for kind in ("ours", "bare")
         ]
         assert not many["missing"], many
-        del ours["pause_ms"]  # one by one nobody else has a turn: it is all of the time
+        del ours["pause_ms"]  # single joins never yield, so the pause is the whole run
         emit(
             "joins_bulk",
             case,

@@ -45,10 +45,10 @@ HEADER = Header(TAG, OTHER, ME, 1, 1)
 PAYLOAD = pack({"n": 123_456, "pad": b"x" * 84})
 
 SMALLER = 1
-"""Does each step so many times less often: to see that it runs, and not what it costs."""
+"""Divides the repetitions of each step, for smoke tests."""
 
 Step = Callable[[], tuple[float, int]]
-"""Does it `n` times once; seconds and `n`."""
+"""Runs an operation `n` times, and returns the seconds and `n`."""
 
 
 def few(n: int) -> int:
@@ -241,7 +241,7 @@ def new_routes(patterns: int) -> tuple[float, int]:
 
 
 def group_turns(members: int) -> tuple[float, int]:
-    """One pick of a queue group, nobody slow."""
+    """Time picks from a queue group without slow members."""
     turns = Turns(random.Random(1), lambda _owner: Grade.GOOD)
     group = tuple((f"worker-{n:04}", ME) for n in range(members))
 
@@ -355,7 +355,7 @@ async def message_steps(node: Node, found: Found) -> None:
 
 
 async def client_bytes() -> dict[str, int]:
-    """What a client takes before its first message, its entry in the set of members included."""
+    """Return the memory of a client before its first message, including its membership."""
     found: dict[str, int] = {}
     n = few(10_000)
     async with Node("tcp://127.0.0.1:*") as node:

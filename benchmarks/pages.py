@@ -28,7 +28,7 @@ def lines_of(path: Path) -> list[dict[str, Any]]:
 
 
 def rewritten(text: str, figures: str) -> str:
-    """A page with these figures between its marks."""
+    """Return the page with `figures` between its markers."""
     before, begin, rest = text.partition(BEGIN)
     _, end, after = rest.partition(END)
     assert begin, f"the page has no {BEGIN.strip()}"
@@ -128,7 +128,7 @@ def _compared(peers: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _reasons(reasons: Sequence[str]) -> list[str]:
-    """`measurement, system: reason`, as rows: one for all systems and measurements it holds for."""
+    """Group `measurement, system: reason` entries into rows by their reason."""
     measured: dict[tuple[str, str], list[str]] = {}
     for reason in reasons:
         where, _, text = reason.partition(": ")
@@ -148,7 +148,7 @@ def _repeats(peers: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _shown(found: Found) -> list[tuple[str, str, str]]:
-    """The rows whose lines are there."""
+    """Return the rows that have recorded results."""
     shown = []
     for label, command, say in ROWS:
         try:

@@ -46,7 +46,7 @@ async def on_time(
     per_s: float,
     size_bytes: int,
 ) -> None:
-    """Publish by a timetable."""
+    """Publish at a fixed rate."""
     pad = b"x" * max(0, size_bytes - 30)
     start = monotonic()
     for number in range(messages):
@@ -113,7 +113,7 @@ async def bare_mouth(
 
 
 def measure(kind: str, messages: int, per_s: float, size_bytes: int) -> list[float]:
-    """The latencies of what arrived."""
+    """Return the latencies of the messages that arrived."""
     with Children() as children:
         if kind == "ours":
             mouth = children.start(node_mouth, messages, per_s, size_bytes)

@@ -49,7 +49,7 @@ class Tally:
         self._cpu_at = process_time()
 
     def note(self, number: int) -> bool:
-        """True with the last one."""
+        """Record a message; return True for the last one."""
         if number != self._next:
             self.disordered += 1
         self._next = number + 1
@@ -66,12 +66,12 @@ class Tally:
 
 
 def padding(size_bytes: int) -> bytes:
-    """What makes a message of about `size_bytes` out of its number."""
+    """Return the padding that brings a numbered message to about `size_bytes`."""
     return b"x" * max(0, size_bytes - 16)
 
 
 def sent(started_at: float, cpu_at: float, messages: int, refused: int) -> dict[str, float]:
-    """What a publisher says when all is out."""
+    """The publisher's report after the last message."""
     cpu_us = (process_time() - cpu_at) / messages * 1e6
     return {"at": started_at, "cpu_us": cpu_us, "refused": refused}
 
@@ -122,7 +122,7 @@ async def bare_receiver(pipe: Pipe, _seeds: list[str]) -> None:
     pipe.tell(endpoint)
     while (expected := pipe.hear()) is not None:
         tally = Tally(expected)
-        members = {CHANNEL: tally.note}  # somebody's handler, found by name as a user would
+        members = {CHANNEL: tally.note}  # look up the handler by name, as an application would
         done = False
         while not done and socket.poll(int(STALLED_S * 1000)):
             unpacker = msgpack.Unpacker(use_list=False)
@@ -243,7 +243,7 @@ def main() -> None:
 
 
 def _dearer(row: dict[str, float]) -> float:
-    """The process that limits, if each had a core of its own."""
+    """Return the process that would be the bottleneck if each had its own core."""
     return max(row["publisher_cpu_us"], row["receiver_cpu_us"])
 
 

@@ -34,7 +34,7 @@ _PROJECT: Final = Path(__file__).resolve().parent.parent / "pyproject.toml"
 VERSION: Final[str] = tomllib.loads(_PROJECT.read_text(encoding="utf-8"))["project"]["version"]
 
 MARGIN: Final = 0.10
-"""What two runs of one commit differ by on a good day."""
+"""The difference between two runs of one commit under good conditions."""
 
 FIGURES: Final[dict[str, tuple[Any, tuple[Any, ...], str, str, str]]] = {
     "throughput 1->1 100 B": (throughput, (1, 100), "bare-batched", "per_s", "higher"),
@@ -45,7 +45,7 @@ FIGURES: Final[dict[str, tuple[Any, tuple[Any, ...], str, str, str]]] = {
     "20,000 joins seen": (memberships, (1, 20_000), "bare", "seconds", "lower"),
     "members() of 1,000": (members_read, (0.4,), "bare", "thousand_per_s", "higher"),
 }
-"""What is asked, of which floor, which number of it, and which way is better."""
+"""For each figure: the measurement, its baseline, its key, and which direction is better."""
 
 Release = dict[str, Any]
 
@@ -61,7 +61,7 @@ def figure(ratios: Sequence[float], better: str) -> dict[str, Any]:
 
 
 def measured(repeat: int) -> Release:
-    """Everything, ours and the floor in turn."""
+    """Measure every figure, alternating between crdtpubsub and the baseline."""
     figures: dict[str, Any] = {}
     lost = 0.0
     for name, (ask, args, floor, key, better) in FIGURES.items():
@@ -77,7 +77,7 @@ def measured(repeat: int) -> Release:
 
 
 def worse(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """What got worse by more than a tenth and the noise of both; a sentence each.
+    """Describe each figure that got worse by more than 10 % plus the noise of both runs.
 
     Noise is the distance of the median from its own farther end: one bad repeat of three
     makes a figure say little, and it is then asked again rather than believed.

@@ -1,1 +1,1 @@
-"""The same questions asked of us and of what people would use instead: see `__main__.py`."""
+"""Benchmarks that compare crdtpubsub with its alternatives: see `__main__.py`."""

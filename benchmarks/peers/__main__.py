@@ -1,4 +1,4 @@
-"""The same questions asked of us, and of what people would use instead.
+"""Run the same benchmarks on crdtpubsub and on its alternatives.
 
 Sketch    TARGETS of issue 5: ahead of Redis, NATS, zenoh, pyre and Erlang pg wherever CPython and
           ZeroMQ allow, close to bare batched ZeroMQ.
@@ -106,7 +106,7 @@ def _present(names: Sequence[str]) -> list[str]:
 
 
 def _asked(question: str, case: str, systems: Sequence[str], repeat: int) -> list[dict[str, Any]]:
-    """One case of all systems, which take turns in each repeat."""
+    """Run one case on all systems, which take turns in each repeat."""
     found: dict[str, list[Numbers]] = {name: [] for name in systems}
     reasons = {
         name: SYSTEMS[name].cannot[question] for name in systems if question in SYSTEMS[name].cannot
@@ -136,7 +136,7 @@ def _asked(question: str, case: str, systems: Sequence[str], repeat: int) -> lis
 
 
 def _gave_up(rows: Sequence[Numbers]) -> bool:
-    """Not done in a minute: not asked twice."""
+    """Return whether a run timed out, in which case it is not repeated."""
     return any(None in row.values() for row in rows)
 
 
@@ -184,7 +184,7 @@ def _written(lines: list[dict[str, Any]], out: Path) -> None:
 
 
 def _enter_namespace() -> None:
-    """Begin again in a network namespace of our own, if that can be had."""
+    """Restart in a private network namespace, if possible."""
     if os.environ.get(NAMESPACE) is not None:
         return
     unshare = shutil.which("unshare", path=os.environ.get("PATH", "") + ":/usr/bin")

@@ -1,4 +1,4 @@
-"""Where a system is asked: its server if it has one, its processes, free ports; all gone after."""
+"""Setup and cleanup of a system under test: its server, processes and ports."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def free_port() -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """So many, held together: one after the other the same may be given twice."""
+    """Return free ports. Bind them all at once, or the kernel may return one twice."""
     with ExitStack() as held:
         probes = [held.enter_context(socket.socket()) for _ in range(count)]
         for probe in probes:
@@ -49,7 +49,7 @@ class Arena:
     def __init__(self, system: str) -> None:
         self.system = system
         self.servers: list[int] = []
-        """Pids of what is not ours and burns CPU: brokers, name servers."""
+        """Pids of brokers and name servers, whose CPU time counts too."""
 
         self._stack = ExitStack()
         self._server = ""
@@ -102,7 +102,7 @@ class Arena:
                 return
 
     def start(self, role: str, *args: Any, seeds: list[str] | None = None, port: int = 0) -> Any:
-        """A process that plays `role`. What it says first is its address (not a `former`)."""
+        """Start a process for `role`. All roles but `former` first send their address."""
         process: Process
         if self._erlang is not None:
             process = self._erlang.start(role, args, seeds or [], port)
@@ -119,7 +119,7 @@ class Arena:
         return process
 
     def address_of(self, port: int) -> str:
-        """What a process that will listen there will be called."""
+        """Return the address of a process that will listen on `port`."""
         if self._erlang is not None:
             return self._erlang.name_of(port)
         return f"tcp/127.0.0.1:{port}" if self.system == "zenoh" else f"tcp://127.0.0.1:{port}"

@@ -1,4 +1,4 @@
-"""What a system must do so that it can be asked: one process's end of it.
+"""The interface that each system under test implements in one process.
 
 Each system is asked by the same roles (`roles.py`) through a `Driver`, which uses the system as
 its manual says one should for speed. Erlang runs no Python and brings its own roles
@@ -22,13 +22,13 @@ WAIT_S = 60.0
 
 
 def fresh(pad: bytes) -> bytes:
-    """Return the same in memory of its own, as a program has it that makes each message anew."""
+    """Return a copy of `pad`, as an application allocates each message anew."""
     return bytes(memoryview(pad))
 
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """What a process is told when it starts."""
+    """The start-up parameters of a process."""
 
     server: str = ""
     """The broker's address, or empty."""
@@ -37,14 +37,14 @@ class Where:
     """Where to listen; 0: anywhere."""
 
     seeds: Sequence[str] = field(default=())
-    """The addresses of those who started earlier."""
+    """The addresses of processes that started earlier."""
 
     group: str = ""
-    """Keeps apart those that find each other by themselves."""
+    """Separates clusters of systems with automatic discovery."""
 
 
 class Driver:
-    """One process's end of a system. What it cannot do is not asked (see `systems.py`)."""
+    """A system's adapter in one process. `systems.py` lists the unsupported benchmarks."""
 
     LOOP: ClassVar[str] = "asyncio"
     """Or uvloop, where that is faster."""
@@ -64,17 +64,17 @@ class Driver:
             "`cannot`, why that is not asked of it"
         )
 
-    # ------------------------------------------------------------ being there
+    # ------------------------------------------------------------ lifecycle
 
     async def open(self) -> str:
-        """Be there, know `where.seeds`; the address for the next ones."""
+        """Start with `where.seeds`; return the address that later processes use as a seed."""
         self._unasked("open")
 
     async def close(self) -> None:
-        """Go."""
+        """Shut down."""
 
     async def met(self, others: int) -> None:
-        """Until that many other processes can be sent to. A broker's clients meet at once."""
+        """Wait until that many other processes are reachable. Broker clients need not wait."""
 
     # ------------------------------------------------------------ messages
 
@@ -82,18 +82,18 @@ class Driver:
         self._unasked("subscribe")
 
     async def subscribe_in_loop(self, channel: str, note: Note) -> None:
-        """The same as most programs are written: a loop that awaits one message after the other."""
+        """Subscribe as most programs do, with a loop that awaits one message at a time."""
         await self.subscribe(channel, note)
 
     async def heard_by(self, channel: str, subscribers: int) -> None:
-        """Until what is published on `channel` reaches that many."""
+        """Wait until publications on `channel` reach that many subscribers."""
 
     async def publish_all(self, channel: str, messages: int, pad: bytes) -> None:
         """`{"n": 0 .. messages - 1, "pad": fresh(pad)}`, as fast as it goes without loss."""
         self._unasked("publish_all")
 
     async def publish(self, channel: str, data: dict[str, Any]) -> None:
-        """One message, out at once."""
+        """Publish one message immediately."""
         self._unasked("publish")
 
     async def publish_here(self, channel: str, first: int, messages: int, pad: bytes) -> None:
@@ -102,7 +102,7 @@ class Driver:
             await self.publish(channel, {"n": n, "pad": pad})
 
     async def drained(self, done: asyncio.Event, timeout_s: float) -> None:
-        """Until `done`, which a `note` sets from the loop's thread, or time is up."""
+        """Wait until a `note` callback sets `done` on the loop's thread, or until the timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await done.wait()
@@ -110,7 +110,7 @@ class Driver:
     # ------------------------------------------------------------ memberships
 
     async def watch(self, channels: Iterable[str]) -> None:
-        """Know from now on who is in these channels."""
+        """Start tracking the members of these channels."""
 
     async def prepare(self, names: Iterable[str]) -> None:
         """Make the clients of these names, which is not measured."""
@@ -132,26 +132,26 @@ class Driver:
         await self.join_all(rows)
 
     def count(self, channel: str) -> int:
-        """How many are in a watched channel, as known here."""
+        """Return the local member count of a watched channel."""
         self._unasked("count")
 
     async def members(self, channel: str) -> int:
-        """Ask who is in `channel`, as an application would; how many it said."""
+        """List the members of `channel` as an application would; return their number."""
         self._unasked("members")
 
     async def members_times(self, channel: str, times: int) -> int:
-        """Ask `times` times; how many were said the last time."""
+        """List the members `times` times; return the last count."""
         said = 0
         for _ in range(times):
             said = await self.members(channel)
         return said
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = WAIT_S) -> bool:
-        """Until `holds`, tried whenever the bell rings; False when time is up."""
+        """Wait until `holds()`, checking after each `ring`; return False on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    self._bell.clear()  # before looking: what changes meanwhile rings again
+                    self._bell.clear()  # clear first, so that no change is missed
                     if holds():
                         return True
                     await self._bell.wait()
@@ -159,11 +159,11 @@ class Driver:
             return holds()
 
     def ring(self) -> None:
-        """Something changed; from the event loop's own thread."""
+        """Wake `until`. Call only on the event loop's thread."""
         self._bell.set()
 
     def ring_from_outside(self) -> None:
-        """The same from any thread; at most one wake-up in flight."""
+        """Wake `until` from any thread, with at most one wake-up pending."""
         if not self._ringing:
             self._ringing = True
             self._loop.call_soon_threadsafe(self._rung)

@@ -93,12 +93,12 @@ class Erlang:
 
 
 class ErlangNode:
-    """As `common.Child`."""
+    """An Erlang node with the interface of `common.Child`."""
 
     def __init__(self, command: list[str], env: dict[str, str], name: str) -> None:
         self._name = name
         self._buffer = b""
-        # `-noinput` leaves stdin to nobody; orders go through a descriptor of their own.
+        # `-noinput` disables stdin, so commands use a separate descriptor.
         out, self._down = os.pipe()
         self._up, back = os.pipe()
         self._process = subprocess.Popen(

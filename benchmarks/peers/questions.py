@@ -1,4 +1,4 @@
-"""The questions. Each asks one system once, and returns its numbers."""
+"""The comparison benchmarks. Each runs one system once, and returns its figures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WARM = 2000
 RUN_S = 1.2
 SETTLED_S = 3.0
 IDLE_AFTER_S = 12.0
-"""So long after they met nodes may have something to say of it."""
+"""Nodes may still gossip about cluster formation for this long."""
 
 
 @dataclass
@@ -38,7 +38,7 @@ LIMITS: Final = Limits()
 
 
 class Unasked(Exception):
-    """Here, it cannot be asked; the text says why."""
+    """The benchmark cannot run in this environment; the message says why."""
 
 
 @dataclass(frozen=True)
@@ -52,13 +52,13 @@ class Question:
     """The cases of the quick form."""
 
     once: bool = False
-    """A matter of many seconds, which hardly differ: asked once, whatever `--repeat` says."""
+    """Slow and stable: run once, regardless of `--repeat`."""
 
     brief: bool = False
-    """A matter of a second or two, which differ with the minute: asked twice as often, and once."""
+    """Short and noisy: run `2 * repeat + 1` times, unless `repeat` is 1."""
 
     def times(self, repeat: int) -> int:
-        """How often it is asked where others are asked `repeat` times."""
+        """Return the number of runs for this `--repeat`."""
         return 1 if self.once or repeat == 1 else 2 * repeat + 1 if self.brief else repeat
 
 
@@ -97,7 +97,7 @@ def throughput(system: str, receivers: int, size_bytes: int, *, in_loop: bool = 
 
 
 def plain_loop(system: str, receivers: int, size_bytes: int) -> Numbers:
-    """The same with a reader as most programs have it, which awaits one message at a time."""
+    """Measure throughput with a reader that awaits one message at a time."""
     return throughput(system, receivers, size_bytes, in_loop=True)
 
 
@@ -162,7 +162,7 @@ def join_seen(system: str, rounds: int, pace_s: float) -> Numbers:
 
 
 def memberships(system: str, channels: int, members: int, *, arriving: bool = False) -> Numbers:
-    """One by one here until all are visible there; `there` of them within the time."""
+    """Time single joins until a peer sees all; `there` is how many arrived in time."""
     shape = [channels, members]
     with Arena(system) as arena:
         watcher = arena.start("watcher", shape, LIMITS.joins_s)
@@ -190,12 +190,12 @@ def memberships(system: str, channels: int, members: int, *, arriving: bool = Fa
 
 
 def arrivals(system: str, channels: int, members: int) -> Numbers:
-    """The same for people who arrive: the client of each is made within the clock."""
+    """Measure `memberships`, including the time to create each client."""
     return memberships(system, channels, members, arriving=True)
 
 
 def members_read(system: str, seconds: float) -> Numbers:
-    """`members()` of 10 and of 1,000, a second, asked on a node that owns none of them."""
+    """Measure `members()` calls per second for 10 and for 1,000 remote members."""
     rows = [("ten", f"c-{n}") for n in range(10)] + [("thousand", f"c-{n}") for n in range(1000)]
     with Arena(system) as arena:
         reader = arena.start("reader", {"ten": 10, "thousand": 1000}, seconds)
@@ -206,7 +206,7 @@ def members_read(system: str, seconds: float) -> Numbers:
 
 
 def read_while_joined(system: str, members: int, joins_per_s: float, reads: int) -> Numbers:
-    """`members()` of a channel of so many, read every 20 ms while others join it elsewhere."""
+    """Time `members()` every 20 ms while clients of another node join the channel."""
     rows = [("room", f"c-{n}") for n in range(members)]
     with Arena(system) as arena:
         surveyor = arena.start("surveyor", "room", members, reads)
@@ -228,7 +228,7 @@ def read_while_joined(system: str, members: int, joins_per_s: float, reads: int)
 
 
 def formation(system: str, nodes: int) -> Numbers:
-    """From the word to start until each of so many processes lists a member of each other."""
+    """Measure the time until every process sees a member of every other process."""
     with Arena(system) as arena:
         ports = free_ports(nodes)
         seeds = [arena.address_of(ports[0])]
@@ -245,7 +245,7 @@ def formation(system: str, nodes: int) -> Numbers:
 
 
 def kill(system: str, members: int, times: int) -> Numbers:
-    """SIGKILL the owner of so many members: until another node lists none of them."""
+    """SIGKILL an owner, and measure the time until a peer lists none of its members."""
     limit_s = LIMITS.kill_s
     took: list[float] = []
     for _ in range(times):
@@ -259,7 +259,7 @@ def kill(system: str, members: int, times: int) -> Numbers:
 
 
 def stop(system: str, members: int) -> Numbers:
-    """SIGSTOP the owner of so many members: nothing breaks, and nothing answers."""
+    """Measure detection after SIGSTOP: connections stay open, but the owner is silent."""
     seconds, left = _gone(system, members, signal.SIGSTOP, LIMITS.stop_s)
     return {"seconds": None if left else seconds, "left": left}
 
@@ -271,7 +271,7 @@ def _gone(system: str, members: int, number: int, limit_s: float) -> tuple[float
         holder = arena.start("holder", rows, seeds=[mourner.hear()])
         holder.hear(), mourner.hear()
         if number == signal.SIGSTOP:
-            sleep(SETTLED_S)  # round trips are known then, as between nodes that live
+            sleep(SETTLED_S)  # let the nodes measure round trips, as in a running cluster
         start = monotonic()
         os.kill(holder.pid, number)
         try:
@@ -312,7 +312,7 @@ def _alone() -> bool:
 
 
 def wire_bytes() -> int:
-    """What went over every interface of this network namespace, headers and all."""
+    """Return the bytes on all interfaces of this network namespace, including headers."""
     total = 0
     for line in Path("/proc/net/dev").read_text(encoding="ascii").splitlines()[2:]:
         _, _, numbers = line.partition(":")

@@ -22,7 +22,7 @@ STALLED_S = 20.0
 
 
 async def play(pipe: Pipe, system: str, where: dict[str, Any], role: str, args: list[Any]) -> None:
-    """Open the system's end in this process, tell its address, and play a role."""
+    """Open the system's driver, report its address, and run a role."""
     driver = driver_of(system)(Where(**where))
     if role == "former":
         await former(pipe, driver, *args)
@@ -36,7 +36,7 @@ async def play(pipe: Pipe, system: str, where: dict[str, Any], role: str, args: 
 
 
 def padding(size_bytes: int) -> bytes:
-    """What makes a message of about `size_bytes` out of its number."""
+    """Return the padding that brings a numbered message to about `size_bytes`."""
     return b"x" * max(0, size_bytes - 16)
 
 
@@ -65,7 +65,7 @@ class Ear:
             self.end()
 
     def end(self) -> None:
-        """From whatever thread; in the loop's own, at once, as a blocking reader looks at it."""
+        """Signal completion from any thread; at once on the loop's, for a blocking reader."""
         try:
             asyncio.get_running_loop()
         except RuntimeError:
@@ -86,7 +86,7 @@ class Timed(Ear):
 
 
 async def ear(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
-    """Hear numbered messages; again for each number of messages that it is told."""
+    """Receive numbered messages, one run for each count that the parent sends."""
     current = Ear(0)
     subscribe = driver.subscribe_in_loop if in_loop else driver.subscribe
     await subscribe(CHANNEL, lambda data: current.note(data))  # noqa: PLW0108  (another, later)
@@ -111,7 +111,7 @@ async def ear(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
 
 
 async def mouth(pipe: Pipe, driver: Driver, receivers: int, size_bytes: int) -> None:
-    """Publish so many messages as fast as they go, when told."""
+    """Publish the requested number of messages as fast as possible."""
     await driver.met(receivers)
     await driver.heard_by(CHANNEL, receivers)
     pipe.tell("ready")
@@ -123,7 +123,7 @@ async def mouth(pipe: Pipe, driver: Driver, receivers: int, size_bytes: int) -> 
 
 
 async def clock(pipe: Pipe, driver: Driver, per_s: float, size_bytes: int) -> None:
-    """Publish by a timetable; what is late goes at once."""
+    """Publish at a fixed rate; send overdue messages at once."""
     await driver.met(1)
     await driver.heard_by(CHANNEL, 1)
     pipe.tell("ready")
@@ -139,7 +139,7 @@ async def clock(pipe: Pipe, driver: Driver, per_s: float, size_bytes: int) -> No
 
 
 async def fan(pipe: Pipe, driver: Driver, subscribers: int, burst: int) -> None:
-    """One process publishes to its own subscribers, so many messages before they look."""
+    """Publish to local subscribers, `burst` messages per wake-up."""
     heard = lost = 0
     target = 0
     done = asyncio.Event()
@@ -181,7 +181,7 @@ async def fan(pipe: Pipe, driver: Driver, subscribers: int, burst: int) -> None:
 
 
 async def turns(pipe: Pipe, driver: Driver, first: int, mine: str, theirs: str) -> None:
-    """Two processes take turns to join and to leave; when each wrote, and when it saw."""
+    """Take turns with a peer to join and leave; report write and observation times."""
     await driver.met(1)
     await driver.watch([theirs])
     await driver.prepare(["me"])
@@ -221,7 +221,7 @@ def channels_of(shape: Sequence[int]) -> list[str]:
 
 
 async def joiner(pipe: Pipe, driver: Driver, shape: list[int], arriving: int = 0) -> None:
-    """Let all of them join when told; `arriving`: make the client of each then, too."""
+    """Join all clients on command; with `arriving`, also time their creation."""
     rows = rows_of(shape)
     if not arriving:
         await driver.prepare(name for _, name in rows)
@@ -261,7 +261,7 @@ async def holder(pipe: Pipe, driver: Driver, rows: list[list[str]]) -> None:
 
 
 async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: float) -> None:
-    """Read who is in each channel, on another node than theirs, for a while."""
+    """List the remote members of each channel repeatedly for `seconds`."""
     await driver.watch(sizes)
     await driver.met(1)
     for channel, size in sizes.items():
@@ -281,7 +281,7 @@ async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: flo
 
 
 async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: float) -> None:
-    """Join, and when told go on joining by a timetable, one at a time."""
+    """Join `rows`, then on command add single members at a fixed rate."""
     channel = rows[0][0]
     await driver.prepare(name for _, name in rows)
     await driver.met(1)
@@ -298,7 +298,7 @@ async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: flo
 
 
 async def surveyor(pipe: Pipe, driver: Driver, channel: str, members: int, reads: int) -> None:
-    """Read who is in a great channel again and again; what each reading took, and the growth."""
+    """List a large channel repeatedly; report each duration, and the channel's growth."""
     await driver.watch([channel])
     await driver.met(1)
     await _saw(driver, channel, members)
@@ -316,7 +316,7 @@ async def surveyor(pipe: Pipe, driver: Driver, channel: str, members: int, reads
 
 
 async def mourner(pipe: Pipe, driver: Driver, channel: str, members: int) -> None:
-    """See somebody's members come, and go when it is killed."""
+    """Wait for a peer's members to appear, and to disappear after the peer is killed."""
     await driver.watch([channel])
     await driver.met(1)
     await _saw(driver, channel, members)
@@ -331,7 +331,7 @@ async def mourner(pipe: Pipe, driver: Driver, channel: str, members: int) -> Non
 
 
 async def former(pipe: Pipe, driver: Driver, nodes: int) -> None:
-    """Be there when told, join one channel, and see everybody else in it."""
+    """Start on command, join one channel, and wait until all other nodes have joined."""
     name = f"node-{driver.where.port}"
     pipe.tell("waiting")
     await pipe.heard()
@@ -348,7 +348,7 @@ async def former(pipe: Pipe, driver: Driver, nodes: int) -> None:
 
 
 async def sleeper(pipe: Pipe, driver: Driver, nodes: int) -> None:
-    """One membership, and nothing to do."""
+    """Join one channel, and stay idle."""
     name = f"node-{driver.where.port}"
     await driver.prepare([name])
     await driver.met(nodes - 1)

@@ -180,7 +180,7 @@ class Bare(Driver):
         return said
 
     def forget_the_dead(self) -> None:
-        """When a connection breaks, what came over it is gone: the floor of detection."""
+        """Drop members when the connection breaks: the baseline for failure detection."""
         monitor = next(iter(self._out.values())).get_monitor_socket(zmq.EVENT_DISCONNECTED)
 
         def broken() -> None:
@@ -190,7 +190,7 @@ class Bare(Driver):
                 self.ring()
 
         self._loop.add_reader(monitor.fileno(), broken)
-        broken()  # its descriptor tells of changes only: look once
+        broken()  # the descriptor is edge-triggered, so poll once
 
 
 class BareBatched(Bare):

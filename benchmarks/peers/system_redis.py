@@ -55,7 +55,7 @@ class Redis(Driver):
         assert first[0] == b"subscribe", first
 
         async def read() -> None:
-            # `listen` builds a dict a message; this is the door below it, and faster.
+            # `listen` builds a dict per message; the lower-level call is faster.
             receive = pubsub.parse_response
             while True:
                 note(unpack((await receive(block=True))[2]))
@@ -114,7 +114,7 @@ class RedisSet(Redis):
             self.ring()
 
         await self.subscribe(CHANGES, note)
-        for channel in channels:  # those who were there before
+        for channel in channels:  # load the existing members
             for name in await self._redis.smembers(f"members:{channel}"):
                 self._members.setdefault(channel, {})[name.decode()] = 1
 
@@ -142,5 +142,5 @@ class RedisSet(Redis):
         return len(self._members.get(channel, ()))
 
     async def members(self, channel: str) -> int:
-        """From the set, which alone is right: the copy misses what was published unheard."""
+        """Read the Redis set: the local copy can miss published changes."""
         return len(await self._redis.smembers(f"members:{channel}"))

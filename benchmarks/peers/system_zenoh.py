@@ -64,7 +64,7 @@ class Zenoh(Driver):
         while not publisher.matching_status.matching:
             assert monotonic() < end, "zenoh subscriber did not appear"
             await asyncio.sleep(0.002)
-        # It says "some" and not how many: the others have declared at the same time.
+        # zenoh reports a match but no count; the other subscribers declared at the same time.
         await asyncio.sleep(0.5)
 
     async def publish_all(self, channel: str, messages: int, pad: bytes) -> None:

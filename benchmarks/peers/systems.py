@@ -1,4 +1,4 @@
-"""The systems: what each needs, how to get it, what it cannot be asked, how it is started."""
+"""The systems under test: requirements, installation, unsupported benchmarks and start-up."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class System:
     """Question -> why it is not asked."""
 
     namespace: bool = False
-    """Speaks to a whole network: asked only where that is one of its own."""
+    """Broadcasts to the whole network, so it runs only in a private namespace."""
 
     def missing(self) -> list[str]:
         gone = [name for name in self.modules if util.find_spec(name) is None]

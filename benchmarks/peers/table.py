@@ -1,4 +1,4 @@
-"""From the lines of a run to a Markdown table, which is all of arithmetic that needs a test."""
+"""Turn the JSON lines of a run into a Markdown table."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Target:
-    """What ours shall reach: a limit, by itself or as a ratio to a floor, and who is behind."""
+    """A target for crdtpubsub: an absolute or relative limit, and the systems to beat."""
 
     limit: float
     of: str = ""
@@ -42,7 +42,7 @@ class Target:
         return f"{'≥' if self.higher else '≤'} {limit}{ahead}"
 
     def reached(self, cells: Mapping[str, Mapping[str, Any]], key: str) -> bool | None:
-        """None if it cannot be said, since somebody it names was not asked."""
+        """Return whether the target is met, or None if a system that it names has no result."""
         values = {name: _value(cells, name, key) for name in (OURS, self.of, *self.ahead) if name}
         if OURS not in cells or values.pop(OURS) is None:
             return None
@@ -67,7 +67,7 @@ class Line:
     key: str
     label: str
     floor: str = ""
-    """What ours is put beside."""
+    """The baseline system."""
 
     target: Target | None = None
 
@@ -178,7 +178,7 @@ def combined(rows: Sequence[Mapping[str, float | None]]) -> dict[str, float | No
 
 
 def number(value: float) -> str:
-    """Three digits that matter, thousands as k."""
+    """Format a value with three significant digits, and thousands as k."""
     if value >= 9_950:
         return f"{value / 1000:,.0f} k"
     if value >= 100:
@@ -187,7 +187,7 @@ def number(value: float) -> str:
 
 
 def ratio(cells: Mapping[str, Mapping[str, Any]], key: str, floor: str) -> str:
-    """Ours to the floor, of one run."""
+    """Format the ratio of crdtpubsub to the baseline in one run."""
     ours, beside = _value(cells, OURS, key), _value(cells, floor, key)
     return f"{ours / beside:.2f}" if ours and beside else ""
 
@@ -220,7 +220,7 @@ def table(
 
 
 def combined_facts(lines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Those of the last line, with the commits and versions of all, and the load of each."""
+    """Return the facts of the last line, with the commits, versions and loads of all lines."""
     versions: dict[str, str] = {}
     loads = [line["facts"]["load"][0] for line in lines]
     commits = dict.fromkeys(line["facts"]["commit"] for line in lines)  # a part may be run again
@@ -235,7 +235,7 @@ def combined_facts(lines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def machine(facts: Mapping[str, Any]) -> str:
-    """A sentence about where and with what it was measured."""
+    """Describe the machine and software in one sentence."""
     low, high = facts["load"][0], facts["load"][-1]
     on = f" on {facts['date']}" if "date" in facts else ""
     return (
