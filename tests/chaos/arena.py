@@ -1,4 +1,4 @@
-"""Nodes and what is between them, for a devil to meddle with: in namespaces, or by proxies."""
+"""A cluster whose network accepts injected faults, through namespaces or proxies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Arena"]
 
 
 class Arena(Cluster):
-    """What lasts is a `Rules`: imposed, and lifted again; several hold at the same time."""
+    """A cluster with lasting faults. Each fault is a `Rules`, and several can be active."""
 
     transport = ""
 
@@ -24,19 +24,19 @@ class Arena(Cluster):
         self._numbers = count()
 
     async def impose(self, rules: Rules) -> int:
-        """From now on; the number lifts it."""
+        """Activate `rules`, and return a handle for `lift`."""
         number = next(self._numbers)
         self._active[number] = rules
         await self.obey()
         return number
 
     async def lift(self, number: int) -> None:
-        """Mend what was imposed under that number."""
+        """Deactivate the rules with this handle."""
         del self._active[number]
         await self.obey()
 
     async def calm(self) -> None:
-        """Mend everything."""
+        """Deactivate all rules."""
         self._active.clear()
         await self.obey()
 
@@ -49,12 +49,12 @@ class Arena(Cluster):
         return any(way in rules.reject for rules in self._active.values())
 
     def shape(self, way: Way) -> Shape:
-        """What else happens to what is sent in that direction."""
+        """Return the traffic shaping in that direction."""
         return Rules.of(self._active.values(), way)
 
     @abstractmethod
     async def obey(self) -> None:
-        """The rules are others than before: make them hold."""
+        """Apply the active rules after a change."""
 
     @abstractmethod
     async def reset(self, one: str, other: str) -> None:
@@ -62,4 +62,4 @@ class Arena(Cluster):
 
     @abstractmethod
     def move(self, process: Process) -> None:
-        """Its next life shall be dialled at another port."""
+        """Give the process another port at its next start."""

@@ -1,4 +1,4 @@
-"""A node that is asked for what a checker needs: each verb says exactly what it did and saw."""
+"""A node under test. Each command reports what it did and saw, for the checkers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Watched(Child):
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def moves(self) -> list[tuple[float, str, str]]:
-        """`(when, node_id, shown or hidden)` since the last time that this was asked."""
+        """Return `(when, node_id, shown or hidden)` for each change since the last call."""
         moved, self.moved = self.moved, []
         return moved
 
@@ -49,14 +49,14 @@ class Watched(Child):
         return time.time()
 
     async def crowd(self, channel: str, count: int) -> None:
-        """Let so many clients join."""
+        """Join `count` clients."""
         for number in range(count):
             await self.node.client(f"m{number}").join(channel)
             if number % 500 == 0:
                 await asyncio.sleep(0)
 
     async def stalls(self, seconds: float) -> float:
-        """Join and leave all the time; the longest that one call took."""
+        """Join and leave continuously; return the duration of the slowest call."""
         client, longest_s, ends_s = self.node.client("prober"), 0.0, time.monotonic() + seconds
         while (began_s := time.monotonic()) < ends_s:
             await client.join("elsewhere")
@@ -81,7 +81,7 @@ class Watched(Child):
         return True
 
     async def quit(self, channel: str, client: str) -> dict[str, Any]:
-        """Leave by the client's own handle; the serial seen before."""
+        """Leave through the client's own handle; report the serial seen before."""
         seen = [m.meta for m in self.node.local_members(channel) if m.id == client]
         return {"seen": seen, "done": await self.leave(channel, client)}
 
@@ -95,12 +95,12 @@ class Watched(Child):
         return {"owner": member.node, "client": member.id, "seen": [member.meta], "done": done}
 
     async def wipe(self, channel: str) -> dict[str, Any]:
-        """Delete a channel: what was seen before, and how many memberships that ended."""
+        """Delete a channel; report the serials seen before, and the number removed."""
         seen = [m.meta for m in self.node.members(channel, include_down=True)]
         return {"seen": seen, "count": await self.node.del_channel(channel)}
 
     async def say(self, channel: str, number: int) -> dict[str, str]:
-        """Publish; what the receipt says of each owner."""
+        """Publish, and return the receipt's outcome for each owner."""
         receipt = await self.node.publish(channel, number)
         return {node: str(outcome) for node, outcome in receipt.owners.items()}
 

@@ -16,7 +16,7 @@ Key = tuple[str, str, str]
 
 @dataclass(slots=True)
 class Exits:
-    """The verdict, over the lives that were still running at the end."""
+    """The verdict over the processes that were still running at the end."""
 
     due: int = 0
     seen: int = 0
@@ -78,7 +78,7 @@ def _key(join: Join) -> Key:
 def _maybe(
     removal: Removal, index: dict[tuple[str, str | None, str | None], list[Join]]
 ) -> set[int]:
-    """Memberships that it may have ended beside those that were seen."""
+    """Return the memberships that the removal may have ended besides those it saw."""
     owner = None if removal.client is None else removal.owner
     return {
         join.serial

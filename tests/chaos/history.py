@@ -1,4 +1,4 @@
-"""What was done and what was seen, with the times of call and return: JSON lines, judged later.
+"""The history of operations, with call and return times, as JSON lines for the checkers.
 
 All times are the monotonic clock of the host, taken by the process that drives the nodes: an
 operation took effect somewhere between `began` and `ended`. `ended` is None when the node died
@@ -31,7 +31,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """A life started."""
+    """A process started."""
 
     at: float
     node_id: str
@@ -40,7 +40,7 @@ class Began:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A life is about to end: killed, or told to say goodbye."""
+    """A process is about to be killed or closed."""
 
     at: float
     node_id: str
@@ -82,7 +82,7 @@ class Removal:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """All that one life held: listed, or hidden because it takes the owner for down.
+    """All members that a process knew: visible, or hidden because their owner is down.
 
     `settled` numbers the quiet points: no fault, nothing under way, all said to have converged.
     """
@@ -92,13 +92,13 @@ class Read:
     node_id: str
     listed: tuple[int, ...]
     hidden: tuple[int, ...] = ()
-    strange: tuple[str, ...] = ()  # members that nobody ever made
+    strange: tuple[str, ...] = ()  # members that never joined
     settled: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Forgot:
-    """A life purged all that it held of an owner: what it holds of it later is learnt anew."""
+    """A process purged an owner, and must learn its members again."""
 
     at: float
     node_id: str
@@ -120,7 +120,7 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """What the clients of a life read since the last time: `(client, number)`, and their exits."""
+    """The messages, as `(client, number)`, and exits that clients read since the last poll."""
 
     at: float
     node_id: str
@@ -130,7 +130,7 @@ class Taken:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something was broken, or mended."""
+    """A fault started or ended."""
 
     at: float
     what: str
@@ -148,12 +148,12 @@ _KINDS: Final[dict[str, type[Entry]]] = {
 
 
 def as_line(entry: Entry) -> str:
-    """One JSON object."""
+    """Encode an entry as one JSON object."""
     return json.dumps({"kind": type(entry).__name__.lower(), **asdict(entry)})
 
 
 def from_line(line: str) -> Entry:
-    """What `as_line` wrote."""
+    """Decode a line that `as_line` wrote."""
     said: dict[str, Any] = json.loads(line)
     kind = _KINDS[said.pop("kind")]
     return kind(**{name: _frozen(value) for name, value in said.items()})
@@ -164,7 +164,7 @@ def _frozen(value: Any) -> Any:
 
 
 def load(path: Path) -> list[Entry]:
-    """A history that was kept."""
+    """Read a saved history."""
     with path.open(encoding="utf-8") as lines:
         return [from_line(line) for line in lines]
 

@@ -54,7 +54,7 @@ class _Line(Proxy):
         """Hold back what is cut, delay what is slow, swallow what was to end."""
         who, me = self.dialler(link), self.process.name
         if not who:
-            return data  # ZeroMQ's own greeting: nobody's yet
+            return data  # ZeroMQ's greeting: the dialling node is not known yet
         way = (who, me) if inward else (me, who)
         while self._mesh.drops(way):
             await self._mesh.changed()
@@ -111,11 +111,11 @@ class Mesh(Arena):
             await line.reset(other for other in self.names if self.rejects((other, name)))
 
     async def changed(self) -> None:
-        """Wait until other rules hold."""
+        """Wait until the rules change."""
         await self._change.wait()
 
     def delay_s(self, way: Way, size_bytes: int) -> float:
-        """How long a piece of a stream takes."""
+        """Return the delay for a chunk of a stream."""
         shape = self.shape(way)
         delay_s = shape.delay_s + self._rng.uniform(0.0, shape.jitter_s)
         if shape.rate_bps:

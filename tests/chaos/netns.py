@@ -34,7 +34,7 @@ TABLE: Final = "table inet chaos"
 
 
 def missing() -> str | None:
-    """Why there can be no namespaces here; None if there can."""
+    """Return the reason why namespaces are unavailable, or None."""
     if os.geteuid() != 0:
         return "needs root"
     if not Path("/dev/net/tun").exists():
@@ -43,7 +43,7 @@ def missing() -> str | None:
 
 
 async def run(*command: str, said: str | None = None) -> str:
-    """Run a command that must succeed; what it printed."""
+    """Run a command that must succeed, and return its output."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE if said is not None else asyncio.subprocess.DEVNULL,
@@ -169,7 +169,7 @@ class Namespaces(Arena):
             if self.namespace(name) in _standing():
                 await run("ip", "netns", "del", self.namespace(name))
 
-    # ---------------------------------------------------------------- cruelty
+    # ---------------------------------------------------------------- faults
 
     async def obey(self) -> None:
         for name in self.names:
@@ -194,7 +194,7 @@ class Namespaces(Arena):
         await self._router.stdin.drain()
 
     def _wall(self, name: str) -> str:
-        """What this namespace lets in, as nft rules; a reset that answers a packet always."""
+        """Return the nft input rules of a namespace. Resets that answer a packet always pass."""
         rules: list[str] = []
         for other in self.names:
             way = (other, name)
@@ -228,7 +228,7 @@ def _runs(pid: str) -> bool:
 
 
 async def _sweep() -> None:
-    """Remove what a run left behind that was killed."""
+    """Remove the namespaces that a killed run left behind."""
     for name in _standing():
         found = NAMED.match(name)
         if found and not _runs(found[1]):

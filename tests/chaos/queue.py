@@ -1,4 +1,4 @@
-"""The queue checker: what a receipt says was delivered was, once, and nothing else was.
+"""The queue checker: acknowledged messages arrive exactly once, and no unexpected ones arrive.
 
 After Jepsen's total-queue (https://jepsen-io.github.io/jepsen/jepsen.checker.html#var-total-queue).
 For each confirmed publication and owner: `lost` = clients acknowledged - clients that received.
@@ -35,7 +35,7 @@ class Queue:
     unexpected: int = 0
     unknown: int = 0  # outcomes of confirmed publications: it may have arrived
     refused: int = 0
-    unjudged: int = 0  # acknowledged by an owner whose life ended
+    unjudged: int = 0  # acknowledged by an owner that has since stopped
     why: list[str] = field(default_factory=list)
 
     @property
@@ -83,7 +83,7 @@ def _judge(
     verdict.published += 1
     verdict.confirmed += publication.confirmed
     if publication.owners is None:
-        return  # it died, or was not let: every outcome is possible
+        return  # no receipt: every outcome is possible
     for node_id, outcome in publication.owners.items():
         got = clients[node_id, publication.number]
         if outcome.startswith("refused"):

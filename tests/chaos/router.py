@@ -1,4 +1,4 @@
-"""A router between network namespaces that does to packets what it is told, by seeded dice.
+"""A router between network namespaces that injects packet faults from a random seed.
 
     python -m tests.chaos.router SEED DEVICE...      in a namespace that may make TUN devices
 
@@ -27,7 +27,7 @@ IFF_TUN_NO_PI: Final = 0x1001
 PACKET_BYTES_MAX: Final = 65_535
 BURST: Final = 64
 BACKLOG_S: Final = 0.5
-"""A narrow line drops what would wait longer, as a router's buffer does."""
+"""A rate-limited link drops packets that would wait longer, as a router's buffer does."""
 CALM: Final = (0.0,) * 6
 HELD_BACK_S: Final = 0.02
 """A packet that others overtake waits this much longer."""
@@ -39,12 +39,12 @@ class Direction:
     def __init__(self, seed: str, way: str) -> None:
         self.rng = Random(f"{seed} {way}")
         self.told: tuple[float, ...] = CALM
-        self.free_at = 0.0  # when a narrow line has sent what it has
+        self.free_at = 0.0  # when a rate-limited link has sent its backlog
         self.last_due = 0.0
         self.counts = {"sent": 0, "lost": 0, "twice": 0, "held_back": 0}
 
     def due(self, size_bytes: int, now: float) -> list[float]:
-        """When to hand on a packet: never, once, or twice."""
+        """Return the times at which to forward a packet: none, one or two."""
         delay_s, jitter_s, loss, duplicate, reorder, rate_bps = self.told
         if loss and self.rng.random() < loss:
             self.counts["lost"] += 1
@@ -77,7 +77,7 @@ class Router:
         self._order = count()
 
     def run(self) -> None:
-        """Until stdin ends."""
+        """Forward packets until stdin closes."""
         selector = selectors.DefaultSelector()
         os.set_blocking(sys.stdin.fileno(), False)
         selector.register(sys.stdin.fileno(), selectors.EVENT_READ, 0)
@@ -123,7 +123,7 @@ class Router:
                 continue  # that namespace is not up
 
     def counts(self) -> dict[str, dict[str, int]]:
-        """What was done, by direction."""
+        """Return the packet counters by direction."""
         return {f"{a}>{b}": w.counts for (a, b), w in self.ways.items() if any(w.counts.values())}
 
 

@@ -1,4 +1,4 @@
-"""A run: users and a devil on real nodes, quiet points between, and the verdict of the checkers."""
+"""A chaos run: operations and faults on real nodes, quiet points, and the checkers' verdict."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ STARVED_PERIOD_S: Final = 0.1
 
 @dataclass(slots=True)
 class Verdict:
-    """What the checkers say, and how much there was to judge."""
+    """The results of the checkers, and the size of the history."""
 
     setfull: setfull.SetFull
     queue: queue.Queue
@@ -94,7 +94,7 @@ class Verdict:
 
 
 def judge(entries: Sequence[Entry]) -> Verdict:
-    """All checkers over one history."""
+    """Run all checkers on one history."""
     operations = Counter(
         type(e).__name__.lower() for e in entries if isinstance(e, (Join, Removal, Read))
     )
@@ -131,10 +131,10 @@ class Run:
     _confirms: bool = False
     _can_limit: bool = field(default_factory=lambda: missing() is None)
 
-    # ---------------------------------------------------------------- the story
+    # ---------------------------------------------------------------- phases
 
     async def play(self, seconds: float) -> None:
-        """Start the nodes, and go on for so many seconds of faults."""
+        """Start the nodes, and inject faults for `seconds`."""
         names = self.arena.names
         self._locks = {name: asyncio.Lock() for name in names}
         await self.arena.start_all(*names)
@@ -165,7 +165,7 @@ class Run:
             await asyncio.sleep(began_s + seconds - time.monotonic())
         await self.arena.calm()
         self._work.clear()
-        for lock in self._locks.values():  # what is under way ends
+        for lock in self._locks.values():  # wait for pending operations
             async with lock:
                 pass
         took_s = await self._quiet(number)
@@ -173,7 +173,7 @@ class Run:
             print(f"segment {number}: {len(steps)} faults, quiet after {took_s:.1f} s", flush=True)
 
     async def _quiet(self, number: int) -> float:
-        """Nothing is broken and nobody writes: all must soon say the same, for good."""
+        """Wait for lasting convergence while there are no faults and no writes."""
         began_s = time.monotonic()
         processes = [self.arena.processes[name] for name in self.arena.names]
         node_ids = {process.id for process in processes}
@@ -234,7 +234,7 @@ class Run:
             answer = await process.ask(verb, patience_s=PATIENCE_S, **arguments)
         except Gone:
             if process.name not in self._away:
-                raise  # nobody told it to
+                raise  # no injected fault explains the failure
             return None, float("inf")
         return answer, time.monotonic()
 
@@ -318,7 +318,7 @@ class Run:
         if messages or left:
             self.history.add(Taken(ended, node_id, tuple(messages), tuple(left)))
 
-    # ---------------------------------------------------------------- the devil
+    # ---------------------------------------------------------------- faults
 
     async def _fault(self, step: Step) -> None:
         if self.log:
@@ -362,7 +362,7 @@ class Run:
                 await self._again(step, process)
 
     async def _starve(self, step: Step, process: Process) -> None:
-        """A tenth of a core; where no quota can be set, stopped nine tenths of the time."""
+        """Limit the process to 10 % of a core, by a quota or else by stopping it periodically."""
         if self._can_limit:
             with CpuLimit(process.pid, STARVED_SHARE):
                 await asyncio.sleep(step.lasting_s)

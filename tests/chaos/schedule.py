@@ -1,4 +1,4 @@
-"""What goes wrong, and when: one seed is one schedule. Pure; who performs it is the arena."""
+"""The fault schedule, a pure function of the seed. The arena applies the faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UP_MIN: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What one direction does to what passes. A proxy of byte streams can only delay and limit."""
+    """Traffic shaping in one direction. A proxy of byte streams can only delay and limit."""
 
     delay_s: float = 0.0
     jitter_s: float = 0.0
@@ -31,7 +31,7 @@ class Shape:
     rate_bps: float = 0.0  # 0: no limit
 
     def __or__(self, other: Shape) -> Shape:
-        """Both at once."""
+        """Combine two shapes."""
         rates = [rate for rate in (self.rate_bps, other.rate_bps) if rate]
         return Shape(
             self.delay_s + other.delay_s,
@@ -48,7 +48,7 @@ CALM: Final = Shape()
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What a fault that lasts does to the network: mended by taking it away again."""
+    """The effect of a lasting fault on the network."""
 
     drop: frozenset[Way] = frozenset()  # vanishes: a cable pulled, a firewall that drops
     reject: frozenset[Way] = frozenset()  # is answered by a reset: a firewall that rejects
@@ -57,7 +57,7 @@ class Rules:
 
     @staticmethod
     def of(active: Iterable[Rules], way: Way) -> Shape:
-        """What several of them do to one direction."""
+        """Return the combined shape of the active rules in one direction."""
         shape = CALM
         for rules in active:
             if way in rules.ways:
@@ -67,7 +67,7 @@ class Rules:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One accident. `who` it happens to; `rules` while it lasts; mended after `lasting_s`."""
+    """One fault: it affects the nodes in `who`, and applies `rules` for `lasting_s`."""
 
     at_s: float
     kind: str
@@ -78,7 +78,7 @@ class Step:
 
 
 def both(ways: Iterable[Way]) -> frozenset[Way]:
-    """The same in both directions."""
+    """Return these directions and their reverses."""
     return frozenset(way for a, b in ways for way in ((a, b), (b, a)))
 
 
@@ -94,7 +94,7 @@ class _Devil:
         self.kinds = list(kinds)
 
     def draw(self, at_s: float, able: list[str]) -> Step | None:
-        """An accident for now; `able` are the nodes that are up and not meddled with."""
+        """Draw a fault; `able` lists the running nodes that no other fault affects."""
         rng = self.rng
         kind = rng.choice(self.kinds)
         lasting_s = rng.choice(LASTING_S) * rng.uniform(0.8, 1.2)
@@ -164,9 +164,9 @@ KINDS: Final = {
 def schedule(
     seed: int, *, seconds: float, nodes: Sequence[str], kinds: Sequence[str]
 ) -> list[Step]:
-    """The accidents of `seed`, by time. Whatever lasts is mended before `seconds` are over.
+    """Return the faults of `seed` in time order. All faults end within `seconds`.
 
-    At least three nodes are up and untouched at any time, and at most three accidents last.
+    At least three nodes are up and untouched at any time, and at most three faults overlap.
     """
     rng = Random(f"chaos {seed}")
     devil = _Devil(rng, nodes, kinds)

@@ -45,7 +45,7 @@ class SetFull:
     """Quiet points at which two nodes listed different members."""
     why: list[str] = field(default_factory=list)
     latencies_s: list[float] = field(default_factory=list)
-    """Of the stable ones: from known until the last read that did not list it. Sorted."""
+    """For each stable element, the time from known to the last read that missed it. Sorted."""
 
     @property
     def valid(self) -> bool:
@@ -136,7 +136,7 @@ def _remove(elements: dict[int, _Element], removals: Sequence[Removal]) -> None:
 
 
 def _doubt(elements: dict[int, _Element], forgot: Sequence[Forgot]) -> None:
-    """A removal is as certain as its remover's memory of the owner: the stated price."""
+    """Treat a removal as uncertain if the remover purged the owner, a documented limit."""
     last: dict[tuple[str, str], float] = {}
     for entry in forgot:
         last[entry.node_id, entry.owner] = entry.at
@@ -163,7 +163,7 @@ def _by_reader(
     reads: Sequence[Read],
     forgot: Sequence[Forgot],
 ) -> None:
-    """What one reader sees of one element: absent, then present, then absent, and that is all."""
+    """Check that each reader sees an element only as absent, then present, then absent."""
     by_reader: dict[str, list[Read]] = defaultdict(list)
     for read in reads:
         by_reader[read.node_id].append(read)
@@ -214,7 +214,7 @@ def _one_reader(
             held = {s for s in held if elements[s].join.node_id != entry.owner}
             dropped = {s for s in dropped if elements[s].join.node_id != entry.owner}
         now = {*read.listed, *read.hidden} & elements.keys()
-        held |= mine.until(read.began)  # my own writes are visible when the call returns
+        held |= mine.until(read.began)  # local writes are visible when the call returns
         for serial in sorted(held - now):
             if elements[serial].over_from > read.ended:
                 verdict.blame(
@@ -264,7 +264,7 @@ def _at_quiet_points(
 def _must_be_over(
     element: _Element, serial: int, first: float, listed: list[set[int]], ends: dict[str, float]
 ) -> bool:
-    """A removal that only a life that has died knew of may be forgotten: the stated price."""
+    """A removal that only a dead process knew may be lost, which is a documented limit."""
     if element.owner_ends < first:
         return any(serial in one for one in listed)
     return any(
@@ -291,7 +291,7 @@ def _none_returns(
 
 
 def _stability(verdict: SetFull, elements: dict[int, _Element], reads: Sequence[Read]) -> None:
-    """Reads of lives that began later count as well: they have to learn of it too."""
+    """Measure stability, including reads by processes that started after the join."""
     shown: dict[int, float] = {}
     waiting = sorted(
         (e for e in elements.values() if e.known < inf), key=lambda element: element.known

@@ -28,7 +28,7 @@ def _root() -> Path:
 
 
 def missing() -> str | None:
-    """Why no process can be limited here; None if it can."""
+    """Return the reason why CPU limits are unavailable, or None."""
     root = _root()
     try:
         if _unified():
@@ -75,7 +75,7 @@ class CpuLimit:
         self._group.rmdir()
 
     def throttled(self) -> int:
-        """In how many periods it wanted more than it got."""
+        """Return the number of periods in which the process was throttled."""
         lines = (self._group / "cpu.stat").read_text().splitlines()
         return int(dict(line.split() for line in lines)["nr_throttled"])
 

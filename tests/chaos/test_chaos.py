@@ -1,4 +1,4 @@
-"""Chaos for a quarter of a minute, and nightly for ten minutes: nothing lost, nobody made up."""
+"""Chaos for 15 seconds, and nightly for ten minutes: no lost or phantom members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every link is reset every two seconds: what was reported delivered was, and once."""
+"""Acknowledged messages arrive exactly once while every link is reset every two seconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One seed is one schedule; and what the schedule asks, the router does."""
+"""The schedule is deterministic, and the router applies the scheduled faults."""
 
 from __future__ import annotations
 

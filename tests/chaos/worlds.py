@@ -26,7 +26,7 @@ __all__ = ["Recorded", "judge_world", "judge_worlds"]
 class Recorded(World):
     """A world that reads some node after every operation, and all of them at the end.
 
-    It reads with dice of its own, and changes nothing: the digest stays what it was.
+    Reads use a separate random generator and change nothing, so the digest stays the same.
     """
 
     def __init__(self, seed: int, nodes: int, **more: Any) -> None:
@@ -41,14 +41,14 @@ class Recorded(World):
         latest.append(self)
 
     def _at(self) -> float:
-        """Invented time, and an order within one moment."""
+        """Return the simulated time, plus an offset that orders simultaneous events."""
         self._ticks += 1
         return self.now + self._ticks * 1e-9
 
     def _serial(self, owner: NodeId, seq: int) -> int:
         return self._serials.setdefault((owner, seq), len(self._serials) + 1)
 
-    # ---------------------------------------------------------------- lives
+    # ---------------------------------------------------------------- processes
 
     def _start(self, index: int, name: str | None = None) -> Process:
         if not self._watching:
@@ -198,7 +198,7 @@ def _in_short(seed: int) -> dict[str, Any]:
 
 
 def judge_worlds(first: int, count: int, *, jobs: int = 1) -> dict[str, Any]:
-    """Totals over the worlds of so many seeds."""
+    """Return the totals over `count` seeds, starting at `first`."""
     totals: Counter[str] = Counter()
     why: list[str] = []
     seeds = range(first, first + count)

@@ -1,1 +1,1 @@
-"""Bytes and frames that nobody honest would send: `python -m tests.fuzz --help`."""
+"""Fuzzing with malformed bytes and frames: `python -m tests.fuzz --help`."""

@@ -1,6 +1,6 @@
 """Fuzz the decoder and the whole node: `python -m tests.fuzz --decoder 10000000 --seed 1`.
 
-Inputs come in blocks, each with dice of its own. A block that fails prints the command that runs
+Inputs come in blocks, each with its own seed. A block that fails prints the command that runs
 it again, and nothing else does: a seed and a block number are one history.
 """
 
@@ -19,7 +19,7 @@ Run = Callable[[int, int, int], Counter[str]]
 
 
 def main(arguments: list[str]) -> int:
-    """Run what was asked for; 0 if everything held."""
+    """Run the selected fuzzers; return 0 if all checks passed."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--decoder", type=int, default=0, help="inputs for the decoder")
     parser.add_argument("--handler", type=int, default=0, help="inputs for the whole node")

@@ -1,4 +1,4 @@
-"""Where inputs come from: examples of every record kind there is, and ways to spoil bytes.
+"""The fuzzing corpus: examples of every record kind, and byte mutations.
 
 The examples are made by `tests/strategies.py`, one strategy a kind, so a new kind of record is
 fuzzed as soon as it has one (and `tests/wire` fails as long as it has none).
@@ -56,14 +56,14 @@ def messages(number: int) -> dict[type[Message], list[Message]]:
 
 
 def encode(frame_: Frame) -> bytes:
-    """A frame as its sender would say it."""
+    """Encode a frame as its sender would."""
     encoder = Encoder()
     return frame(encoder.header(frame_.header), [encoder.message(m) for m in frame_.messages])
 
 
 @cache
 def seeds(number: int) -> list[bytes]:
-    """Good frames to spoil: the golden one of each kind, and some of many records."""
+    """Return valid frames to mutate: the golden frames, and some with many records."""
     golden = [bytes.fromhex(data) for data in json.loads(GOLDEN.read_text()).values()]
     header = golden[0][:HEADER_BYTES]
     many = [
@@ -140,7 +140,7 @@ _SPOILS: Final[tuple[Spoil, ...]] = (
 
 
 def spoil(good: bytes, rng: Random, every: list[bytes]) -> bytes:
-    """One to four changes, nearly always behind the header: else most would end there."""
+    """Apply one to four mutations, mostly after the header so that decoding gets past it."""
     data = bytearray(good)
     bits = rng.getrandbits(40)
     first = 0 if bits & 31 == 0 else HEADER_BYTES

@@ -1,4 +1,4 @@
-"""Spoiled bytes through the decoder: a frame or one `FrameError`, whatever comes."""
+"""Fuzz the decoder: every input must give a frame or a `FrameError`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PLAIN = {"int": int, "bool": bool, "str": str, "bytes": bytes}
 
 
 def check(value: Any) -> None:
-    """Every field is of the very type it is declared with, and no number beyond 64 bits."""
+    """Check that each field has exactly its declared type, and each number fits 64 bits."""
     for field in fields(value):
         held: Any = getattr(value, field.name)
         if (kind := PLAIN.get(str(field.type))) is not None:
@@ -29,7 +29,7 @@ def check(value: Any) -> None:
 
 
 def run(seed: int, block: int, inputs: int) -> Counter[str]:
-    """One block; what became of its inputs."""
+    """Run one block of inputs, and count the outcomes."""
     rng = Random(f"decoder {seed} {block}")
     good = seeds(seed)
     decoder = Decoder(CLUSTER)
@@ -46,10 +46,10 @@ def run(seed: int, block: int, inputs: int) -> Counter[str]:
             continue
         outcomes["accepted"] += 1
         check(frame)
-        if outcomes["accepted"] % 16 == 0:  # what is heard can be said, and is heard again
+        if outcomes["accepted"] % 16 == 0:  # accepted frames must survive a round trip
             again = decoder.decode(encode(frame))
             assert again == frame, f"heard another thing: {data.hex()}"
         if len(data) < 2000 and len(pool) < 5 * len(good):
-            pool.append(data)  # changes upon changes
+            pool.append(data)  # mutate this input further
     outcomes["unknown records"] += decoder.unknown_records
     return outcomes

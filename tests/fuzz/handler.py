@@ -44,7 +44,7 @@ CHECK_EACH: Final = 250
 
 
 class Victim:
-    """A node, what it was told to do, and the checks."""
+    """The node under test, with a record of its operations, and the checks."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -60,7 +60,7 @@ class Victim:
         )
         self.encoder = Encoder()
         self.decoder = Decoder(CLUSTER)
-        self.echo = Decoder(CLUSTER)  # reads what the victim says
+        self.echo = Decoder(CLUSTER)  # decodes the victim's output
         self.links: dict[str, Outbox] = {}
         self.links_made = 0
         self.nonces: list[int] = [0]
@@ -80,7 +80,7 @@ class Victim:
     # ---------------------------------------------------------------- the driver
 
     def handle(self, event: ev.Event) -> None:
-        """One event, and the effects of it, performed."""
+        """Handle one event, and perform its effects."""
         self.engine.handle(event, self.now)
         dials: list[str] = []
         for effect in self.engine.take():
@@ -94,7 +94,7 @@ class Victim:
                 self.handle(ev.LinkUp(endpoint, self.links_made))
 
     def perform(self, effect: ef.Effect, dials: list[str]) -> None:
-        """What the runtime does, without sockets."""
+        """Perform an effect as the runtime does, without sockets."""
         match effect:
             case ef.Send(endpoints, message):
                 record = self.encoder.message(message)
@@ -137,14 +137,14 @@ class Victim:
                 pass
 
     def note(self, message: Message) -> None:
-        """The nonces it asks: a peer knows those it was asked."""
+        """Record outgoing nonces, which a real peer would know too."""
         for word in ("nonce", "table"):
             if (said := getattr(message, word, None)) is not None:
                 self.nonces.append(said)
         del self.nonces[:-12]
 
     def drain(self, outbox: Outbox) -> None:
-        """What leaves must be good: a peer that cannot read it is lost."""
+        """Drain an outbox, and check that a peer could decode every frame."""
         while (drawn := outbox.draw(CONFIG.frame_bytes, self.now)) is not None:
             to, records, published = drawn
             header = Header(CLUSTER, ME, to, outbox.link, outbox.number(), published)
@@ -154,7 +154,7 @@ class Victim:
         outbox.release(outbox.link, outbox.seq, self.now)
 
     def receive(self, data: bytes) -> bool:
-        """A frame from outside; whether it passed the decoder."""
+        """Receive a frame; return whether the decoder accepted it."""
         try:
             arrived = self.assemblies.take(self.decoder.decode(data))
         except FrameError:
@@ -165,10 +165,10 @@ class Victim:
             size = 0
         return True
 
-    # ---------------------------------------------------------------- honest life
+    # ---------------------------------------------------------------- normal activity
 
     def live(self) -> None:
-        """Time passes; its own clients come and go; links break and come back."""
+        """Advance time, join and leave local clients, and break and restore links."""
         self.now += self.rng.random() * 0.2
         if self.now >= self.engine.next_deadline():
             self.handle(ev.Tick())
@@ -197,7 +197,7 @@ class Victim:
     # ---------------------------------------------------------------- checks
 
     def check(self) -> None:
-        """After every input: cheap."""
+        """Run the cheap checks that follow every input."""
         for scope in SCOPES:
             members = self.engine.set_of(scope)
             wanted = sum(key[0] == scope for key in self.joined)
@@ -211,7 +211,7 @@ class Victim:
         assert len(cluster.links) <= 2 * (CONFIG.peers_max + CONFIG.candidates_max) + 64
 
     def check_all(self) -> None:
-        """Now and then: everything, by recomputation."""
+        """Recompute and check the whole state."""
         for scope in SCOPES:
             members = self.engine.set_of(scope)
             members.check()
@@ -245,7 +245,7 @@ class Victim:
 
 
 class Attacker:
-    """Lives that the victim admitted, and frames in their name."""
+    """Generates frames from peers that the victim has admitted."""
 
     def __init__(self, victim: Victim, corpus: dict[type[Message], list[Message]]) -> None:
         self.victim = victim
@@ -256,20 +256,20 @@ class Attacker:
         self.recent: list[bytes] = []
 
     def node_id(self) -> NodeId:
-        """Another life."""
+        """Return a new node id."""
         return NodeId(f"{self.rng.getrandbits(128) | 1:032x}")
 
     @staticmethod
     def endpoint(node_id: NodeId) -> str:
-        """Where that life listens."""
+        """Return the endpoint of that node."""
         return f"tcp://10.1.{int(node_id[:2], 16)}.{int(node_id[2:4], 16)}:7400"
 
     def info(self, node_id: NodeId) -> NodeInfo:
-        """What that life would honestly say."""
+        """Return valid node info for that node."""
         return NodeInfo(node_id, "peer", self.endpoint(node_id), 0, SCOPES)
 
     def introduce(self, node_id: NodeId) -> None:
-        """An honest handshake, so that what follows is heard."""
+        """Complete a valid handshake, so that the victim accepts later frames."""
         victim, endpoint = self.victim, self.endpoint(node_id)
         self.say(node_id, msg.Hello(self.info(node_id), 7), to=ANYBODY)
         link = cluster_of(victim.engine).links.get(endpoint)
@@ -282,16 +282,16 @@ class Attacker:
         self.say(node_id, msg.Welcome(link.nonce, 8, self.info(node_id), ()))
 
     def say(self, node_id: NodeId, message: Message, to: NodeId = ME) -> None:
-        """One honest frame."""
+        """Send one valid frame."""
         self.victim.receive(encode(Frame(self.header(node_id, to), (message,))))
 
     def header(self, node_id: NodeId, to: NodeId = ME) -> Header:
-        """The next place on its link."""
+        """Return a header with the link's next sequence number."""
         seq = self.seqs[node_id] = self.seqs.get(node_id, -1) + 1
         return Header(CLUSTER, node_id, to, 1, seq)
 
     def keep_in(self) -> None:
-        """Whoever was thrown out, or is down, comes back, or another one for him."""
+        """Reintroduce or replace peers that are down or were removed."""
         for at, node_id in enumerate(self.node_ids):
             cluster = cluster_of(self.victim.engine)
             if node_id in cluster.left or self.rng.getrandbits(6) == 0:
@@ -300,10 +300,10 @@ class Attacker:
             if peer is None or not (peer.up and peer.linked):
                 self.introduce(node_id)
 
-    # ---------------------------------------------------------------- bending
+    # ---------------------------------------------------------------- mutation
 
     def next_input(self) -> bytes:
-        """A frame: mostly well formed and wicked, at times spoiled, at times said before."""
+        """Return a frame: usually well formed but hostile, sometimes corrupted or replayed."""
         rng = self.rng
         kind = rng.getrandbits(4)
         if kind == 0 and self.recent:
@@ -331,7 +331,7 @@ class Attacker:
         return data
 
     def bent_node_id(self) -> NodeId:
-        """Somebody who matters here."""
+        """Return a node id that is likely to matter to the victim."""
         if self.rng.getrandbits(2) == 0:
             return ME
         if self.rng.getrandbits(3) == 0:
@@ -339,7 +339,7 @@ class Attacker:
         return self.rng.choice(self.node_ids)
 
     def bent_ranges(self) -> Ranges:
-        """Births that were minted, some beyond, and at times all there are."""
+        """Return ranges of sequence numbers: assigned ones, some beyond, or sometimes all."""
         rng = self.rng
         top = max(self.victim.next_seqs.values())
         low = max(rng.choice((1, 1 + rng.getrandbits(16) % top, top - rng.getrandbits(4))), 1)
@@ -350,7 +350,7 @@ class Attacker:
         return (low, min(high, 2**62))
 
     def bend(self, value: Any) -> Any:
-        """The same message about this node's own affairs."""
+        """Rewrite a message so that it refers to the victim's state."""
         if isinstance(value, msg.DigestEntry):
             return replace(value, owner=self.bent_node_id(), ranges=self.bent_ranges(), count=1)
         if isinstance(value, msg.Live):
@@ -371,7 +371,7 @@ class Attacker:
         return replace(value, **changed) if changed and not isinstance(value, type) else value
 
     def bent(self, name: str, kind: str, held: Any) -> Any:
-        """One field."""
+        """Mutate one field."""
         rng = self.rng
         if rng.getrandbits(3) == 0:
             return held
@@ -396,7 +396,7 @@ class Attacker:
         return self.bend(held)
 
     def bent_delta(self, delta: Any) -> Any:
-        """Removals mostly, phantoms at times; the births of entries stay inside the runs."""
+        """Return mostly removals, sometimes phantom joins; entries stay inside the ranges."""
         ranges = self.bent_ranges()
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, tuple[int, str, bytes]] = {}
@@ -410,12 +410,12 @@ class Attacker:
         )
 
     def scope(self) -> str:
-        """Mostly an open one."""
+        """Return a scope name, usually of an open scope."""
         return self.rng.choice((*SCOPES, *SCOPES, "other"))
 
 
 def run(seed: int, block: int, inputs: int) -> Counter[str]:
-    """One block: a node that is born, attacked, and checked."""
+    """Run one block: create a node, feed it inputs, and check its state."""
     victim = Victim(Random(f"handler {seed} {block}"))
     attacker = Attacker(victim, messages(seed))
     outcomes: Counter[str] = Counter()

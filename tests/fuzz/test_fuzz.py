@@ -1,4 +1,4 @@
-"""The short run of what `python -m tests.fuzz` does at length, and that it would notice."""
+"""A short run of `python -m tests.fuzz`, and tests that the fuzzers detect bugs."""
 
 from __future__ import annotations
 
