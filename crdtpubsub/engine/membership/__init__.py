@@ -1,1 +1,1 @@
-"""Which nodes there are: introductions, failure detection, and the links to them."""
+"""Cluster membership: handshakes, failure detection, and the links to peers."""

@@ -1,4 +1,4 @@
-"""Which endpoints that others name may be dialled. Nothing is resolved here."""
+"""Classification of advertised endpoints, without name resolution."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ __all__ = ["is_local"]
 
 
 def is_local(endpoint: str) -> bool:
-    """Whether `endpoint` means this machine wherever it is read: loopback, ipc, no address at all.
+    """Return whether `endpoint` always means the local machine: loopback, ipc or unspecified.
 
-    So does every number that is no plain IPv4 address (`127.1`, `0x7f000001`): resolvers take
-    those for one, and nobody advertises them honestly. A host name may resolve to anything.
+    Non-standard numeric hosts (`127.1`, `0x7f000001`) count as local: resolvers accept them, and no
+    honest node advertises one. A host name may resolve to anything.
     """
     if not endpoint.startswith("tcp://"):
         return True

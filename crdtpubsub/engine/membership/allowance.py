@@ -1,9 +1,8 @@
-"""What one peer may make this node do for a few bytes.
+"""A token bucket that limits the work one peer can cause with small requests.
 
-Most of what a peer says costs what it weighs, and its link's credit bounds that. Some questions
-do not: a PULL of 60 bytes is answered with 1 600 births. Each peer has an allowance for those.
-Beyond it a question is dropped and counted; whoever asks honestly asks again a round later, and
-gossip repairs what was not answered. Knows neither lives nor links.
+The cost of most messages is proportional to their size, which link credit bounds. Some requests
+amplify: a PULL of 60 bytes is answered with 1,600 members. Such requests are dropped and counted
+once the allowance is spent. An honest peer retries a round later, and gossip repairs the rest.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from crdtpubsub.wire.messages import Deltas, Live, Message, Rows, Sums
 __all__ = ["BURST", "PER_S", "PROBE_FOR_COST", "Allowance", "cost"]
 
 PER_S: Final = 100_000
-"""Units given back each second. A unit is a birth, a row or a sum said: some 2 us, so that one
-peer takes at most a fifth of a core for long."""
+"""Refill rate. A unit is one member, digest entry or hash sent, about 2 us of work, so one peer can
+use at most a fifth of a core in the long run."""
 
 BURST: Final = 500_000
-"""Units at the start: a node that comes new may pull so many births from one peer at once."""
+"""Bucket size: a new node may pull this many members from one peer at once."""
 
 PROBE_FOR_COST: Final = 2_000
 """A request to probe is passed on at most 50 times a second."""
 
 
 class Allowance:
-    """Units left; answers are charged after the fact, so it may be overdrawn by one answer."""
+    """The token bucket of one peer. Answers are charged afterwards, so one may overdraw it."""
 
     __slots__ = ("_at", "_left")
 
@@ -36,7 +35,7 @@ class Allowance:
         self._at = float("-inf")
 
     def allows(self, now: float) -> bool:
-        """Whether there is something left at `now`."""
+        """Refill the bucket and return whether any units are left."""
         if self._left < BURST:
             self._left = min(self._left + (now - self._at) * PER_S, BURST)
         self._at = now
@@ -48,7 +47,7 @@ class Allowance:
 
 
 def cost(messages: Iterable[Message]) -> int:
-    """The units of an answer; each message costs ten, whatever is in it."""
+    """Return the cost of an answer in units, including a fixed ten per message."""
     units = 0
     for message in messages:
         units += 10

@@ -1,6 +1,6 @@
-"""The lives this node knows and the links it has: tables, admission, state changes.
+"""The tables of peers and links, with admission and state changes.
 
-`Introduction` and `Liveness` work on this; the engine listens to what it says.
+`Introduction` and `Liveness` update the tables; observers are notified of the changes.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ from crdtpubsub.wire.messages import Accuse, Departed, Facts, Message, NodeInfo,
 __all__ = ["Cluster"]
 
 INTRODUCED_TO = 4
-"""Each of them tells as many, and answers the newcomer with whom it knows itself."""
+"""Fan-out for announcing a new peer. Each recipient names its own peers to the newcomer."""
 LEFT_MAX = 4096
 FILES_CLOSED_S = 0.01
-"""ZeroMQ closes the files of a link a little later than it is told."""
+"""ZeroMQ releases the file descriptors of a closed link after a short delay."""
 INCARNATION_JUMP_MAX = 2**20
-"""What a life can say of itself anew while nobody hears it: 12 days of one a second."""
+"""The largest plausible jump of an incarnation: one increment a second for 12 days."""
 DENIALS_MAX = 2
-"""So many answers of a life itself undo what was held of it by mistake."""
+"""This many acks with a lower incarnation override the stored node info."""
 
 
 class Cluster:
-    """Who is who. Effects go to `out`, in order."""
+    """This node's view of the cluster. Effects are appended to `out`, in order."""
 
     def __init__(
         self,
@@ -74,60 +74,60 @@ class Cluster:
         self.counters: Counter[str] = Counter()
         self.detector = Detector(config, rng)
         self.peers: dict[NodeId, Peer] = {}  # in the order in which they were admitted
-        self.met = 0  # how many ever were
+        self.met = 0  # total number of admissions
         self._directory = Directory()  # of the peers
         self._up: tuple[NodeId, ...] | None = None
         self.links: dict[str, Link] = {}
-        self.unopened: dict[str, float] = {}  # no files were left for them: when to try again
-        self.nonces: dict[int, Link] = {}  # the same, by the nonce of their last handshake
-        self.aliases: dict[str, NodeId] = {}  # a seed's address -> the life found there
-        self.mine: set[str] = {info.endpoint}  # addresses that turned out to be my own
+        self.unopened: dict[str, float] = {}  # links that lacked file descriptors -> retry time
+        self.nonces: dict[int, Link] = {}  # links by the nonce of their last handshake
+        self.aliases: dict[str, NodeId] = {}  # seed address -> the node found there
+        self.mine: set[str] = {info.endpoint}  # addresses that lead to this node
         self.candidates: dict[NodeId, Candidate] = {}
-        self.left: dict[NodeId, float] = {}  # said goodbye: remembered until then
-        self.departed: dict[NodeId, float] = {}  # those that were held, for longer: since when
+        self.left: dict[NodeId, float] = {}  # nodes that sent a goodbye -> expiry time
+        self.departed: dict[NodeId, float] = {}  # former peers, kept longer -> time of goodbye
         self.book = AddressBook(config.address_book_max)
         self.inbound = Inbound()
         self.refuted_at = float("-inf")
-        self.news_at = float("-inf")  # when a life last came, went or was accused
-        self.proved_by: NodeId | None = None  # who answered last, with a nonce of mine
+        self.news_at = float("-inf")  # when a peer last changed state or was suspected
+        self.proved_by: NodeId | None = None  # the last peer to echo a nonce of this node
         self._local = is_local(info.endpoint)
 
-    # ---------------------------------------------------------------- reading
+    # ---------------------------------------------------------------- queries
 
     def listed(self, node_id: NodeId) -> bool:
-        """Whether members of that life are shown."""
+        """Return whether the members of `node_id` are visible."""
         if node_id == self.me.node:
             return True
         peer = self.peers.get(node_id)
         return peer is not None and peer.up
 
     def link_of(self, node_id: NodeId) -> str | None:
-        """The endpoint of my working link to that life, if there is one."""
+        """Return the endpoint of the working link to `node_id`, or None."""
         peer = self.peers.get(node_id)
         return peer.endpoint if peer is not None and peer.linked else None
 
     def at(self, endpoint: str) -> list[Peer]:
-        """The lives that say they listen there."""
+        """Return the peers that advertise `endpoint`."""
         return [self.peers[node_id] for node_id in self._directory.at(endpoint)]
 
     def up(self) -> tuple[NodeId, ...]:
-        """The lives held alive or suspect, sorted; mine is not among them."""
-        if self._up is None:  # asked several times an event, and changes once in a while
+        """Return the sorted ids of the alive and suspect peers, excluding this node."""
+        if self._up is None:  # cached: read several times per event, rarely changed
             self._up = tuple(sorted(node_id for node_id, peer in self.peers.items() if peer.up))
         return self._up
 
     def recount(self) -> None:
-        """Who is up is asked anew: a change may have been broken into."""
+        """Invalidate the cache of `up`, which an interrupt may have left stale."""
         self._up = None
 
     def reachable(self) -> list[Peer]:
-        """The same, as far as my own links reach, sorted."""
+        """Return the alive and suspect peers that have a working link, sorted by id."""
         return [self.peers[node_id] for node_id in self.up() if self.peers[node_id].linked]
 
-    # ---------------------------------------------------------------- saying
+    # ---------------------------------------------------------------- effects
 
     def send(self, node_ids: Iterable[NodeId], message: Message) -> None:
-        """Say it to each that my links reach."""
+        """Send a message to those of `node_ids` that have a working link."""
         endpoints = [e for e in map(self.link_of, node_ids) if e is not None]
         if endpoints:
             endpoints.sort()
@@ -142,21 +142,21 @@ class Cluster:
         self.out.append(Greet(endpoint, to, message))
 
     def count(self, path: str) -> None:
-        """A rare path was taken."""
+        """Increment the counter named `path`."""
         self.counters[path] += 1
 
     def limit(self, what: str, *, whom: str) -> None:
-        """Count and report that `whom` made something reach its limit."""
+        """Count and report that `whom`, a node id or an endpoint, hit a limit."""
         self.counters[what] += 1
         self.out.append(Limited(what, whom))
 
     def noted(self, what: str, about: str, *, whom: str) -> None:
-        """Count and report something unusual; `whom` is a life or an endpoint."""
+        """Count and report an anomaly; `whom` is a node id or an endpoint."""
         self.counters[what] += 1
         self.out.append(Noted(what, about, whom))
 
     def raise_incarnation(self, *, scopes: tuple[str, ...] | None = None) -> None:
-        """Say something new of myself, to everybody."""
+        """Increment this node's incarnation and broadcast the new node info."""
         self.me = replace(
             self.me,
             incarnation=self.me.incarnation + 1,
@@ -165,7 +165,7 @@ class Cluster:
         self.broadcast(Facts((self.me,)))
 
     def change_endpoint(self, endpoint: str) -> None:
-        """Have others dial this node at `endpoint`."""
+        """Advertise `endpoint` as the new address of this node."""
         self.mine.discard(self.me.endpoint)  # another machine may get that address
         self.mine.add(endpoint)
         self.disconnect(endpoint)
@@ -174,12 +174,12 @@ class Cluster:
         self.raise_incarnation()
         for peer in self.peers.values():
             if peer.state is not PeerState.ALIVE and peer.endpoint in self.links:
-                self.out.append(Redial(peer.endpoint))  # the connection has my old address
+                self.out.append(Redial(peer.endpoint))  # the connection uses the old address
 
     # ---------------------------------------------------------------- links
 
     def connect(self, endpoint: str) -> Link | None:
-        """The link to `endpoint`, dialled if there is none; None if that is this node itself."""
+        """Return the link to `endpoint`, dialling if needed; None if it leads to this node."""
         if endpoint in self.mine:
             return None
         link = self.links.get(endpoint)
@@ -189,7 +189,7 @@ class Cluster:
         return link
 
     def awaited(self) -> frozenset[str]:
-        """Return the endpoints that are dialled, and where nobody has answered or refused yet."""
+        """Return the dialled endpoints that have neither answered nor refused yet."""
         unmet = [
             endpoint
             for endpoint, link in self.links.items()
@@ -212,7 +212,7 @@ class Cluster:
             self.out.append(Disconnect(endpoint))
 
     def disconnect_if_idle(self, endpoint: str, *, down_is_idle: bool = False) -> None:
-        """Drop the link if no life held and no candidate is dialled there."""
+        """Drop the link unless a peer or an unverified peer advertises `endpoint`."""
         wanted = any(peer.up or not down_is_idle for peer in self.at(endpoint)) or any(
             c.info is not None and c.info.endpoint == endpoint for c in self.candidates.values()
         )
@@ -220,9 +220,10 @@ class Cluster:
             self.disconnect(endpoint)
 
     def make_room(self, endpoint: str, now: float) -> bool:
-        """Open the link to `endpoint` in place of that to the peer that is down the longest.
+        """Free file descriptors for `endpoint`; return whether a link was dropped.
 
-        A seed gives way, too. If nobody is down, the next peer that goes down does.
+        Drop the link to the peer that has been down longest, even if it is a seed. If no peer is
+        down, `endpoint` waits until one goes down.
         """
         down = [peer for peer in self.peers.values() if peer.state is PeerState.DOWN]
         ends = [(p.down_since, p.endpoint) for p in down if self._gives_way(p.endpoint)]
@@ -238,29 +239,29 @@ class Cluster:
         return opened and not any(peer.up for peer in self.at(endpoint))
 
     def take_proof(self) -> NodeId | None:
-        """Who answered me since this was last asked."""
+        """Return and clear the id of the last peer that echoed a nonce."""
         proved_by, self.proved_by = self.proved_by, None
         return proved_by
 
     def allows(self, node_id: NodeId, now: float) -> bool:
-        """Whether that peer may ask for more just now; counted if not."""
+        """Return whether the peer has allowance left, and report the limit if not."""
         allowed = self.peers[node_id].allowance.allows(now)
         if not allowed:
             self.limit("over_budget", whom=node_id)
         return allowed
 
     def may_dial(self, endpoint: str) -> bool:
-        """Whether somebody's word is enough to dial there.
+        """Return whether an endpoint learned from another node may be dialled.
 
-        Whoever is dialled from elsewhere must not be led to the services of his own machine: a
-        node that advertises a real address dials nobody on loopback or ipc, but for its seeds.
+        A remote node must not direct this node to services on the local machine. A node that
+        advertises a routable address therefore dials no loopback or ipc endpoint except its seeds.
         """
         if self._local or endpoint in self.links or not is_local(endpoint):
             return True
         self.counters["loopback_refused"] += 1
         return False
 
-    # ---------------------------------------------------------------- lives
+    # ---------------------------------------------------------------- peers
 
     def learn_indirectly(
         self, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
@@ -270,7 +271,7 @@ class Cluster:
             return
         peer = self.peers.get(node)
         if peer is not None:
-            # Its own fact is not taken from others: they could make one that it cannot outdo.
+            # Ignore second-hand node info: a forged incarnation could be too high to refute.
             if peer.state is PeerState.DOWN and now - peer.last_helped.get(said_by, -1e9) > 1.0:
                 peer.last_helped[said_by] = now
                 self.candidates[node] = Candidate(node, peer.info, said_by, now)
@@ -283,21 +284,24 @@ class Cluster:
             return
         if info is not None and not self.may_dial(info.endpoint):
             info = None
-        # The dial comes first; when it stays unanswered, who said it is asked to probe.
+        # Dial first. If the dial stays unanswered, ask the reporting peer to probe.
         delay_s = self.config.hello_interval_s if info is not None else 0.0
         self.candidates[node] = Candidate(node, info, said_by, now + delay_s)
         if info is not None:
             self.connect(info.endpoint)
 
     def _heard_enough(self, said_by: NodeId) -> bool:
-        """Candidates have a limit, and one teller half of it: a liar leaves room for others."""
+        """Return whether the candidate table is full, or this peer has filled half of it.
+
+        The share per peer keeps a lying peer from crowding out the others.
+        """
         most, heard = self.config.candidates_max, len(self.candidates)
         if heard >= most or 2 * heard < most:
             return heard >= most
         return 2 * sum(c.said_by == said_by for c in self.candidates.values()) >= most
 
     def verified(self, info: NodeInfo, now: float, *, relayed_by: NodeId | None = None) -> None:
-        """Something of mine came back from that life: admit it, or hold it alive again."""
+        """Handle proof that a node is alive: admit the node, or mark it alive again."""
         if info.node in self.left or info.node == self.me.node:
             return
         candidate = self.candidates.pop(info.node, None)
@@ -318,11 +322,11 @@ class Cluster:
             self._compare_names(peer)
             self.listener.admitted(peer)
             self.out.append(PeerChanged(peer.node, peer.name, str(peer.state), peer.endpoint))
-            if candidate is None:  # else who named it to me names it to others, too
+            if candidate is None:  # otherwise the reporting peer announces it to the others
                 self._introduce(peer)
         self._reconcile(peer, info, now, relayed=relayed_by is not None)
         if not peer.up and self.may_dial(peer.endpoint):
-            self.connect(peer.endpoint)  # it lost its link if it was down for long
+            self.connect(peer.endpoint)  # a peer that was down for long has no link
         if relayed_by is None:
             peer.brought, peer.answered_at = 0, now
         else:
@@ -330,16 +334,16 @@ class Cluster:
             peer.relayed_by = relayed_by
             peer.refusal_exempt = peer.refusal_exempt or not peer.linked
         if candidate is not None and candidate.info is not None:
-            self.disconnect_if_idle(candidate.info.endpoint)  # a wrong address of it, perhaps
+            self.disconnect_if_idle(candidate.info.endpoint)  # the reported address may be wrong
         peer.refused_by.clear()
         peer.replaced = peer.replaced and relayed_by is not None
         self.detector.clear(peer.node)
         self.move(peer, Sign.VERIFIED, now)
 
     def _compare_names(self, new: Peer) -> None:
-        """Names are labels and decide nothing; but who reads them should know of a second one.
+        """Report a duplicate node name, which is harmless but may confuse operators.
 
-        A restarted process is no second one: the connection to its old life broke before.
+        A restarted process is no duplicate, because the link to its predecessor broke earlier.
         """
         same = [
             self.peers[node_id]
@@ -352,7 +356,7 @@ class Cluster:
             self.noted("same_name", f"node {other} is also named {new.name}", whom=new.node)
 
     def _room_for(self, info: NodeInfo) -> bool:
-        """Whether one more life may be held; one that is down gives way."""
+        """Return whether another peer can be admitted, purging a down peer if necessary."""
         if len(self.peers) < self.config.peers_max:
             return True
         down = [peer for peer in self.peers.values() if peer.state is PeerState.DOWN]
@@ -370,9 +374,9 @@ class Cluster:
         return False
 
     def _introduce(self, peer: Peer) -> None:
-        """Name a new life to some others at once: probes would, but only in their turn.
+        """Announce a new peer to a few others now, which is faster than waiting for probes.
 
-        To those that I have met since I told it whom I know: the others it dials by itself.
+        Choose among the peers admitted since its WELCOME: the new peer dials the earlier ones.
         """
         link = self.links.get(peer.endpoint)
         met = 0 if link is None else link.met
@@ -387,10 +391,10 @@ class Cluster:
             self.send(some, Facts((peer.info,)))
 
     def _reconcile(self, peer: Peer, info: NodeInfo, now: float, *, relayed: bool) -> None:
-        """An answer carries a fact, fresh: whatever is held, the life itself knows better.
+        """Update the stored node info from an ack, which is fresh and authoritative.
 
-        Less than what is held, more than once: somebody spoke in its name. Who is linked is
-        believed to my face alone.
+        Repeated acks with a lower incarnation mean that the stored info was forged. For a linked
+        peer, only direct acks can lower the incarnation.
         """
         if info.incarnation >= peer.info.incarnation:
             if info is not peer.info:
@@ -409,7 +413,7 @@ class Cluster:
             self._adopt(peer, info, now)
 
     def learn(self, peer: Peer, info: NodeInfo, now: float) -> None:
-        """A life's words about itself, as far as can be told; the newest hold."""
+        """Adopt a peer's own node info if the incarnation is higher and plausible."""
         ahead = info.incarnation - peer.info.incarnation
         if ahead > INCARNATION_JUMP_MAX:
             self.counters["fact_refused"] += 1
@@ -432,7 +436,7 @@ class Cluster:
         self.listener.info_changed(peer, old, now)
 
     def move(self, peer: Peer, sign: Sign, now: float) -> None:
-        """Let a sign act on a peer, and tell everybody who must know."""
+        """Apply `sign` to the state of a peer; notify observers and other nodes of a change."""
         was_up, before = peer.up, peer.state
         if not peer.sign(sign):
             return
@@ -448,7 +452,7 @@ class Cluster:
         if peer.up != was_up:
             cause = Cause.NODE_UP if peer.up else Cause.NODE_DOWN
             if peer.state is PeerState.LEFT:
-                cause = Cause.OP  # its clients left, all of them: it said so itself
+                cause = Cause.OP  # a goodbye is a deliberate leave of all clients
             self.listener.state_changed(peer, was_up=was_up, cause=cause)
         self.out.append(PeerChanged(peer.node, peer.name, str(peer.state), peer.endpoint))
 
@@ -459,23 +463,23 @@ class Cluster:
         link = self.links.get(peer.endpoint)
         if link is not None and link.node_id in (None, peer.node):
             link.up = False
-            link.hello_at = now  # greeted until it answers or is forgotten
+            link.hello_at = now  # send HELLOs until the peer answers or is purged
             link.silent_since = now
         waiting = [unopened for unopened, at in self.unopened.items() if at == float("inf")]
         if waiting:
             self.make_room(waiting[0], now)
-        self._forget_aliases(peer.node)  # a seed that led to it may lead to its successor
+        self._forget_aliases(peer.node)  # the seed may now lead to the peer's successor
         if sign is not Sign.SLEPT:
             self.broadcast(Accuse(peer.node, peer.info.incarnation, Opinion.DOWN))
 
     def unlink(self, peer: Peer, now: float) -> None:
-        """My link to it no longer works."""
+        """Mark the link to `peer` as broken."""
         if peer.linked:
             peer.linked = False
             self.link_changed(peer, now)
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """It came up or went: `peer.linked` says which."""
+        """Notify the observers that `peer.linked` changed."""
         if not peer.linked:
             peer.unlinked_at = now
         self.listener.link_changed(peer, now)
@@ -483,19 +487,19 @@ class Cluster:
             watcher.link_changed(peer, now)
 
     def replaced(self, peer: Peer, now: float) -> None:
-        """Another life answers at its endpoint."""
+        """Mark `peer` down because another process answers at its endpoint."""
         peer.replaced = True
         self.move(peer, Sign.REPLACED, now)
         for watcher in self.watchers:
             watcher.replaced(peer.node)
 
     def goodbye(self, node_id: NodeId, now: float) -> None:
-        """The life itself said that it ends."""
+        """Purge a node that shut down, and remember its goodbye."""
         candidate = self.candidates.pop(node_id, None)
         peer = self.peers.get(node_id)
         if peer is not None or len(self.left) < LEFT_MAX:
             self.left[node_id] = now + self.config.goodbye_kept_s
-            if len(self.left) > 2 * LEFT_MAX:  # strangers alone do not get that far
+            if len(self.left) > 2 * LEFT_MAX:  # strangers alone fill at most LEFT_MAX
                 del self.left[next(iter(self.left))]
         if peer is not None:
             self.departed[node_id] = now
@@ -507,7 +511,7 @@ class Cluster:
             self.disconnect_if_idle(candidate.info.endpoint)
 
     def tell_departed(self, peer: Peer) -> None:
-        """Name to it those that said goodbye since my link to it broke, or shortly before."""
+        """Send `peer` the goodbyes received since shortly before its link broke."""
         since = peer.unlinked_at - self.config.goodbye_kept_s
         gone = [node_id for node_id, at in self.departed.items() if at >= since]
         for at in range(0, len(gone), RELAYS_MAX):
@@ -519,7 +523,7 @@ class Cluster:
             self.connect(alias)
 
     def purge(self, peer: Peer, *, remember: bool) -> None:
-        """Forget a life, here and now and as if never met; perhaps keep its address."""
+        """Forget a peer on this node. With `remember`, keep its endpoint in the address book."""
         self.counters["purged"] += 1
         del self.peers[peer.node]
         self._directory.drop(peer.info)

@@ -1,4 +1,4 @@
-"""Who is suspected of being gone: SWIM with Lifeguard's refinements. Knows lives, not links.
+"""The failure detector: SWIM with Lifeguard's refinements. It tracks node ids, not links.
 
 Sources: Das, Gupta, Motivala, "SWIM", DSN 2002; Dadgar, Phillips, Currey, "Lifeguard",
 arXiv:1707.00788 (local health, dynamic suspicion time).
@@ -22,10 +22,10 @@ HEALTH_MAX: Final = 7
 
 
 def suspicion_s(*, confirmations: int, wanted: int, min_s: float, max_s: float) -> float:
-    """How long a suspicion lasts with that many confirmations (Lifeguard, section IV-B).
+    """Return the suspicion timeout (Lifeguard, section IV-B).
 
-    From `max_s` with none down to `min_s` with as many as `wanted`. If none can be expected
-    it is `min_s`: there is nobody to wait for.
+    The timeout falls from `max_s` without confirmations to `min_s` with `wanted` of them. If no
+    other node could confirm, the timeout is `min_s`.
     """
     if wanted < 1:
         return min_s
@@ -35,7 +35,7 @@ def suspicion_s(*, confirmations: int, wanted: int, min_s: float, max_s: float) 
 
 @dataclass(slots=True)
 class Suspicion:
-    """One life suspected here."""
+    """This node's suspicion of one peer."""
 
     since: float
     min_s: float
@@ -45,7 +45,7 @@ class Suspicion:
 
     @property
     def ends(self) -> float:
-        """When the suspect is taken for down unless it is verified before."""
+        """The time at which the suspect is declared down unless it answers first."""
         return self.since + suspicion_s(
             confirmations=min(len(self.confirmed_by), max(self.wanted, 0)),
             wanted=self.wanted,
@@ -61,14 +61,14 @@ class _Probing:
     indirect_at: float
     fails_at: float
     indirect_sent: bool = False
-    helpers: set[NodeId] = field(default_factory=set)  # asked to probe it, and still linked
+    helpers: set[NodeId] = field(default_factory=set)  # asked to probe the target, and still linked
 
 
 @light
 class Due:
-    """What time has brought, each sorted by when it was started."""
+    """The timeouts that have fired, each kind in order of start time."""
 
-    indirect: tuple[tuple[int, NodeId], ...]  # (nonce, target): ask others now
+    indirect: tuple[tuple[int, NodeId], ...]  # (nonce, target) to probe indirectly now
     failed: tuple[NodeId, ...]  # unanswered, directly and through others
     expired: tuple[NodeId, ...]  # suspicions that ran out
 
@@ -77,7 +77,7 @@ _NOTHING: Final = Due((), (), ())
 
 
 class Detector:
-    """Probes in flight, suspicions, and how far this node may trust its own judgement."""
+    """Probes in flight, suspicions, and Lifeguard's local health score (0 is healthy)."""
 
     def __init__(self, config: Config, rng: Rng) -> None:
         self._config = config
@@ -86,15 +86,15 @@ class Detector:
         self._probing: dict[int, _Probing] = {}  # by nonce
         self._by_target: dict[NodeId, int] = {}
         self._suspicions: dict[NodeId, Suspicion] = {}
-        # target -> accuser -> when: heard before I had reason to suspect it myself
+        # target -> accuser -> time, for suspicions received before this node had its own
         self._accusers: dict[NodeId, dict[NodeId, float]] = {}
         self._rtt_s: dict[NodeId, float] = {}
-        # Asked after every event; None: a probe or a suspicion is another since.
+        # Cached, because it is read after every event. None: a probe or a suspicion changed.
         self._deadline: float | None = None
         self.health = 0
 
     def next_target(self, node_ids: Sequence[NodeId]) -> NodeId | None:
-        """The next to probe: each of `node_ids` once per shuffled round (SWIM, section 4.3)."""
+        """Return the next probe target, in shuffled round-robin order (SWIM, section 4.3)."""
         wanted = set(node_ids)
         while self._order:
             target = self._order.pop()
@@ -106,7 +106,7 @@ class Detector:
         return self._order.pop()
 
     def probe(self, target: NodeId, now: float) -> int | None:
-        """Start probing; the nonce to send, or None if a probe of it is in flight."""
+        """Start a probe and return its nonce, or None if `target` is being probed already."""
         if target in self._by_target:
             return None
         config = self._config
@@ -125,18 +125,18 @@ class Detector:
         return nonce
 
     def ask_others_now(self, target: NodeId, now: float) -> None:
-        """There is no link to it: do not wait for a direct answer. Others are asked again."""
+        """Make the indirect probe of an unlinked `target` due now, even if one was sent."""
         if (nonce := self._by_target.get(target)) is not None:
             self._deadline = None
             self._probing[nonce].indirect_at, self._probing[nonce].indirect_sent = now, False
 
     def asked(self, nonce: int, helpers: Iterable[NodeId]) -> None:
-        """Note who was asked to probe in our place."""
+        """Record the helpers of an indirect probe."""
         if (probing := self._probing.get(nonce)) is not None:
             probing.helpers = set(helpers)
 
     def ask_again(self, nonce: int, helper: NodeId) -> bool:
-        """Whether `helper` may be asked a second time: it had not heard of the target."""
+        """Return True, once, if `helper` may be asked again: it may not have known the target."""
         probing = self._probing.get(nonce)
         if probing is None or helper not in probing.helpers:
             return False
@@ -144,7 +144,7 @@ class Detector:
         return True
 
     def lost_helper(self, node_id: NodeId) -> None:
-        """Have others asked at once about each target of which `node_id` was the last one asked."""
+        """Remove a helper, and retry at once the indirect probes that have no helper left."""
         for probing in self._probing.values():
             if node_id in probing.helpers:
                 probing.helpers.discard(node_id)
@@ -153,30 +153,30 @@ class Detector:
                     self._deadline = None
 
     def answered(self, nonce: int, now: float, *, direct: bool) -> NodeId | None:
-        """An answer came; whose it was, or None if nobody waits for it."""
+        """Complete a probe and return its target, or None if the nonce is unknown."""
         probing = self._probing.pop(nonce, None)
         if probing is None:
             return None
         self._deadline = None
         self._by_target.pop(probing.target, None)
-        # A suspect that stood still and goes on answers late: that says nothing about the way.
+        # A suspect that was paused answers late, which says nothing about the round-trip time.
         if direct and probing.target not in self._suspicions:
             self.took(probing.target, now - probing.started)
         self.health = max(0, self.health - 1)
         return probing.target
 
     def took(self, target: NodeId, rtt_s: float) -> None:
-        """A round trip to `target` took that long: what is late is judged by it."""
+        """Add a sample to the smoothed round-trip time, which sets the probe timeout."""
         rtt_s = min(rtt_s, self._config.probe_timeout_max_s)
         old_s = self._rtt_s.get(target, rtt_s)
         self._rtt_s[target] = 0.8 * old_s + 0.2 * rtt_s
 
     def unwell(self) -> None:
-        """This node was late or wrongly accused: trust its own clockwork less."""
+        """Lengthen the timeouts, because this node ran late or was wrongly suspected."""
         self.health = min(HEALTH_MAX, self.health + 1)
 
     def suspect(self, target: NodeId, now: float, *, nodes: int) -> None:
-        """Start to suspect, with as many confirmations wanted as others could give."""
+        """Start a suspicion that expects up to three confirmations, fewer in a small cluster."""
         if target not in self._suspicions:
             config = self._config
             self._deadline = None
@@ -191,7 +191,7 @@ class Detector:
             )
 
     def confirm(self, target: NodeId, by: NodeId, now: float) -> None:
-        """Somebody else suspects it too, or did before me."""
+        """Record that node `by` suspects `target`, whether or not this node does yet."""
         if (suspicion := self._suspicions.get(target)) is not None:
             self._deadline = None
             suspicion.confirmed_by.add(by)
@@ -199,7 +199,7 @@ class Detector:
             self._accusers.setdefault(target, {})[by] = now
 
     def clear(self, target: NodeId) -> None:
-        """It was verified, or is down: no suspicion, no probe in flight."""
+        """Cancel the suspicion and the probe of a peer that answered or is down."""
         self._deadline = None
         self._suspicions.pop(target, None)
         self._accusers.pop(target, None)
@@ -207,12 +207,12 @@ class Detector:
             del self._probing[nonce]
 
     def forget(self, target: NodeId) -> None:
-        """The life is gone for good."""
+        """Drop all state of a purged peer."""
         self.clear(target)
         self._rtt_s.pop(target, None)
 
     def due(self, now: float) -> Due:
-        """What is to be done at `now`; a failed probe is over with this answer."""
+        """Return the timeouts that have fired by `now`, and remove the failed probes."""
         if now < self.next_deadline():
             return _NOTHING
         self._deadline = None
@@ -230,7 +230,7 @@ class Detector:
         return Due(tuple(indirect), tuple(failed), tuple(expired))
 
     def next_deadline(self) -> float:
-        """The earliest time at which `due` has something to say."""
+        """Return the time of the earliest timeout."""
         if self._deadline is None:
             probes = self._probing.values()
             times = [p.fails_at if p.indirect_sent else p.indirect_at for p in probes]

@@ -1,14 +1,14 @@
-"""How two lives meet: HELLO, WELCOME, ECHO; seeds; the address book.
+"""The HELLO, WELCOME, ECHO handshake, and the dialling of seeds and former peers.
 
     A dials B's endpoint, the handshake is done
-    A -> B   HELLO(fact A, nonce a)         to anybody, on A's link
-    B dials A's endpoint, as the fact names it
-    B -> A   WELCOME(echo a, nonce b, fact B, whom B knows)      on B's own link
+    A -> B   HELLO(info A, nonce a)         to anybody, on A's link
+    B dials A's endpoint, as advertised in info A
+    B -> A   WELCOME(echo a, nonce b, info B, peers of B  )      on B's own link
     A        its link to B is up: a came back
     A -> B   WELCOME(echo b), to B's own HELLO; or, where that has not come, ECHO(b)
     B        its link to A is up: b came back
 
-Nothing else is said on a link before it is up.
+Nothing else is sent on a link before it is up.
 """
 
 from __future__ import annotations
@@ -33,31 +33,34 @@ from crdtpubsub.wire.messages import (
 __all__ = ["Introduction"]
 
 STRANGERS_MAX = 1024
-"""Nodes that are not admitted, of which it is known what they understand."""
+"""Maximum number of unadmitted nodes whose capabilities are stored."""
 KNOWN_MAX = 32
-"""Lives named to a newcomer, who hears as many from each of them: all of a thousand to it by each
-of a thousand would be a million."""
+"""Maximum number of peers named in a WELCOME. Without a limit, a node that joins a thousand others
+would receive a million entries."""
 KNOWN_BYTES_MAX = 512 * 1024
 MINE_MAX = 256
-"""Addresses of my own; one that is not kept is found out anew when somebody names it."""
+"""Maximum number of stored addresses of this node. Others are detected again on each dial."""
 MYSELF_AGAIN_S = 30.0
-"""A seed that led to myself, or to who listens elsewhere, is tried again then: a balancer leads to
-another node each time, and without that those whom it led to different ones never meet. So long
-on average, without memory: of two that dial in turn, each would be led to one node for ever."""
+"""Mean interval for redialling a seed that led to this node or to a node with another endpoint.
+
+Such a seed may be a load balancer, and nodes that it sent to different backends would otherwise
+never meet. The interval is exponentially distributed, because a round-robin balancer would send two
+nodes that dial alternately to the same backends for ever.
+"""
 COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
-"""A peer that is down keeps its link for this part of the time after which it is forgotten, one
-minute by default: most cuts are over by then."""
+"""A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
+partitions have healed by then."""
 DOWN_GREETINGS_PER_S = 50
-REDIALS_PER_ROUND = 2  # of HELLOs: a dial costs the driver half a millisecond
+REDIALS_PER_ROUND = 2  # per round of HELLOs: a dial costs the driver half a millisecond
 SLACK_S = 0.1
-"""What is not urgent is done a little early or late, with what is due anyway: an idle node
-that wakes half as often costs half as much."""
+"""Timers that are not urgent may fire this much early or late, to share a wake-up. The cost of an
+idle node is proportional to its wake-ups."""
 
 
 class Introduction:
-    """Links from dialled to up, and whom to dial."""
+    """Chooses the endpoints to dial and runs the handshake on each link."""
 
     def __init__(self, cluster: Cluster, now: float) -> None:
         self._cluster = cluster
@@ -65,12 +68,12 @@ class Introduction:
         self._redial_at = now - SLACK_S  # at once
         self._links_at = now
         self._myself_at = self._myself_again(now)
-        self._silent_first = False  # in this turn, of the peers that are down
+        self._silent_first = False  # whether this round prefers down peers that did not refuse
 
-    # ---------------------------------------------------------------- my links
+    # ---------------------------------------------------------------- links
 
     def link_up(self, endpoint: str, number: int, now: float) -> None:
-        """A handshake: say HELLO first, then the WELCOMEs that waited for it."""
+        """Handle a new connection: send HELLO first, then the pending WELCOMEs."""
         cluster = self._cluster
         link = cluster.links.get(endpoint)
         if link is None:
@@ -84,14 +87,14 @@ class Introduction:
         cluster.nonces[link.nonce] = link
         link.greeted_since = link.silent_since = now
         link.complained = False
-        link.returned = 0  # what was said on the old connection may be lost
+        link.returned = 0  # messages on the old connection may be lost
         self._hello(link, now)
         for node_id, nonce in sorted(link.owed.items()):
             self._welcome(link, node_id, nonce)
         link.owed.clear()
 
     def link_failed(self, endpoint: str, now: float) -> bool:
-        """The driver has no files left for that link; whether another one gave way to it."""
+        """Handle a lack of file descriptors; return False if the link has to wait for some."""
         cluster = self._cluster
         link = cluster.links.get(endpoint)
         if link is None or link.spare:
@@ -100,7 +103,7 @@ class Introduction:
         return cluster.make_room(endpoint, now)
 
     def link_down(self, endpoint: str, now: float) -> NodeId | None:
-        """The connection broke; whose it was."""
+        """Handle a broken connection; return the node that it was bound to."""
         link = self._cluster.links.get(endpoint)
         if link is None:
             return None
@@ -126,9 +129,9 @@ class Introduction:
     def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
         cluster = self._cluster
         known: list[NodeInfo] = []
-        size_bytes = 0  # a greeting is one frame
+        size_bytes = 0  # a WELCOME must fit in one frame
         up = cluster.up()
-        if len(up) > KNOWN_MAX:  # any will do: each of them names others
+        if len(up) > KNOWN_MAX:  # a sample is enough: each of these peers names others
             up = tuple(cluster.rng.sample(up, KNOWN_MAX))
         for other in up:
             info = cluster.peers[other].info
@@ -142,7 +145,7 @@ class Introduction:
         cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
     def take_leave(self) -> None:
-        """Say goodbye to those who were welcomed and have not answered yet: they may list me."""
+        """Send a goodbye to nodes in mid-handshake, which may have admitted this node already."""
         for _, link in sorted(self._cluster.links.items()):
             if link.handshaken and not link.up and link.guest is not None:
                 self._cluster.greet(link.endpoint, link.guest, Goodbye())
@@ -150,7 +153,7 @@ class Introduction:
     # ---------------------------------------------------------------- seeds
 
     def seeds_changed(self, seeds: tuple[str, ...]) -> None:
-        """Dial the new ones; of those that are gone, what nobody else is reached by is dropped."""
+        """Dial the new seeds, and drop the links to removed seeds that no peer needs."""
         cluster = self._cluster
         gone = [seed for seed in cluster.seeds if seed not in seeds]
         cluster.seeds = seeds
@@ -175,21 +178,21 @@ class Introduction:
             if seed not in cluster.aliases:
                 cluster.connect(seed)
 
-    # ---------------------------------------------------------------- what others say
+    # ---------------------------------------------------------------- incoming messages
 
     def capabilities(self, node_id: NodeId) -> int:
-        """What that life understands, see `Hello`; 0 until it has said so."""
+        """Return the capability bits from a node's `Hello`, or 0 if none has arrived."""
         return self._capabilities.get(node_id, 0)
 
     def _learn_capabilities(self, node_id: NodeId, capabilities: int) -> None:
         known, peers = self._capabilities, self._cluster.peers
         known.pop(node_id, None)
-        known[node_id] = capabilities  # who spoke last stands last
+        known[node_id] = capabilities  # reinserted, so the oldest entry comes first
         if len(known) > len(peers) + STRANGERS_MAX:
             del known[next(other for other in known if other not in peers)]
 
     def hello(self, hello: Hello, sender: NodeId, now: float) -> None:
-        """Somebody dialled me: answer on my own link to where it says it can be dialled."""
+        """Answer a HELLO with a WELCOME on this node's link to the advertised endpoint."""
         cluster = self._cluster
         if sender == cluster.me.node:
             self._dialled_myself(hello.nonce)
@@ -217,13 +220,13 @@ class Introduction:
                 return
             self._welcome(link, sender, hello.nonce)
             if not link.up:
-                link.hello_at = now  # who speaks may be listening again
+                link.hello_at = now  # the sender is running, so it may answer now
                 self._links_at = now
         elif len(link.owed) < 16 or sender in link.owed:
             link.owed[sender] = hello.nonce
 
     def welcome(self, welcome: Welcome, sender: NodeId, now: float) -> None:
-        """My HELLO was heard, and by whom."""
+        """Handle a WELCOME, which proves that `sender` received this node's HELLO."""
         cluster = self._cluster
         link = self._by_nonce(welcome.echo, sender)
         if link is None or welcome.info.node != sender or sender in cluster.left:
@@ -240,24 +243,24 @@ class Introduction:
         else:
             self._proved(link, welcome.info, now)
             cluster.detector.took(sender, now - link.greeted_at)
-            if link.returned != welcome.nonce:  # else my own WELCOME has said the same
+            if link.returned != welcome.nonce:  # otherwise a WELCOME has echoed the nonce
                 cluster.greet(link.endpoint, sender, Echo(welcome.nonce))
         for info in welcome.known:
             cluster.learn_indirectly(info, info.node, sender, now)
 
     def echo(self, nonce: int, sender: NodeId, now: float) -> None:
-        """My WELCOME was heard."""
+        """Handle an ECHO, which proves that `sender` received this node's WELCOME."""
         peer = self._cluster.peers.get(sender)
         link = self._by_nonce(nonce, sender)
         if link is not None and peer is not None and peer.endpoint == link.endpoint:
             self._proved(link, peer.info, now)
 
     def _by_nonce(self, nonce: int, sender: NodeId) -> Link | None:
-        """The link on which I said that to `sender`.
+        """Return the link that carried `nonce`, or None if the answer must be ignored.
 
-        An answer that comes when the connection has broken says nothing of it; nor does that of
-        another life than answered before: one connection leads to one. (Thousands in turn, each
-        of which replaced all others there, kept this node busy with a few bytes from each.)
+        An answer proves nothing after the connection broke, or if another node has answered on it:
+        a connection leads to one node. Without that check, thousands of node ids could replace each
+        other at one endpoint and keep this node busy with a few bytes each.
         """
         link = self._cluster.nonces.get(nonce)
         if link is None or not link.handshaken:
@@ -268,7 +271,7 @@ class Introduction:
         return link
 
     def _proved(self, link: Link, info: NodeInfo, now: float) -> None:
-        """This life listens at the other end of this link."""
+        """Bind `link` to the node that was verified at its far end."""
         cluster = self._cluster
         cluster.proved_by = info.node
         link.until, link.spare = None, False
@@ -288,24 +291,24 @@ class Introduction:
             new = peer.new
             cluster.link_changed(peer, now)
             if not new and (taken := cluster.inbound.taken(peer.node)) is not None:
-                # What I told it on my old link may be lost, and it may be out of credit by now.
+                # The last TAKEN may be lost with the old link, leaving the peer without credit.
                 cluster.send([peer.node], Taken(*taken))
             if not new:
                 cluster.tell_departed(peer)
 
     def _found_under_alias(self, link: Link, info: NodeInfo, now: float) -> None:
-        """A seed's address and what the node there advertises differ: use the advertised one."""
+        """Switch from the dialled address to the endpoint that the node advertises."""
         cluster = self._cluster
         cluster.verified(info, now)
         if info.node in cluster.peers:
             cluster.connect(info.endpoint)
-            if link.endpoint in cluster.seeds:  # others are not dialled for ever anyway
+            if link.endpoint in cluster.seeds:  # only seeds are dialled for ever
                 cluster.aliases[link.endpoint] = info.node
-        cluster.disconnect_if_idle(link.endpoint)  # it may be the address of another life
+        cluster.disconnect_if_idle(link.endpoint)  # another peer may advertise this address
 
     def _dialled_myself(self, nonce: int) -> None:
         link = self._by_nonce(nonce, self._cluster.me.node)
-        if link is not None:  # where a life answered, it sends my words back
+        if link is not None:  # None if a peer answered on the link and is reflecting the HELLO
             if len(self._cluster.mine) < MINE_MAX:
                 self._cluster.mine.add(link.endpoint)
             self._cluster.counters["self_dial"] += 1
@@ -314,7 +317,7 @@ class Introduction:
     # ---------------------------------------------------------------- time
 
     def tick(self, now: float) -> None:
-        """Repeat HELLOs, give up trials, dial the book and what lost its life."""
+        """Repeat HELLOs, end trial dials, and dial seeds, former peers and down peers."""
         cluster = self._cluster
         for unopened in [e for e, again_at in cluster.unopened.items() if now >= again_at]:
             del cluster.unopened[unopened]
@@ -330,17 +333,17 @@ class Introduction:
             self._dial_down(now)
 
     def _try(self, endpoint: str, now: float) -> None:
-        """Dial for a moment: somebody may be back."""
+        """Dial `endpoint` for `TRIAL_S`, in case a node has returned."""
         if endpoint not in self._cluster.links:
             link = self._cluster.connect(endpoint)
             if link is not None:
                 link.until, link.spare = now + TRIAL_S, True
 
     def _dial_down(self, now: float) -> None:
-        """Give up the links of peers that are down for long, and try one of these peers in turn.
+        """Drop the links of long-down peers, and dial one such peer per round.
 
-        Most of them are dead, and a link costs open files. Every second turn is for those that
-        were silent when they went down: a partition heals, a process that refused is gone.
+        Most of these peers are dead, and a link costs file descriptors. Every second round prefers
+        peers that went silent: a partition heals, but a refusal means that the process is gone.
         """
         cluster = self._cluster
         kept_s = cluster.config.forget_after_s / DOWN_LINK_SHARE
@@ -352,7 +355,7 @@ class Introduction:
             if link is None:
                 waiting.append(peer)
             elif link.until is None:
-                link.until = now + 4 * TRIAL_S  # it may just have been dialled again
+                link.until = now + 4 * TRIAL_S  # the link may just have been redialled
         self._silent_first = not self._silent_first
         silent = [peer for peer in waiting if cluster.me.node not in peer.refused_by]
         if self._silent_first and silent:
@@ -363,20 +366,20 @@ class Introduction:
             self._try(peer.endpoint, now)
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
+        """Return when `tick` is next due."""
         soon = min(self._links_at, self._redial_at) + SLACK_S
         return min([soon, *self._cluster.unopened.values()])
 
     def _hangs(self, link: Link, now: float) -> bool:
-        """Whether it is time to dial afresh, since nobody answers on this link."""
+        """Return whether `link` has been silent long enough to be redialled."""
         peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
         if link.silent_since is None:
             link.silent_since = now
         if link.up and peer is not None and peer.linked:
-            # One says little: while two meet, the other may hear me and not answer yet.
+            # One indirect ack proves little: in mid-handshake, a peer may not answer directly yet.
             if peer.brought < 2 or not peer.up:
                 return False
-            link.silent_since = max(link.silent_since, peer.answered_at)  # others reach it
+            link.silent_since = max(link.silent_since, peer.answered_at)  # only relayed since
         return now - link.silent_since >= link.patience_s
 
     def _redial(self, link: Link, now: float) -> None:
@@ -403,7 +406,7 @@ class Introduction:
             if peer is not None and peer.state is PeerState.DOWN:
                 greeted_down += 1
                 if greeted_down > DOWN_GREETINGS_PER_S * cluster.config.hello_interval_s / 2 + 1:
-                    continue  # its turn comes: those greeted now are not due for a second
+                    continue  # a later round greets it: the others are not due for a second
             self._hello(link, now)
             if now - link.greeted_since >= COMPLAIN_S and not link.complained and peer is None:
                 link.complained = True

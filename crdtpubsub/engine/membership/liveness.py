@@ -1,15 +1,15 @@
-"""Who is still there: probes, helpers, accusations, refusals, forgetting.
+"""SWIM's message exchange: direct and indirect probes, suspicions, refusals and purging.
 
     A -> T   PROBE(nonce)                    every probe interval, one peer in turn
     T -> A   ACK(nonce)
     no answer in time:
     A -> H   PROBE_FOR(nonce, T)             to three helpers, those with a link to T first
     H -> T   PROBE(own nonce) ; T -> H ACK
-    H -> A   RELAYED_ACK(nonce, T, fact)     or none, with what H's own connection said
+    H -> A   RELAYED_ACK(nonce, T, info)     or no info, and whether T refused H
     H has no link to T:
-    H -> G   PROBE_FOR(own nonce, T, through A)    to who last brought H an answer of T
+    H -> G   PROBE_FOR(own nonce, T, through A)    G relayed T's last ack to H
 
-Only my own probes, unanswered directly and through others, make a life suspect or down.
+This node suspects a peer only after its own probe failed or its own connection was refused.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ __all__ = ["Liveness"]
 
 INFOS_PER_PROBE = 6
 NEWS_S = 10.0
-"""So long after anything changed a probe names so many lives, and then one: on an idle link that is
-two thirds of what is said."""
+"""For this long after a change, a probe piggybacks `INFOS_PER_PROBE` node infos, and later only
+one. They would otherwise be two thirds of the traffic on an idle link."""
 CANDIDATE_SILENCES_MAX = 3
 CANDIDATE_NONCES_MAX = 1024
 ACCUSED_PROBE_S = 0.5
@@ -48,7 +48,7 @@ RELAYING_MAX = 1024
 
 @dataclass(slots=True)
 class _Relay:
-    """A request to probe that I deal with, by my own link and through `helper`."""
+    """A probe that this node runs for `asker`, directly and through `helper`."""
 
     asker: NodeId
     nonce: int
@@ -58,22 +58,22 @@ class _Relay:
 
 
 class Liveness:
-    """Turns silence, answers and refusals into signs."""
+    """Turns timeouts, acks and refused connections into peer state changes."""
 
     def __init__(self, cluster: Cluster, now: float) -> None:
         self._cluster = cluster
         self._detector = cluster.detector
         self._probe_at = now + cluster.config.probe_interval_s * cluster.rng.random()
-        self._relays: dict[int, _Relay] = {}  # my nonce -> for whom
+        self._relays: dict[int, _Relay] = {}  # by the nonce of this node's probe
         self._candidate_nonces: dict[int, NodeId] = {}
         self._accused_at: dict[NodeId, float] = {}
         self._housekeeping_at = now
-        self._fewer_to_ask = False  # about peers that refused me, than when it was last looked at
+        self._fewer_to_ask = False  # a helper was lost since the last tick
 
     # ---------------------------------------------------------------- probing
 
     def probe(self, peer: Peer, now: float) -> None:
-        """Ask a life whether it is there; without a link, through others at once."""
+        """Probe a peer: directly if it has a link, otherwise indirectly at once."""
         nonce = self._detector.probe(peer.node, now)
         if nonce is None:
             return
@@ -90,7 +90,10 @@ class Liveness:
         return tuple(cluster.peers[node_id].info for node_id in sorted(some))
 
     def _ask_others(self, nonce: int, target: NodeId) -> None:
-        """Those that lately brought an answer of it first: at a bridge, chance rarely finds it."""
+        """Probe `target` indirectly, preferring the helper that relayed its last ack.
+
+        If a single node bridges a partition, a random choice would rarely find that node.
+        """
         cluster = self._cluster
         peer = cluster.peers.get(target)
         helpers = [p.node for p in cluster.reachable() if p.node != target]
@@ -104,19 +107,20 @@ class Liveness:
             cluster.counters["indirect"] += 1
             self._detector.asked(nonce, chosen)
             if peer is not None and cluster.me.node in peer.refused_by:
-                cluster.send(chosen, Facts((peer.info,)))  # it may have died before they met it
+                # the helpers may never have met the target
+                cluster.send(chosen, Facts((peer.info,)))
             cluster.send(chosen, ProbeFor(nonce, target))
 
-    # ---------------------------------------------------------------- what others say
+    # ---------------------------------------------------------------- incoming messages
 
     def on_probe(self, probe: Probe, sender: NodeId, now: float) -> None:
-        """Answer; and hear of whom it knows."""
+        """Acknowledge a probe and learn the piggybacked node infos."""
         self._cluster.send([sender], Ack(probe.nonce, self._cluster.me))
         for info in probe.infos:
             self._cluster.learn_indirectly(info, info.node, sender, now)
 
     def on_ack(self, ack: Ack, sender: NodeId, now: float) -> None:
-        """A probe of mine came back: for me, or for somebody I help."""
+        """Complete a probe, and relay the ack if another peer requested the probe."""
         cluster = self._cluster
         if ack.info.node != sender:
             return
@@ -124,12 +128,12 @@ class Liveness:
         if relay is not None and relay.target == sender:
             cluster.send([relay.asker], RelayedAck(relay.nonce, sender, ack.info))
         elif self._detector.answered(ack.nonce, now, direct=True) != sender:
-            return  # late, or never asked
+            return  # late or unsolicited
         cluster.proved_by = sender
         cluster.verified(ack.info, now)
 
     def on_probe_for(self, request: ProbeFor, sender: NodeId, now: float) -> None:
-        """Probe in somebody's place; without a link, ask the next on the way to do it."""
+        """Probe a target for `sender`; without a working link, forward the request."""
         cluster = self._cluster
         peer = cluster.peers.get(request.target)
         candidate = cluster.candidates.get(request.target)
@@ -148,7 +152,7 @@ class Liveness:
         nonce = cluster.rng.getrandbits(63) | 1
         wait_s = cluster.config.probe_timeout_max_s * (1 if helper is None else 2)
         self._relays[nonce] = _Relay(sender, request.nonce, request.target, helper, now + wait_s)
-        # Without a link nothing goes, but my own connection may be refused in a moment.
+        # Without a link nothing is sent, but the relay stays open to report a refused dial.
         cluster.send([request.target], Probe(nonce))
         if helper is not None:
             cluster.counters["relayed_on"] += 1
@@ -156,7 +160,7 @@ class Liveness:
             cluster.send([helper], ProbeFor(nonce, request.target, through))
 
     def _refuses_me(self, node_id: NodeId) -> bool:
-        """Whether nobody listens where that peer, or candidate, said."""
+        """Return whether a peer or an unverified peer refused this node's connection."""
         cluster = self._cluster
         peer, candidate = cluster.peers.get(node_id), cluster.candidates.get(node_id)
         if peer is None:
@@ -164,11 +168,11 @@ class Liveness:
         return cluster.me.node in peer.refused_by
 
     def _next_on_the_way(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
-        """Who brought its last answer, unless the request has come from there. No guessing.
+        """Return the next hop for a probe request: the helper that relayed the last ack.
 
-        None where the last answer came by itself: my link works, or will say that it does not.
-        Each request is passed to one life at most and never to one that it has passed, so it
-        ends; and what it finds is an answer of the target itself, however long the way was.
+        Return None if the peer is linked and its last ack was direct: that link works or will
+        report a failure. A request goes to at most one node and never revisits one, so forwarding
+        terminates. The ack always originates at the target, however long the path is.
         """
         helper = None if peer.relayed_by is None else self._cluster.peers.get(peer.relayed_by)
         if (
@@ -184,13 +188,14 @@ class Liveness:
         return helper.node
 
     def on_relayed_ack(self, answer: RelayedAck, sender: NodeId, now: float) -> None:
-        """A helper's answer; its word that the target answered *it* just now is what counts."""
+        """Handle the result of an indirect probe. A relayed ack proves the target alive."""
         cluster = self._cluster
         if answer.info is not None and answer.info.node != answer.target:
             return
         relay = self._relays.get(answer.nonce)
         if relay is not None:
-            # Without an answer wait on: my own link may bring one. Its refusal is not mine.
+            # After a negative result keep waiting: this node's own link may still bring an ack, and
+            # the helper's refusal does not count as this node's.
             if answer.info is not None and (relay.helper, relay.target) == (sender, answer.target):
                 del self._relays[answer.nonce]
                 cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, answer.info))
@@ -209,7 +214,7 @@ class Liveness:
             cluster.verified(answer.info, now, relayed_by=sender)
 
     def on_accuse(self, accuse: Accuse, sender: NodeId, now: float) -> None:
-        """Hearsay: refute it if it is about me, else look for myself. Never adopted."""
+        """Refute a suspicion of this node, or probe the suspect. Never adopt the suspicion."""
         cluster = self._cluster
         if accuse.target == cluster.me.node:
             if accuse.incarnation >= cluster.me.incarnation and now - cluster.refuted_at >= 1.0:
@@ -229,7 +234,7 @@ class Liveness:
             self.probe(peer, now)
 
     def on_departed(self, departed: Departed, now: float) -> None:
-        """Others heard goodbyes that I missed. A life to which I have a link speaks for itself."""
+        """Apply relayed goodbyes, except for linked peers, which would send their own."""
         cluster = self._cluster
         for node_id in departed.nodes:
             peer = cluster.peers.get(node_id)
@@ -238,7 +243,7 @@ class Liveness:
                 cluster.goodbye(node_id, now)
 
     def on_taken(self, taken: Taken, sender: NodeId, now: float) -> None:
-        """It deals with what I send: as good as an answer to a probe, which waits behind it."""
+        """Release link credit, and treat TAKEN as an ack: a probe may be queued behind data."""
         cluster = self._cluster
         peer = cluster.peers[sender]
         link = cluster.links.get(peer.endpoint)
@@ -247,22 +252,22 @@ class Liveness:
         cluster.out.append(Release(peer.endpoint, taken.link, taken.seq))
         cluster.verified(peer.info, now)
 
-    # ---------------------------------------------------------------- what the connection says
+    # ---------------------------------------------------------------- connection events
 
     def link_lost(self, node_id: NodeId | None, now: float) -> None:
-        """A connection broke: look at once."""
+        """Probe a peer at once because its connection broke."""
         peer = None if node_id is None else self._cluster.peers.get(node_id)
         if peer is not None and peer.up:
             self.probe(peer, now)
 
     def refused(self, endpoint: str, now: float) -> None:
-        """Nobody listens where a link of mine was a moment ago, or where I dialled first."""
+        """Handle a refused connection, on the first dial or right after a link broke."""
         cluster = self._cluster
         cluster.book.refused(endpoint)
         if (link := cluster.links.get(endpoint)) is not None:
             link.refused = True
             if link.spare:
-                cluster.disconnect(endpoint)  # nobody is back
+                cluster.disconnect(endpoint)  # no node has returned
         for candidate in cluster.candidates.values():
             if candidate.info is not None and candidate.info.endpoint == endpoint:
                 candidate.refused = True
@@ -271,7 +276,7 @@ class Liveness:
                 continue
             peer.refused_by.add(cluster.me.node)
             if peer.new:
-                continue  # never linked: it may listen elsewhere than it says
+                continue  # never linked: the advertised endpoint may be wrong
             cluster.move(peer, Sign.REFUSED, now)
             self.probe(peer, now)
             self._detector.ask_others_now(peer.node, now)
@@ -289,10 +294,10 @@ class Liveness:
             self._cluster.move(peer, Sign.REFUSED_TWICE, now)
 
     def _give_up_refused(self, now: float) -> None:
-        """Take down the peers that refused this node, if nobody is left who may know better.
+        """Declare the peers that refused this node down, if no helper is left to ask.
 
-        Processes that die together are told of one after the other, so the last one decides for
-        all. A peer whose link has just broken may know better, until it refuses or is suspect.
+        Processes that die together are reported one by one, so the last report decides for all. A
+        peer whose link has just broken counts as a helper until it refuses or becomes suspect.
         """
         cluster = self._cluster
         up = [peer for peer in cluster.peers.values() if peer.up]
@@ -305,16 +310,16 @@ class Liveness:
     # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """Whom I asked on a link that broke will not answer: ask others."""
+        """Replace `peer` as a helper if its link broke."""
         del now
         if not peer.linked:
             self._helper_lost(peer.node)
 
     def replaced(self, node_id: NodeId) -> None:
-        """Its link changed before."""
+        """Do nothing: `link_changed` has handled the loss."""
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
-        """It may have been the last one to ask."""
+        """Remove a purged peer as a helper; it may have been the last one."""
         del cause
         self._helper_lost(node_id)
 
@@ -325,19 +330,19 @@ class Liveness:
     # ---------------------------------------------------------------- time
 
     def slept(self, now: float) -> None:
-        """This node was away for longer than a suspicion: nobody is verified any more."""
+        """Mark all peers down, because this node was paused beyond the suspicion timeout."""
         for node_id in self._cluster.up():
             self._cluster.move(self._cluster.peers[node_id], Sign.SLEPT, now)
         for link in self._cluster.links.values():
             link.hello_at = now
 
     def tick(self, now: float) -> None:
-        """Probe the next, follow up the unanswered, forget the long gone."""
+        """Send the periodic probes, handle timeouts, and purge long-down peers."""
         cluster = self._cluster
         if now >= self._probe_at:
             late_s = now - self._probe_at
             if late_s > cluster.config.probe_interval_s:
-                self._detector.unwell()  # my own clockwork lags: accuse with more patience
+                self._detector.unwell()  # this node runs late, so be slower to suspect others
             self._probe_at = now + cluster.config.probe_interval_s
             target = self._detector.next_target(cluster.up())
             suspects = [p.node for p in cluster.peers.values() if p.state is PeerState.SUSPECT]
@@ -360,10 +365,10 @@ class Liveness:
             self._housekeeping(now)
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
+        """Return when `tick` is next due."""
         if self._fewer_to_ask:
             return float("-inf")
-        # When nothing waits for the housekeeping, the next probe brings it along.
+        # Without open relays, housekeeping can share the wake-up of the next probe.
         keeping = self._housekeeping_at + 0.5
         if self._relays:
             ends = min([relay.ends for relay in self._relays.values()])
@@ -412,6 +417,6 @@ class Liveness:
         if candidate.said_by is not None:
             nonce = cluster.rng.getrandbits(63) | 1
             self._candidate_nonces[nonce] = node_id
-            if len(self._candidate_nonces) > CANDIDATE_NONCES_MAX:  # the oldest waits in vain
+            if len(self._candidate_nonces) > CANDIDATE_NONCES_MAX:  # abandon the oldest probe
                 del self._candidate_nonces[next(iter(self._candidate_nonces))]
             cluster.send([candidate.said_by], ProbeFor(nonce, node_id))

@@ -1,4 +1,4 @@
-"""The parts of the engine that are told of changes of peers and links."""
+"""Interfaces of the engine components that observe peers and links."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What this node holds of other lives, and the links it has to them."""
+"""The state of peers and of the links to them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = [
 
 
 class PeerState(StrEnum):
-    """What this node holds of a life. Local and, but for LEFT, reversible."""
+    """This node's local view of a peer. Every state except LEFT is reversible."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -33,15 +33,15 @@ class PeerState(StrEnum):
 
 
 class Sign(StrEnum):
-    """What can move a life from one state to another."""
+    """An input to the peer state machine."""
 
-    VERIFIED = "verified"  # something of mine came back: an ack, an echo, directly or relayed
-    PROBE_FAILED = "probe failed"  # unanswered directly and through others
-    REFUSED = "refused"  # after a lost link its endpoint refused me
+    VERIFIED = "verified"  # the peer acknowledged a message, directly or through a relay
+    PROBE_FAILED = "probe failed"  # neither direct nor indirect probes were answered
+    REFUSED = "refused"  # the link broke and the reconnect was refused
     EXPIRED = "expired"  # a suspicion ran out
-    REFUSED_TWICE = "refused twice"  # by me and by somebody else, or there is nobody else
-    REPLACED = "replaced"  # another life answered at its endpoint
-    SLEPT = "slept"  # this node itself was away longer than a suspicion: all is unverified
+    REFUSED_TWICE = "refused twice"  # another node was refused too, or none is left to ask
+    REPLACED = "replaced"  # another process answered at the peer's endpoint
+    SLEPT = "slept"  # this node was paused for longer than the suspicion timeout
     GOODBYE = "goodbye"
 
 
@@ -64,58 +64,58 @@ TRANSITIONS: Final[Mapping[PeerState, Mapping[Sign, PeerState]]] = {
         Sign.GOODBYE: PeerState.LEFT,
     },
     PeerState.DOWN: {Sign.VERIFIED: PeerState.ALIVE, Sign.GOODBYE: PeerState.LEFT},
-    PeerState.LEFT: {},  # final; a process that comes back is another life
+    PeerState.LEFT: {},  # final; a restarted process has a new node id
 }
 """docs/dev/protocol.md draws this table; tests/house/test_protocol.py keeps the drawing true."""
 
 
 WELCOMES_PER_S: Final = 16
-"""On one link. A HELLO is repeated twice a second; restarts and second dials add some."""
+"""Limit per link. A HELLO is repeated twice a second; restarts and second dials add a few."""
 
 
 @dataclass(slots=True)
 class Peer:
-    """A life that was admitted: it answered me once, directly or through somebody."""
+    """An admitted node: one that has answered this node, directly or through a relay."""
 
     node: NodeId
     info: NodeInfo
-    number: int = 0  # the how manieth it is that was ever admitted here
+    number: int = 0  # admission sequence number
     state: PeerState = PeerState.ALIVE
-    linked: bool = False  # my link to its endpoint is up and its own
-    new: bool = True  # nothing was ever said to it, nor heard of it from others
+    linked: bool = False  # the link to the peer's endpoint is up and bound to the peer
+    new: bool = True  # never linked yet, and not admitted through a relay
     lagging: bool = False
-    unlinked_at: float = 0.0  # when my link to it broke last
+    unlinked_at: float = 0.0  # when the link last broke
     down_since: float = 0.0
-    dialled_at: float = float("-inf")  # last, after its link was given up
+    dialled_at: float = float("-inf")  # the last trial dial after the link was dropped
     greeted_at: float = -1e9
-    gap_rows_at: float = -1e9  # rows were said since something of it was missing
-    relayed_by: NodeId | None = None  # who last brought an answer of it
-    brought: int = 0  # answers of it that others brought since one came by itself
-    answered_at: float = 0.0  # when the last one came by itself
-    refused_by: set[NodeId] = field(default_factory=set)  # since my last link to it was up
-    refusal_exempt: bool = False  # it answered through others meanwhile: a firewall, not a death
-    replaced: bool = False  # another life answers at its endpoint
+    gap_rows_at: float = -1e9  # when lost frames last made this node send its digest
+    relayed_by: NodeId | None = None  # the helper that relayed the latest indirect ack
+    brought: int = 0  # indirect acks since the last direct one
+    answered_at: float = 0.0  # time of the last direct ack
+    refused_by: set[NodeId] = field(default_factory=set)  # nodes refused since the last ack
+    refusal_exempt: bool = False  # acked indirectly while unlinked: a firewall, not a crash
+    replaced: bool = False  # another process answers at the peer's endpoint
     last_helped: dict[NodeId, float] = field(default_factory=dict)
-    denied: int = 0  # its own answers in a row that say less than what is held of it
+    denied: int = 0  # consecutive acks with a lower incarnation than the stored one
     allowance: Allowance = field(default_factory=Allowance)
 
     @property
     def name(self) -> str:
-        """Its human label."""
+        """The human-readable name of the peer."""
         return self.info.name
 
     @property
     def endpoint(self) -> str:
-        """Where it says it can be dialled."""
+        """The endpoint that the peer advertises."""
         return self.info.endpoint
 
     @property
     def up(self) -> bool:
-        """Whether its members are listed."""
+        """Whether the peer is alive or suspect, so that its members are visible."""
         return self.state is PeerState.ALIVE or self.state is PeerState.SUSPECT
 
     def sign(self, sign: Sign) -> bool:
-        """Move by the table; whether the state is another one now."""
+        """Apply `sign` according to `TRANSITIONS`; return whether the state changed."""
         before = self.state
         self.state = TRANSITIONS[before].get(sign, before)
         return self.state is not before
@@ -123,38 +123,38 @@ class Peer:
 
 PATIENCE_MIN_S: Final = 5.0
 PATIENCE_MAX_S: Final = 120.0
-"""A link on which nobody answers is dialled afresh after so long, twice as long each time: a
-refused handshake is final to ZeroMQ, and a cut that drops everything is silent."""
+"""Bounds of the exponential backoff for redialling a silent link. ZeroMQ never retries a rejected
+handshake, and a partition that drops all packets causes no error."""
 
 
 @dataclass(slots=True)
 class Link:
-    """A connection of mine to an endpoint, whoever may listen there."""
+    """An outgoing connection to an endpoint, whichever node listens there."""
 
     endpoint: str
-    nonce: int = 0  # one per handshake; my link is up when it came back
-    met: int = 0  # `Cluster.met` when I last said on it whom I know
-    returned: int = 0  # the nonce of its far end that I last sent back on it
+    nonce: int = 0  # one per handshake; the link is up once the nonce is echoed
+    met: int = 0  # `Cluster.met` at the time of the last WELCOME
+    returned: int = 0  # the remote nonce that the last WELCOME echoed
     link: int = 0
     handshaken: bool = False
     up: bool = False
-    node_id: NodeId | None = None  # who proved to listen there
-    guest: NodeId | None = None  # who was welcomed last
+    node_id: NodeId | None = None  # the node verified at the far end
+    guest: NodeId | None = None  # the recipient of the last WELCOME
     hello_at: float = 0.0
     greeted_at: float = 0.0  # the last HELLO
     greeted_since: float = 0.0  # the first one of this handshake
     complained: bool = False
-    owed: dict[NodeId, int] = field(default_factory=dict)  # WELCOMEs owed: life -> its nonce
-    until: float | None = None  # a dial on trial is given up then
-    spare: bool = False  # dialled in turn, on the chance that somebody is back
-    refused: bool = False  # nobody listened there when it was last dialled
-    silent_since: float | None = None  # dialled, shaken hands or gone down then
-    patience_s: float = PATIENCE_MIN_S  # before it is dialled afresh
+    owed: dict[NodeId, int] = field(default_factory=dict)  # pending WELCOMEs: node id -> nonce
+    until: float | None = None  # the deadline of a trial dial
+    spare: bool = False  # dialled speculatively, in case a node has returned
+    refused: bool = False  # the last dial was refused
+    silent_since: float | None = None  # time of the last dial, handshake or peer failure
+    patience_s: float = PATIENCE_MIN_S  # the silence that triggers a redial
     welcomed_at: float = float("-inf")
-    welcomed: int = 0  # since then, by whatever lives name this endpoint
+    welcomed: int = 0  # WELCOMEs since `welcomed_at`, to any node id
 
     def may_welcome(self, now: float) -> bool:
-        """Count a WELCOME; no if there were too many. One is 400 times as long as a HELLO."""
+        """Count a WELCOME, 400 times the size of a HELLO; return False above the rate limit."""
         if now - self.welcomed_at >= 1.0:
             self.welcomed_at, self.welcomed = now, 0
         self.welcomed += 1
@@ -163,18 +163,18 @@ class Link:
 
 @dataclass(slots=True)
 class Candidate:
-    """A life somebody named and nobody here has met."""
+    """An unverified peer: a node known from gossip that has not answered this node yet."""
 
     node: NodeId
     info: NodeInfo | None
     said_by: NodeId | None
     probe_at: float
     silences: int = 0
-    refused: bool = False  # nobody listens where it said
+    refused: bool = False  # the advertised endpoint refused the connection
 
 
 class Directory:
-    """The lives held, by where they say they listen, and by name. Several may say the same."""
+    """An index of peers by endpoint and by name. Neither key is unique."""
 
     __slots__ = ("_at", "_named")
 
@@ -183,37 +183,37 @@ class Directory:
         self._named: dict[str, tuple[NodeId, ...]] = {}
 
     def at(self, endpoint: str) -> tuple[NodeId, ...]:
-        """Who says that it listens there."""
+        """Return the peers that advertise `endpoint`."""
         return self._at.get(endpoint, ())
 
     def named(self, name: str) -> tuple[NodeId, ...]:
-        """Who goes by that name."""
+        """Return the peers called `name`."""
         return self._named.get(name, ())
 
     def put(self, info: NodeInfo) -> None:
-        """That life says this of itself."""
+        """Add a peer to the index."""
         self._at[info.endpoint] = (*self.at(info.endpoint), info.node)
         self._named[info.name] = (*self.named(info.name), info.node)
 
     def drop(self, info: NodeInfo) -> None:
-        """It no longer does."""
+        """Remove a peer from the index."""
         for node_ids, said in ((self._at, info.endpoint), (self._named, info.name)):
             if left := tuple(
                 [node_id for node_id in node_ids.get(said, ()) if node_id != info.node]
             ):
                 node_ids[said] = left
             else:
-                node_ids.pop(said, None)  # not there, if an interrupt broke in before
+                node_ids.pop(said, None)  # may be missing after an interrupt
 
 
 class AddressBook:
-    """Endpoints of lives long gone, dialled in rotation for ever: they, or others, may return."""
+    """Endpoints of purged peers, dialled in rotation for ever in case a node returns."""
 
     PER_HOST_MAX: Final = 4
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
-        self._refused: dict[str, bool] = {}  # endpoint -> it refused; in order of entry
+        self._refused: dict[str, bool] = {}  # endpoint -> whether it refused; oldest first
         self._turn = 0
 
     def __iter__(self) -> Iterator[str]:
@@ -223,7 +223,7 @@ class AddressBook:
         return len(self._refused)
 
     def add(self, endpoint: str) -> None:
-        """Remember one; of too many, those that refuse go before those that are silent."""
+        """Add an endpoint. If the book is full, evict refusing endpoints before silent ones."""
         if endpoint in self._refused:
             return
         host = endpoint.rpartition(":")[0]
@@ -235,16 +235,16 @@ class AddressBook:
         self._refused[endpoint] = False
 
     def discard(self, endpoint: str) -> None:
-        """It belongs to a life that is held now."""
+        """Remove an endpoint that belongs to a known peer again."""
         self._refused.pop(endpoint, None)
 
     def refused(self, endpoint: str) -> None:
-        """Nobody listens there now."""
+        """Record that `endpoint` refused a connection."""
         if endpoint in self._refused:
             self._refused[endpoint] = True
 
     def next(self) -> str | None:
-        """The next to dial."""
+        """Return the next endpoint to dial, if there is any."""
         if not self._refused:
             return None
         self._turn = (self._turn + 1) % len(self._refused)
