@@ -1,4 +1,4 @@
-"""Anything a node may say, for hypothesis."""
+"""Hypothesis strategies for all protocol messages."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ texts = st.text(st.characters(codec="utf-8"), max_size=20)
 
 @st.composite
 def ranges(draw: st.DrawFn) -> Ranges:
-    """Well-formed runs: mostly one, at times many, at times up to the last birth."""
+    """Well-formed ranges: mostly one, at times many, at times up to the last sequence number."""
     bounds = draw(
         st.one_of(
             st.sets(st.integers(1, 60), max_size=8),

@@ -1,1 +1,1 @@
-"""What nodes say to each other (`messages`), and how it looks as bytes (`codec`)."""
+"""The protocol messages (`messages`) and their encoding as bytes (`codec`)."""

@@ -1,4 +1,4 @@
-"""Long records put together again from the chunks they travelled in."""
+"""Reassembly of long records from their chunks."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from crdtpubsub.wire.messages import Chunk, Frame, Header, Message
 __all__ = ["Assemblies"]
 
 _ONE_RECORD: Final = b"\x91"
-"""What a frame's body starts with that holds one record: so the whole decodes in place."""
+"""The msgpack header of a one-item array. With this prefix a record decodes without a copy."""
 
 
 @dataclass(slots=True)
-class _Open:
-    """A record of which the first bytes are here."""
+class _PartialRecord:
+    """A partly received record."""
 
     link: int
     id: int
@@ -27,21 +27,20 @@ class _Open:
 
 
 class Assemblies:
-    """What is open, at most one record per sender: an outbox cuts one at a time.
+    """Partly received records, at most one per sender: an outbox chunks one record at a time.
 
-    Chunks come in order on a link, or something was lost and the record with it. Bounded: one
-    longest record per sender, `bytes_max` in all, nothing of lives that are not listed. Beyond
-    that the one gives way that has waited the longest for its next chunk: four who never end
-    theirs would else keep out all others, for ever. What is dropped is counted under one of the
-    names below, with its sender; the gap in the sequence numbers, or a new link, tells the rest
-    of the node that something was lost.
+    Chunks arrive in order on a link, so a missing chunk means that the record is lost. Memory is
+    limited to one record per known sender and `bytes_max` in total. Beyond that, the record that
+    has waited longest for its next chunk is evicted; otherwise four senders that never finish would
+    block all others forever. The rest of the node detects a loss by a gap in the frame numbers or
+    by a new link. Drops are counted with their sender:
 
-        chunks_refused      of a life that is not listed, or beyond `bytes_max`
-        chunks_orphaned     of a record whose start was lost or refused
-        assemblies_dropped  records begun and never ended
+        chunks_refused      the sender is unknown, or `bytes_max` is exceeded
+        chunks_orphaned     the start of the record was lost or refused
+        assemblies_dropped  a record was started and never completed
     """
 
-    __slots__ = ("_bytes_max", "_count", "_decoder", "_held", "_me", "_open", "bytes")
+    __slots__ = ("_bytes_max", "_count", "_decoder", "_is_known", "_me", "_partials", "bytes")
 
     def __init__(
         self,
@@ -55,25 +54,25 @@ class Assemblies:
         self._me = me
         self._decoder = decoder
         self._bytes_max = bytes_max
-        self._held = held
+        self._is_known = held
         self._count = count
-        self._open: dict[NodeId, _Open] = {}  # who was heard last stands last
+        self._partials: dict[NodeId, _PartialRecord] = {}  # least recently active sender first
         self.bytes = 0
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._partials)
 
     def take(self, frame: Frame) -> Frame:
-        """The same frame with each chunk replaced by the record that it completes, if any.
+        """Return `frame` with each chunk replaced by the record that it completes, if any.
 
         Raises:
             FrameError: a completed record does not decode.
         """
         header = frame.header
-        if self._open and header.to == self._me:
-            begun = self._open.get(header.sender)
-            if begun is not None and begun.link < header.link:
-                self.drop(header.sender)  # what was under way on the old link is lost
+        if self._partials and header.to == self._me:
+            partial = self._partials.get(header.sender)
+            if partial is not None and partial.link < header.link:
+                self.drop(header.sender)  # the remaining chunks were lost with the old link
         if Chunk not in map(type, frame.messages):
             return frame
         messages: list[Message] = []
@@ -85,61 +84,61 @@ class Assemblies:
         return replace(frame, messages=tuple(messages))
 
     def sweep(self) -> None:
-        """Let go of what lives began that are not listed any more."""
-        for sender in [node_id for node_id in self._open if not self._held(node_id)]:
+        """Drop the partial records of senders that are no longer known."""
+        for sender in [node_id for node_id in self._partials if not self._is_known(node_id)]:
             self.drop(sender)
 
     def drop(self, sender: NodeId) -> None:
-        """Its link or its life is gone: so is what was begun."""
-        if (begun := self._open.pop(sender, None)) is not None:
-            self.bytes -= len(begun.body)
+        """Drop the partial record of `sender`, if there is one."""
+        if (partial := self._partials.pop(sender, None)) is not None:
+            self.bytes -= len(partial.body)
             self._count("assemblies_dropped", sender)
 
     def _add(self, chunk: Chunk, header: Header) -> Message | None:
         sender = header.sender
-        begun = self._open.get(sender)
+        partial = self._partials.get(sender)
         if chunk.at == 0:
-            if begun is not None and begun.link > header.link:
+            if partial is not None and partial.link > header.link:
                 self._count("chunks_orphaned", sender)
                 return None  # late, from an older link
             self.drop(sender)
-            if not self._held(sender):
+            if not self._is_known(sender):
                 self._count("chunks_refused", sender)
                 return None
-            begun = self._open[sender] = _Open(
+            partial = self._partials[sender] = _PartialRecord(
                 header.link, chunk.id, chunk.size, bytearray(_ONE_RECORD)
             )
             self.bytes += len(_ONE_RECORD)
-        elif begun is None or (begun.link, begun.id, begun.size) != (
+        elif partial is None or (partial.link, partial.id, partial.size) != (
             header.link,
             chunk.id,
             chunk.size,
         ):
             self._count("chunks_orphaned", sender)
             return None
-        have = len(begun.body) - len(_ONE_RECORD)
-        if chunk.at < have:
-            self._count("chunks_orphaned", sender)  # it came twice
+        received_bytes = len(partial.body) - len(_ONE_RECORD)
+        if chunk.at < received_bytes:
+            self._count("chunks_orphaned", sender)  # duplicate
             return None
-        if chunk.at > have:
+        if chunk.at > received_bytes:
             self.drop(sender)
             return None
-        self._open[sender] = self._open.pop(sender)
+        self._partials[sender] = self._partials.pop(sender)
         while self.bytes + len(chunk.data) > self._bytes_max:
-            silent = next(iter(self._open))
-            self._count("chunks_refused", silent)
-            self.drop(silent)
-            if silent == sender:
+            oldest = next(iter(self._partials))
+            self._count("chunks_refused", oldest)
+            self.drop(oldest)
+            if oldest == sender:
                 return None
         try:
-            begun.body += chunk.data
-        except MemoryError:  # the process has no more, where it is limited: it need not end for it
+            partial.body += chunk.data
+        except MemoryError:  # under a memory limit, lose the record and not the process
             self._count("chunks_refused", sender)
             self.drop(sender)
             return None
         self.bytes += len(chunk.data)
-        if len(begun.body) - len(_ONE_RECORD) < begun.size:
+        if len(partial.body) - len(_ONE_RECORD) < partial.size:
             return None
-        del self._open[sender]
-        self.bytes -= len(begun.body)
-        return self._decoder.record(begun.body)
+        del self._partials[sender]
+        self.bytes -= len(partial.body)
+        return self._decoder.record(partial.body)

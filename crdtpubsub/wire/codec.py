@@ -1,21 +1,22 @@
 """Frames as bytes: a fixed header, then a msgpack array of records.
 
-Encoding trusts the caller. Decoding trusts nobody: it is strict and total, every byte string
-gives a `Frame` or one `FrameError`, and a frame with one bad record is refused whole. What
-it costs is bounded by what came: see `limits.CHUNK` and the budget in `decode`.
+Encoding trusts the caller. Decoding is strict: every byte string gives a `Frame` or a `FrameError`,
+and one bad record rejects its whole frame. The cost of decoding is bounded by the input size: see
+`limits.CHUNK` and the budget in `decode`.
 
-A record is `[kind, ...fields]`, of fixed arity. Inside of records:
+A record is `[kind, ...fields]`, of fixed arity. Fields have these types:
 
-    life    16 bytes, not all zero
-    u64s    one bin of 8 bytes each, big endian: runs, births, sums
-    list    an array of arrays of at most `CHUNK` items: facts, rows, deltas, extras
-    fact    [life, name, endpoint, incarnation, [scope, ...]]
-    delta   [life, u64s runs, list of entries, list of birth, version, group, meta]
-    entries a channel, how many clients, each of them and its birth; the next channel ...
-    row     [life, u64s runs, count, sum]
+    node id       16 bytes, not all zero
+    u64s          one bin of big-endian 8-byte numbers: ranges, sequence numbers, hashes
+    list          an array of arrays of at most `CHUNK` items each
+    node info     [node id, name, endpoint, incarnation, [scope, ...]]
+    delta         [node id, u64s ranges, entries, extras]
+    entries       a flat list: channel, client count, client, seq, client, seq, ..., channel, ...
+    extras        a flat list: seq, version, group, meta, seq, ...
+    digest entry  [node id, u64s ranges, count, sum]
 
-A record of a kind that is not known is counted and skipped: a newer minor version may send
-it. Another major version stands in the header and is refused by name.
+A record of an unknown kind is counted and skipped, because a newer release may send it. A frame
+with another wire version in its header is rejected with the reason "version".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What is asked by counter, and answered: each is done once, and what became of it is told.
+"""Confirmed messages: each has a counter, is processed at most once, and is answered.
 
-`Addressed` and what is like it stand in frames that begin with `Terms`; `Answers` says what became
-of them. See docs/dev/protocol.md, *Confirmed publications*.
+Frames with confirmed messages begin with `Terms`; the receiver reports the outcomes in `Answers`.
+See docs/dev/protocol.md, *Confirmed publications*.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ __all__ = ["REFUSALS", "Addressed", "Answers", "Counted", "Invite", "Reply", "Re
 
 @light
 class Addressed:
-    """A publication that asks for an answer, or one to a single client, or both.
+    """A publication that is confirmed, or addressed to a single client, or both.
 
     Only in a frame with `Terms` may `counter` be other than 0.
 
-    With a `group` it is for one member of that queue group: `client`, whom the publisher has
-    picked, or if that one is gone another of the receiving node.
+    With a `group`, one member of that queue group gets the publication: `client`, which the
+    publisher picked, or another member on the receiving node if `client` is gone.
     """
 
-    counter: int  # of all such publications of its sender; 0: no answer is asked for
+    counter: int  # unique among the sender's confirmed messages; 0: unconfirmed
     scope: str
-    channel: str  # '' if it goes to a client whatever it is a member of
+    channel: str  # '' to reach `client` regardless of its channels
     client: str  # '' for every member of the channel
     payload: bytes
     headers: dict[str, str] = field(default_factory=dict)
@@ -41,18 +41,18 @@ class Addressed:
 
 @light
 class Request(Addressed):
-    """A message to one client, which shall say something back: a `Reply` that names `id`.
+    """A message to one client, which responds with a `Reply` of the same `id`.
 
-    Its counter is not 0: whether the client has it is told by `Answers`, ahead of the reply.
+    The counter is never 0: `Answers` confirms the delivery before the reply arrives.
     """
 
-    id: int = 0  # of all requests of its sender; not 0
-    within_ms: int = 0  # how long somebody waits for the reply, from when it was said
+    id: int = 0  # unique among the sender's requests; never 0
+    within_ms: int = 0  # how long the requester waits for the reply, from the time of sending
 
 
 @light
 class Reply:
-    """What a client says to the `Request` of that id. Given by the node that was asked alone."""
+    """A client's response to the `Request` with this `id`. Accepted only from the node asked."""
 
     counter: int
     id: int
@@ -62,33 +62,34 @@ class Reply:
 
 @light
 class Invite:
-    """Have that client of yours join the channel, as if it had done so itself.
+    """Asks the receiver to join one of its clients to a channel, as if the client called `join`.
 
-    Answered with one client if it is a member now. Asked again of a member it changes the
-    metadata, if there are some, its group, if one is named, and nothing else.
+    The answer is "1 client" if the client is now a member. For an existing member, only the
+    metadata and the group change, and only if they are given.
     """
 
     counter: int
     scope: str
     channel: str
     client: str
-    meta: bytes | None = None  # packed; None leaves what is there
-    group: str = ""  # the queue group it joins; '' leaves it where it is
+    meta: bytes | None = None  # packed; None keeps the current metadata
+    group: str = ""  # the queue group to join; '' keeps the current group
 
     @property
     def payload(self) -> bytes:
-        """What it counts among what is unanswered."""
+        """The bytes that count towards the limit on unanswered messages."""
         return self.meta or b""
 
 
 @light
 class Terms:
-    """On which terms the `Addressed` of this frame are said.
+    """The deduplication state that applies to the confirmed messages in this frame.
 
     Attributes:
-        table: the id of the answer table I ask of; under another id nothing is delivered.
-        lowest: the lowest counter I still want an answer to: forget the answers below it.
-        stamp: not 0: say again what you have answered, with this stamp, after what came before.
+        table: the id of the receiver's answer table. With a wrong id nothing is delivered.
+        lowest: the lowest counter still unanswered. The receiver may forget answers below it.
+        stamp: if not 0, the receiver processes the earlier messages and then repeats all its
+            answers with this stamp.
     """
 
     table: int
@@ -97,17 +98,18 @@ class Terms:
 
 
 REFUSALS: Final = 1 << 32
-"""In an answer: less says how many clients took it; this and more, why none did."""
+"""An answer below this value is a count of clients that took the message; others are refusals."""
 
 
 @light
 class Answers:
-    """What became of what you asked.
+    """The outcomes of confirmed messages, returned to their publisher.
 
     Attributes:
-        table: my answer table for you; another id than before: I have forgotten the old one.
-        stamp: that of the `Terms` this replies to, 0 if to none. A reply lists all I remember.
-        runs: `(first, count, answer)`: that many counters from `first` on have that answer.
+        table: the id of the answer table for that publisher. A new id means that the old table was
+            forgotten.
+        stamp: the stamp of the `Terms` replied to, or 0. A reply lists all remembered answers.
+        ranges: `(first, count, answer)`: `count` counters from `first` on have that answer.
     """
 
     table: int
@@ -116,4 +118,4 @@ class Answers:
 
 
 Counted = Addressed | Request | Reply | Invite
-"""What is asked by counter."""
+"""The messages that carry a counter."""

@@ -1,4 +1,4 @@
-"""The records that are asked by counter, checked. Part of `reader`."""
+"""Validation of the records for confirmed messages. Used by `reader`."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ __all__ = ["answers", "invite", "reply", "request", "terms"]
 
 
 def request(record: tuple[Any, ...], addressed: Callable[[tuple[Any, ...]], Addressed]) -> Request:
-    """A request: its two numbers, and then what an `Addressed` holds, read by `addressed`."""
+    """Read a REQUEST record: id and timeout, followed by the fields that `addressed` reads."""
     kind, id_, within_ms, *rest = record
-    said = addressed((kind, *rest, None))
-    if not said.client:
+    message = addressed((kind, *rest, None))
+    if not message.client:
         refuse("a request to nobody in particular")
     return Request(
-        _counter(said.counter),
-        said.scope,
-        said.channel,
-        said.client,
-        said.payload,
-        said.headers,
+        _counter(message.counter),
+        message.scope,
+        message.channel,
+        message.client,
+        message.payload,
+        message.headers,
         id=_id(id_),
         within_ms=fields.number("time to wait", within_ms, U32_MAX),
     )
 
 
 def reply(record: tuple[Any, ...]) -> Reply:
-    """A reply."""
+    """Read a REPLY record."""
     _, id_, counter, payload, headers = record
     if type(payload) is not bytes:
         bad("payload", payload)
@@ -41,7 +41,7 @@ def reply(record: tuple[Any, ...]) -> Reply:
 
 
 def invite(record: tuple[Any, ...], name: Callable[[str, object], str]) -> Invite:
-    """An invitation."""
+    """Read an INVITE record, using `name` to validate names."""
     _, counter, scope, channel, client, meta, group = record
     if meta is not None and (type(meta) is not bytes or len(meta) > META_BYTES_MAX):
         bad("metadata", meta)
@@ -56,7 +56,7 @@ def invite(record: tuple[Any, ...], name: Callable[[str, object], str]) -> Invit
 
 
 def terms(record: tuple[Any, ...]) -> Terms:
-    """Terms."""
+    """Read a TERMS record."""
     _, table, lowest, stamp = record
     return Terms(
         fields.number("table", table, U64_MAX),
@@ -66,7 +66,7 @@ def terms(record: tuple[Any, ...]) -> Terms:
 
 
 def answers(record: tuple[Any, ...]) -> Answers:
-    """Answers."""
+    """Read an ANSWERS record."""
     _, table, stamp, packed_ranges = record
     flat = fields.u64s(packed_ranges)
     if len(flat) % 3:

@@ -1,4 +1,4 @@
-"""Bytes as frames: strict, total and bounded; the format stands in `codec`."""
+"""Strict decoding of untrusted frames at bounded cost. `codec` describes the format."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from crdtpubsub.wire.limits import (
 )
 from crdtpubsub.wire.messages import Chunk, Frame, Hello, Message, Welcome
 from crdtpubsub.wire.reader import reader
-from crdtpubsub.wire.single import Alone
+from crdtpubsub.wire.single import PrefixCache
 
 __all__ = ["Bodies", "Decoder", "advertised_by_stranger", "decode"]
 
@@ -27,19 +27,19 @@ _GUARDED_BYTES: Final = 256 * 1024
 
 
 def decode(data: bytes | memoryview, cluster: bytes) -> Frame:
-    """The frame in `data`, all of it checked. `Decoder` also counts what it skipped.
+    """Decode and validate one frame. Use `Decoder` to also count skipped records.
 
     Raises:
-        FrameError: anything else.
+        FrameError: `data` is not a valid frame of this cluster and wire version.
     """
     return Decoder(cluster).decode(data)
 
 
 class Bodies:
-    """What the bodies of frames said, for a program that is many nodes: it hears all of them.
+    """A cache of decoded frame bodies, shared by many nodes in one process, as in the simulator.
 
-    What is said to many is decoded once, since to decode is to compute and messages do not
-    change. Headers are decoded for each frame. What is no body is not kept.
+    Messages are immutable, so a body sent to many nodes is decoded once. Headers and invalid bodies
+    are not cached.
     """
 
     SIZE_MAX: Final = 1024
@@ -53,12 +53,12 @@ class Bodies:
         return len(self._known)
 
     def read(self, body: bytes) -> tuple[tuple[Message, ...], int]:
-        """The messages in `body`, and how many records were of kinds that are not known."""
+        """Return the messages in `body` and the number of records of unknown kinds."""
         known = self._known.get(body)
         if known is None:
             if len(self._known) >= self.SIZE_MAX:
                 self._known.clear()
-            known = self._known[body] = _body(body)
+            known = self._known[body] = _decode_body(body)
         return known
 
 
@@ -66,7 +66,7 @@ def advertised_by_stranger(data: bytes) -> str:
     """Return the endpoint that a node of another cluster advertises in its greeting, or ''."""
     try:
         messages = Decoder(unpack_header(data).cluster).decode(data).messages
-    except Exception:  # noqa: BLE001 - the one door: total, whatever came
+    except Exception:  # noqa: BLE001 - untrusted input can raise anything
         return ""
     first = messages[0] if messages else None
     return first.info.endpoint if isinstance(first, Hello | Welcome) else ""
@@ -75,79 +75,79 @@ def advertised_by_stranger(data: bytes) -> str:
 class Decoder:
     """Decodes frames of one cluster, and counts the records of kinds it does not know."""
 
-    __slots__ = ("_alone", "_bodies", "_cluster", "unknown_records")
+    __slots__ = ("_bodies", "_cluster", "_prefix_cache", "unknown_records")
 
     def __init__(self, cluster: bytes, bodies: Bodies | None = None) -> None:
-        """For the cluster with that tag; `bodies`: shared with the decoders of other nodes."""
+        """Accept frames with the tag `cluster`. Several decoders may share the cache `bodies`."""
         self._cluster = cluster
         self._bodies = bodies
-        self._alone = Alone()
+        self._prefix_cache = PrefixCache()
         self.unknown_records = 0
 
     def decode(self, data: bytes | memoryview) -> Frame:
-        """The frame in `data`, all of it checked.
+        """Decode and validate one frame.
 
         Raises:
-            FrameError: it is no frame of this cluster and wire version.
+            FrameError: `data` is not a valid frame of this cluster and wire version.
         """
-        if type(data) is bytes and (alone := self._alone.read(data)) is not None:
-            return alone
+        if type(data) is bytes and (single := self._prefix_cache.read(data)) is not None:
+            return single
         try:
             header = unpack_header(data)
             if header.cluster != self._cluster:
                 refuse("the frame is from another cluster", reason="cluster")
             body = memoryview(data)[HEADER_BYTES:]
             bodies = self._bodies
-            messages, unknown = _body(body) if bodies is None else bodies.read(bytes(body))
+            messages, unknown = _decode_body(body) if bodies is None else bodies.read(bytes(body))
         except FrameError:
             raise
-        except Exception as error:  # noqa: BLE001 - the one door: total, whatever came
+        except Exception as error:  # noqa: BLE001 - untrusted input must raise only FrameError
             raise opaque("body", error) from None
         self.unknown_records += unknown
         frame = Frame(header, messages)
         if type(data) is bytes and not unknown:
-            self._alone.learn(data, frame)
+            self._prefix_cache.learn(data, frame)
         return frame
 
     def record(self, body: bytes | bytearray) -> Message | None:
-        """The one record of a body that was put together from chunks; None: of unknown kind.
+        """Decode a record that was reassembled from chunks. Return None if its kind is unknown.
 
         Raises:
-            FrameError: it is no array of one record, or the record is itself a chunk.
+            FrameError: `body` is not an array of one valid record, or the record is a chunk.
         """
         try:
-            messages, unknown = _body(memoryview(body))
+            messages, unknown = _decode_body(memoryview(body))
             if len(messages) + unknown != 1 or any(isinstance(m, Chunk) for m in messages):
                 refuse("chunks that make up no record")
         except FrameError:
             raise
-        except Exception as error:  # noqa: BLE001 - the same door
+        except Exception as error:  # noqa: BLE001 - untrusted input must raise only FrameError
             raise opaque("record", error) from None
         self.unknown_records += unknown
         return messages[0] if messages else None
 
 
-def _body(body: bytes | memoryview) -> tuple[tuple[Message, ...], int]:
+def _decode_body(body: bytes | memoryview) -> tuple[tuple[Message, ...], int]:
     size = len(body)
-    if size <= _GUARDED_BYTES and _claims_little(body):
+    if size <= _GUARDED_BYTES and _is_short_array(body):
         read = reader()
-        # In one go: an unpacker that is fed costs ten times as much, and copies all twice.
-        heard = [read(record) for record in msgpack.unpackb(body, **_LIMITS)]
+        # A streaming `Unpacker` costs ten times as much as `unpackb`, and copies the data twice.
+        decoded = [read(record) for record in msgpack.unpackb(body, **_LIMITS)]
     else:
-        heard = _guarded(body, size)
-    messages = tuple([message for message in heard if message is not None])
-    return messages, len(heard) - len(messages)
+        decoded = _decode_guarded(body, size)
+    messages = tuple([message for message in decoded if message is not None])
+    return messages, len(decoded) - len(messages)
 
 
-def _claims_little(body: bytes | memoryview) -> bool:
-    """Whether it is an array that is no longer than arrays inside of records may be."""
+def _is_short_array(body: bytes | memoryview) -> bool:
+    """Return whether `body` starts an array of at most `CHUNK` items."""
     first = body[0] if body else 0
     if first == 0xDC and len(body) > 2:
         return body[1] << 8 | body[2] <= CHUNK
     return 0x90 <= first <= 0x9F
 
 
-def _guarded(body: bytes | memoryview, size: int) -> list[Message | None]:
+def _decode_guarded(body: bytes | memoryview, size: int) -> list[Message | None]:
     budget = _Budget() if size > _GUARDED_BYTES else None
     unpacker = msgpack.Unpacker(
         None,
@@ -164,19 +164,21 @@ def _guarded(body: bytes | memoryview, size: int) -> list[Message | None]:
     if budget:
         budget.left = 2 * claimed + size // 5
     read = reader()
-    heard = [read(record) for record in islice(unpacker, claimed)]  # rubbish fails early
-    if len(heard) != claimed:
-        refuse(f"{claimed} records claimed, {len(heard)} found")
+    decoded = [
+        read(record) for record in islice(unpacker, claimed)
+    ]  # stops at the first bad record
+    if len(decoded) != claimed:
+        refuse(f"{claimed} records claimed, {len(decoded)} found")
     if unpacker.tell() != size:
         refuse(f"{size - unpacker.tell()} bytes beyond the last record")
-    return heard
+    return decoded
 
 
 class _Budget:
-    """How many arrays and maps a large frame may make.
+    """A limit on the number of arrays and maps that decoding a large frame may allocate.
 
-    The smallest is one byte of input and 64 of memory. What an `Encoder` makes has two for a
-    record, and beyond these one for each five bytes at most.
+    An empty container takes one byte of input and 64 bytes of memory. An `Encoder` produces at most
+    two containers per record, plus one per five bytes.
     """
 
     __slots__ = ("left",)
@@ -184,14 +186,14 @@ class _Budget:
     def __init__(self) -> None:
         self.left = 0
 
-    def spend(self, made: object) -> object:
+    def spend(self, container: object) -> object:
         self.left -= 1
         if self.left < 0:
             refuse("more arrays and maps than a frame of this size can need")
-        return made
+        return container
 
 
-def _no_ext(code: int, _data: bytes) -> NoReturn:
+def _reject_extension(code: int, _data: bytes) -> NoReturn:
     refuse(f"extension type {code}")
 
 
@@ -204,5 +206,5 @@ _LIMITS: Final[dict[str, Any]] = {
     "max_array_len": CHUNK,
     "max_map_len": HEADERS_MAX,  # there are no other maps
     "max_ext_len": 0,
-    "ext_hook": _no_ext,
+    "ext_hook": _reject_extension,
 }

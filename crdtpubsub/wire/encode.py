@@ -1,4 +1,4 @@
-"""Messages as bytes. Encoding trusts the caller; the format stands in `codec`."""
+"""Encoding of messages, without validation. `codec` describes the format."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ _CHUNK: Final = Struct(">BBBIBIBIBI")  # an array of 5: a small int, three u32, 
 
 
 class Encoder:
-    """Messages and headers as bytes. One per thread: it reuses one packer.
+    """Encodes messages and headers. Not thread-safe: it reuses one packer.
 
-    It does not check: who builds a message keeps to the limits above, or no peer takes it.
+    The caller must respect `wire/limits.py`, or peers reject the frame.
     """
 
     __slots__ = ("_pack",)
@@ -77,7 +77,7 @@ class Encoder:
     header = staticmethod(pack_header)
 
     def message(self, message: Message) -> bytes:
-        """One record, to be shared by all frames that carry it."""
+        """Encode `message` as a record, which any number of frames can share."""
         return self._pack(_record(message))
 
     def publication(
@@ -91,47 +91,60 @@ class Encoder:
         exclude: tuple[NodeId, str] | None = None,
         after: tuple[Delta, ...] = (),
     ) -> bytes:
-        """The record of a `Publication`, without the cost of making one first."""
+        """Encode a `Publication` without the cost of constructing one."""
         if after:
-            said = Publication(scope, channel, payload, sender, dict(headers or {}), exclude, after)
-            return self.message(said)
-        but = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
-        return self._pack((_PUBLICATION, scope, channel, payload, sender, headers or {}, but))
+            message = Publication(
+                scope, channel, payload, sender, dict(headers or {}), exclude, after
+            )
+            return self.message(message)
+        excluded = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
+        return self._pack((_PUBLICATION, scope, channel, payload, sender, headers or {}, excluded))
 
     def publications(self, scope: str, channel: str, payloads: Sequence[bytes]) -> bytes:
-        """The record of a `Publications`, likewise."""
+        """Encode a `Publications` without the cost of constructing one."""
         return self._pack((_PUBLICATIONS, scope, channel, payloads))
 
     def picked(
-        self, said: Addressed, group: str, client: str, after: tuple[Delta, ...] = ()
+        self, message: Addressed, group: str, client: str, after: tuple[Delta, ...] = ()
     ) -> bytes:
-        """The record of `said` for that client of that group, without the cost of a copy of it."""
-        return self._pack(_picked(said, group, client, after))
+        """Encode `message` for one client of a queue group, without copying `message`."""
+        return self._pack(_picked(message, group, client, after))
 
 
 def _picked(
-    said: Addressed, group: str, client: str, after: tuple[Delta, ...]
+    message: Addressed, group: str, client: str, after: tuple[Delta, ...]
 ) -> tuple[object, ...]:
-    but = None if said.exclude is None else (bytes.fromhex(said.exclude[0]), said.exclude[1])
-    ahead = _chunks([_delta(delta) for delta in after]) if after else ()
-    where = said.scope, said.channel, client
-    return _PICKED, group, ahead, said.counter, *where, said.payload, said.headers, but
+    excluded = (
+        None if message.exclude is None else (bytes.fromhex(message.exclude[0]), message.exclude[1])
+    )
+    packed_after = _chunks([_delta(delta) for delta in after]) if after else ()
+    destination = message.scope, message.channel, client
+    return (
+        _PICKED,
+        group,
+        packed_after,
+        message.counter,
+        *destination,
+        message.payload,
+        message.headers,
+        excluded,
+    )
 
 
 def frame(header_bytes: bytes, records: Sequence[bytes]) -> bytes:
-    """A frame of records that were encoded before, by whomever. At most `RECORDS_MAX` of them."""
+    """Join a header and at most `RECORDS_MAX` encoded records into a frame."""
     n = len(records)
     if n < 16:
-        claim = (0x90 | n).to_bytes(1, "big")
+        array_header = (0x90 | n).to_bytes(1, "big")
     elif n < 65_536:
-        claim = b"\xdc" + n.to_bytes(2, "big")
+        array_header = b"\xdc" + n.to_bytes(2, "big")
     else:
-        claim = b"\xdd" + n.to_bytes(4, "big")
-    return b"".join((header_bytes, claim, *records))
+        array_header = b"\xdd" + n.to_bytes(4, "big")
+    return b"".join((header_bytes, array_header, *records))
 
 
 def chunk(number: int, size: int, at: int, data: bytes | memoryview) -> bytes:
-    """The record of a `Chunk`: one copy of these bytes, and no packer."""
+    """Encode a `Chunk`. Bypassing the packer copies `data` only once."""
     head = _CHUNK.pack(0x95, int(Kind.CHUNK), 0xCE, number, 0xCE, size, 0xCE, at, 0xC6, len(data))
     return b"".join((head, data))
 
@@ -139,12 +152,12 @@ def chunk(number: int, size: int, at: int, data: bytes | memoryview) -> bytes:
 def _record(message: Message) -> tuple[object, ...]:
     match message:
         case Publication(scope, channel, payload, sender, headers, exclude, after):
-            but = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
+            excluded = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
             if after:
-                ahead = _chunks([_delta(delta) for delta in after])
-                whole = (ahead, scope, channel, payload, sender, headers, but)
-                return Kind.PUBLICATION_AFTER, *whole
-            return Kind.PUBLICATION, scope, channel, payload, sender, headers, but
+                packed_after = _chunks([_delta(delta) for delta in after])
+                fields = (packed_after, scope, channel, payload, sender, headers, excluded)
+                return Kind.PUBLICATION_AFTER, *fields
+            return Kind.PUBLICATION, scope, channel, payload, sender, headers, excluded
         case Age(waited_ms, max_ms):
             return Kind.AGE, waited_ms, max_ms
         case Publications(scope, channel, payloads):
@@ -165,9 +178,9 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.ACK, nonce, _info(info)
         case ProbeFor(nonce, target, through):
             return Kind.PROBE_FOR, nonce, bytes.fromhex(target), bytes.fromhex("".join(through))
-        case RelayedAck(nonce, target, maybe, refused):
-            said = None if maybe is None else _info(maybe)
-            return Kind.RELAYED_ACK, nonce, bytes.fromhex(target), said, refused
+        case RelayedAck(nonce, target, target_info, refused):
+            packed_info = None if target_info is None else _info(target_info)
+            return Kind.RELAYED_ACK, nonce, bytes.fromhex(target), packed_info, refused
         case Facts(infos):
             return Kind.FACTS, _infos(infos)
         case Accuse(target, incarnation, opinion):
@@ -178,34 +191,36 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.TAKEN, link, seq
         case Chunk(number, size, at, data):
             return Kind.CHUNK, number, size, at, data
-        case Request() as said:
-            to = said.scope, said.channel, said.client
-            asked = said.id, said.within_ms, said.counter
-            return Kind.REQUEST, *asked, *to, said.payload, said.headers
+        case Request() as request:
+            to = request.scope, request.channel, request.client
+            numbers = request.id, request.within_ms, request.counter
+            return Kind.REQUEST, *numbers, *to, request.payload, request.headers
         case Reply(counter, id_, payload, headers):
             return Kind.REPLY, id_, counter, payload, headers
         case Invite(counter, scope, channel, client, meta, group):
             return Kind.INVITE, counter, scope, channel, client, meta, group
         case Addressed(counter, scope, channel, client, payload, headers, exclude, group, after):
-            but = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
+            excluded = None if exclude is None else (bytes.fromhex(exclude[0]), exclude[1])
             if group:
                 return _picked(message, group, client, after)
-            return Kind.ADDRESSED, counter, scope, channel, client, payload, headers, but
+            return Kind.ADDRESSED, counter, scope, channel, client, payload, headers, excluded
         case Terms(table, lowest, stamp):
             return Kind.TERMS, table, lowest, stamp
         case Answers(table, stamp, ranges):
             return Kind.ANSWERS, table, stamp, _u64s(tuple(chain.from_iterable(ranges)))
-        case Rows(scope, root, rows, reply, stamp):
-            told = None if rows is None else _chunks([_row(row) for row in rows])
-            return Kind.ROWS, scope, root, told, reply, stamp
+        case Rows(scope, root, entries, reply, stamp):
+            packed_entries = (
+                None if entries is None else _chunks([_digest_entry(entry) for entry in entries])
+            )
+            return Kind.ROWS, scope, root, packed_entries, reply, stamp
         case Ask(scope, id_, writes):
             return Kind.ASK, scope, id_, _chunks([_writes(part) for part in writes])
         case Seen(scope, id_, seen):
             return Kind.SEEN, scope, id_, seen
         case Marks(scope, since, version, present, absent):
             return Kind.MARKS, scope, since, version, present, absent
-        case Follow(scope, channel, row, groups_only):
-            return Kind.FOLLOW, scope, channel, _row(row), groups_only
+        case Follow(scope, channel, entry, groups_only):
+            return Kind.FOLLOW, scope, channel, _digest_entry(entry), groups_only
         case Members(scope, channel, delta, more):
             return Kind.MEMBERS, scope, channel, _delta(delta), more
         case Pull(scope, owner, ranges, id_):
@@ -213,16 +228,16 @@ def _record(message: Message) -> tuple[object, ...]:
         case Sums(scope, owner, ranges, sums):
             return Kind.SUMS, scope, bytes.fromhex(owner), _u64s(ranges), _u64s(sums)
         case Live(scope, owner, ranges, seqs):
-            rising = sorted(seqs)
-            updated = [x for seq in rising if (x := seqs[seq])]
-            where = [seq for seq in rising if seqs[seq]]
-            versions = _u64s(tuple(chain.from_iterable(zip(where, updated, strict=True))))
+            sorted_seqs = sorted(seqs)
+            updated = [x for seq in sorted_seqs if (x := seqs[seq])]
+            updated_seqs = [seq for seq in sorted_seqs if seqs[seq]]
+            versions = _u64s(tuple(chain.from_iterable(zip(updated_seqs, updated, strict=True))))
             return (
                 Kind.LIVE,
                 scope,
                 bytes.fromhex(owner),
                 _u64s(ranges),
-                _u64s(tuple(rising)),
+                _u64s(tuple(sorted_seqs)),
                 versions,
             )
         case _:
@@ -251,12 +266,12 @@ def _writes(part: Writes) -> tuple[object, ...]:
     return owner, part.top, _u64s(part.written), _u64s(part.removed), _u64s(updates)
 
 
-def _row(row: DigestEntry) -> tuple[object, ...]:
-    return bytes.fromhex(row.owner), _u64s(row.ranges), row.count, row.sum
+def _digest_entry(entry: DigestEntry) -> tuple[object, ...]:
+    return bytes.fromhex(entry.owner), _u64s(entry.ranges), entry.count, entry.sum
 
 
 def _u64s(numbers: tuple[int, ...]) -> bytes:
-    if len(numbers) == 2:  # the single run of a young life
+    if len(numbers) == 2:  # fast path: a single range
         return PAIR.pack(*numbers)
     return pack(f">{len(numbers)}Q", *numbers)
 

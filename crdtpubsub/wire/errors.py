@@ -1,4 +1,4 @@
-"""How the wire says no: one error, and nothing in it that a peer could abuse."""
+"""The one error that decoding raises. Its text quotes a peer's data only escaped and shortened."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def bad(what: str, value: object) -> NoReturn:
 
 
 def opaque(reason: Reason, error: Exception) -> FrameError:
-    """Nothing but the type: the text of a foreign exception may hold what the peer wrote."""
+    """Wrap `error`, naming only its type: its text may contain data from the peer."""
     return FrameError(f"{reason} does not decode: {type(error).__name__}", reason=reason)
 
 
 def _show(value: object) -> str:
-    """At most 120 characters; never the `repr` of something nested or long."""
+    """Describe `value` in at most 120 characters, without a `repr` of nested or long data."""
     if isinstance(value, (str, bytes)):
         return f"{value[:120]!r:.120}"
     if isinstance(value, (int, float)):

@@ -1,4 +1,4 @@
-"""Fields of records, checked. Who says no raises `FrameError`; only names need a `reader`."""
+"""Validators for the fields of records. An invalid field raises `FrameError`."""
 
 from __future__ import annotations
 
@@ -33,45 +33,45 @@ __all__ = [
 
 @lru_cache(maxsize=1024)
 def known_name(text: str) -> str | None:
-    """The one object for that name, or None if it is none. Channels are named again and again."""
+    """Return a shared `str` equal to `text`, or None if `text` is not a valid name."""
     return text if is_name(text) else None
 
 
 def node_id(value: object) -> NodeId:
-    """A life; not nobody."""
+    """Read a node id: 16 bytes, not all zero."""
     if type(value) is not bytes or len(value) != 16 or value == NOBODY:
         bad("node id", value)
     return node_id_of(value)
 
 
 def node_ids(packed: object) -> tuple[NodeId, ...]:
-    """At most `RELAYS_MAX` lives in a bin."""
+    """Read at most `RELAYS_MAX` node ids from one bin."""
     if type(packed) is not bytes or len(packed) % 16 or len(packed) > 16 * RELAYS_MAX:
         bad("sequence of lives", packed)
     return tuple([node_id(packed[at : at + 16]) for at in range(0, len(packed), 16)])
 
 
-def number(what: str, value: object, most: int) -> int:
-    """An int of 0 to `most`; a bool is none."""
-    if type(value) is not int or not 0 <= value <= most:
+def number(what: str, value: object, maximum: int) -> int:
+    """Read an int from 0 to `maximum`. A bool is rejected."""
+    if type(value) is not int or not 0 <= value <= maximum:
         bad(what, value)
     return value
 
 
 def nonce(value: object) -> int:
-    """A u64."""
+    """Read a nonce, which is a u64."""
     return number("nonce", value, U64_MAX)
 
 
 def flag(value: object) -> bool:
-    """A bool."""
+    """Read a bool."""
     if type(value) is not bool:
         bad("bool", value)
     return value
 
 
 def unchunked(chunks: object) -> list[Any]:
-    """The items of a list that came in chunks."""
+    """Flatten a list that was encoded as an array of arrays."""
     if type(chunks) is not tuple:
         bad("list of chunks", chunks)
     if len(chunks) == 1 and type(chunks[0]) is tuple:
@@ -81,16 +81,16 @@ def unchunked(chunks: object) -> list[Any]:
 
 
 def u64s(packed: object) -> tuple[int, ...]:
-    """The numbers of a bin of u64s."""
+    """Read a bin of big-endian u64s."""
     if type(packed) is not bytes or len(packed) % 8:
         bad("sequence of u64", packed)
-    if len(packed) == 16:  # the single run of a young life
+    if len(packed) == 16:  # fast path: a single range
         return PAIR.unpack(packed)
     return unpack(f">{len(packed) // 8}Q", packed)
 
 
 def ranges(packed: object) -> Ranges:
-    """Runs of births, well formed."""
+    """Read well-formed ranges of sequence numbers."""
     flat = u64s(packed)
     if not is_ranges(flat) or (flat and flat[-1] > SEQ_MAX + 1):
         refuse("malformed runs")
@@ -98,13 +98,13 @@ def ranges(packed: object) -> Ranges:
 
 
 def check_types(what: str, values: Collection[object], expected: type) -> None:
-    """Exactly that type, of all: bool is not int."""
+    """Check that all `values` have exactly the type `expected`: a bool is not an int."""
     if list(map(type, values)).count(expected) != len(values):
         refuse(f"something among others is no {what}")
 
 
 def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
-    """Whether all `seqs`, which are sorted, lie in `ranges`."""
+    """Check that all `seqs`, which must be sorted, lie in `ranges`."""
     if not seqs:
         return
     if len(ranges) == 2:
@@ -117,7 +117,7 @@ def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
 
 
 def check_headers(headers: object) -> None:
-    """The headers of a publication."""
+    """Check that `headers` is a dict of at most `HEADERS_MAX` pairs of str."""
     if type(headers) is not dict or len(headers) > HEADERS_MAX:
         bad("map of headers", headers)
     check_types("header", headers, str)  # their lengths are limited by the unpacker

@@ -1,4 +1,4 @@
-"""The first bytes of every frame: who speaks to whom, in which cluster, by which version."""
+"""The fixed header of every frame: wire version, cluster, sender, receiver and position."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ NOBODY: Final = bytes(16)
 
 
 node_id_of: Final[Callable[[bytes], NodeId]] = bytes.hex  # type: ignore[assignment]
-"""The life in 16 bytes. To call `NodeId` costs as much again."""
+"""Convert 16 bytes to a node id. Calling `NodeId` as well would double the cost."""
 
 
 def cluster_tag(name: str) -> bytes:
-    """The 8 bytes that tell frames of one cluster from those of another. Not a secret."""
+    """Return the 8 bytes that identify a cluster in its frames. The tag is not a secret."""
     return blake2b(name.encode(), digest_size=8, person=b"crdtps-cluster").digest()
 
 
 def pack_header(header: Header) -> bytes:
-    """`header` as `HEADER_BYTES` bytes."""
+    """Encode `header` as `HEADER_BYTES` bytes."""
     return _HEADER.pack(
         _MAGIC,
         WIRE_VERSION,
@@ -56,21 +56,21 @@ def pack_header(header: Header) -> bytes:
 
 
 def peek(data: bytes | memoryview) -> Header:
-    """The header alone, for cheap checks; of which cluster is for the caller to compare.
+    """Decode only the header, for cheap checks. The caller compares the cluster tag.
 
     Raises:
-        FrameError: it is not a frame of this wire version, or longer than any may be.
+        FrameError: `data` is not a frame of this wire version, or exceeds `FRAME_BYTES_MAX`.
     """
     try:
         return unpack_header(data)
     except FrameError:
         raise
-    except Exception as error:  # noqa: BLE001 - the one door: total, whatever came
+    except Exception as error:  # noqa: BLE001 - untrusted input must raise only FrameError
         raise opaque("header", error) from None
 
 
 def unpack_header(data: bytes | memoryview) -> Header:
-    """The same; it may also raise what `Struct` raises."""
+    """Decode the header. Unlike `peek`, let errors from `Struct` propagate."""
     size = len(data)
     if size < HEADER_BYTES:
         refuse(f"a frame of {size} bytes is too short for its header", reason="header")

@@ -1,9 +1,9 @@
-"""The headers of a message: what a publisher may send along, and what a subscriber reads.
+"""The user-defined headers of a message. `header` has the header of a frame.
 
 A header is at most 4,096 bytes long. W3C `baggage` may be longer: it collects entries from all
 services that a request has passed, and no publisher chooses its length. It travels as several
 headers, `baggage`, `baggage 2` and so on, cut between entries where possible. A subscriber that
-runs version 0.1.0 gets them like this, and so the first entries under the usual name.
+runs version 0.1.0 sees the separate headers, with the first entries under the usual name.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from crdtpubsub.wire.limits import HEADER_TEXT_BYTES_MAX, HEADERS_MAX
 __all__ = ["check_headers", "read_headers"]
 
 _BAGGAGE: Final = "baggage"
-_SECOND: Final = "baggage 2"
+_SECOND_BAGGAGE: Final = "baggage 2"
 
 
 def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of `headers` as it travels.
+    """Validate `headers` and return a copy for the wire, with long baggage split.
 
     Raises:
-        ConfigError: they cannot travel.
+        ConfigError: the headers are not valid text, or exceed a limit.
     """
     unchecked: object = headers
     if not isinstance(unchecked, Mapping):
@@ -32,9 +32,9 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
     sent = dict(headers)
     baggage: object = sent.get(_BAGGAGE)
     if isinstance(baggage, str) and len(baggage) > HEADER_TEXT_BYTES_MAX // 4:
-        for number, part in enumerate(_parts(baggage), 1):
+        for number, part in enumerate(_split_baggage(baggage), 1):
             sent[_BAGGAGE if number == 1 else f"{_BAGGAGE} {number}"] = part
-    texts: list[object] = [*sent, *sent.values()]  # unchecked callers exist
+    texts: list[object] = [*sent, *sent.values()]  # callers may ignore the type hints
     try:
         sizes = [len(text.encode()) for text in texts if isinstance(text, str)]
     except UnicodeEncodeError:
@@ -54,9 +54,9 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def read_headers(sent: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of what `check_headers` made, as it was before."""
+    """Return a copy of received headers, with split baggage joined again."""
     headers = dict(sent)
-    if _SECOND in headers and _BAGGAGE in headers:
+    if _SECOND_BAGGAGE in headers and _BAGGAGE in headers:
         number = 2
         while (part := headers.pop(f"{_BAGGAGE} {number}", None)) is not None:
             headers[_BAGGAGE] += part
@@ -64,8 +64,8 @@ def read_headers(sent: Mapping[str, str]) -> dict[str, str]:
     return headers
 
 
-def _parts(baggage: str) -> Iterator[str]:
-    """Cut it where an entry ends, into parts that are short enough for a header."""
+def _split_baggage(baggage: str) -> Iterator[str]:
+    """Split `baggage` into parts that fit a header, between entries where possible."""
     length = HEADER_TEXT_BYTES_MAX if baggage.isascii() else HEADER_TEXT_BYTES_MAX // 4
     start = 0
     while len(baggage) - start > length:

@@ -1,4 +1,4 @@
-"""The numbers of the records."""
+"""The numbers that identify record kinds on the wire."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["Kind"]
 
 
 class Kind(IntEnum):
-    """The first item of a record. Numbers are never used again for something else."""
+    """The first item of a record. Numbers are never reused."""
 
     HELLO = 1
     WELCOME = 2

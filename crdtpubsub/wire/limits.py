@@ -1,4 +1,4 @@
-"""What a frame may hold at most. Encoders keep to it, decoders insist on it."""
+"""Limits of the wire format. Senders must respect them; decoders enforce them."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ U64_MAX: Final = 2**64 - 1
 SEQ_MAX: Final = 2**62
 PAYLOAD_BYTES_MAX: Final = 16 * 1024 * 1024
 RECORD_BYTES_MAX: Final = PAYLOAD_BYTES_MAX + 1024 * 1024
-"""The longest payload, and the longest headers and names around it. Travels in chunks."""
+"""The longest payload plus the longest headers and names. Such a record travels in chunks."""
 
 FRAME_BYTES_MAX: Final = 1024 * 1024
-"""What a stranger can have us hold for one frame. Ours are a fraction of it."""
+"""Bounds the memory that any sender can claim with one frame. Nodes send far shorter frames."""
 
 RECORDS_MAX: Final = 65_536
 META_BYTES_MAX: Final = 4096
@@ -41,19 +41,19 @@ HEADER_TEXT_BYTES_MAX: Final = 4096
 ENDPOINT_BYTES_MAX: Final = 255
 SCOPES_MAX: Final = 64
 RELAYS_MAX: Final = 16
-"""Lives that pass one request to probe on. With it nodes in a chain of 18 list each other."""
+"""Most nodes that relay one indirect probe. Nodes in a chain of 18 still see each other."""
 
 PAIR: Final = Struct(">QQ")
 """Two u64s."""
 
 ANSWERS_MAX: Final = 8192
-"""Answers one node remembers for another: twice what that one may ask before it has answers."""
+"""Answers remembered per publisher: twice the number that a publisher may have outstanding."""
 
 CHUNK: Final = 4096
 """Longest msgpack array inside a record.
 
-msgpack allocates an array when its length is claimed, before an item of it has come, and
-1024 claims may be open inside each other: 5 kB of input would hold 1024 times the limit.
-Hence a low limit, and longer lists in chunks of it (a multiple of 4: extras come in fours).
-Worst case 1024 * 4096 * 8 bytes = 34 MB for the length of one call.
+msgpack allocates an array as soon as it reads the length, and arrays nest 1024 deep, so 5 kB of
+input can allocate 1024 times this limit. The limit is therefore low, and longer lists are split
+into arrays of this size (a multiple of 4, because an extra has four items). The worst case is 1024
+* 4096 * 8 bytes = 34 MB during one call.
 """

@@ -1,8 +1,7 @@
-"""Everything one node can say to another.
+"""All messages that nodes exchange.
 
-A frame is a header and some messages. The header names the life that speaks, the life it
-speaks to, and where in which link the frame stands; the messages are below. docs/dev/protocol.md
-shows them in their exchanges.
+A frame is a header and some messages. The header names the sender, the receiver, and the frame's
+position on its link. docs/dev/protocol.md shows the exchanges.
 """
 
 from __future__ import annotations
@@ -73,13 +72,13 @@ __all__ = [
 ]
 
 KNOWS_AGE: Final = 1
-"""A bit of `Hello.capabilities`: this node understands `Age`."""
+"""A bit of `Hello.capabilities`: the sender understands `Age`."""
 
 CAPABILITIES: Final = KNOWS_AGE
-"""What this release understands."""
+"""The capabilities of this release."""
 
 ANYBODY: Final = NodeId("0" * 32)
-"""The destination of a HELLO: whoever listens there."""
+"""The destination of a HELLO: any node that listens at the endpoint."""
 
 
 @light
@@ -88,25 +87,25 @@ class Header:
 
     cluster: bytes  # 8 bytes: a hash of the cluster's name
     sender: NodeId
-    to: NodeId  # a life, or ANYBODY in a HELLO
-    link: int  # rises with every connection this sender makes to anybody
+    to: NodeId  # ANYBODY in a HELLO
+    link: int  # increases with every connection that the sender makes, to any node
     seq: int  # 0, 1, 2, ... on that link
-    published: int = 0  # unconfirmed publications to that life ahead of this frame, on any link
+    published: int = 0  # unconfirmed publications sent to `to` before this frame, on all links
 
 
 @light
 class NodeInfo:
-    """What a life says of itself. Of two, the one with the higher incarnation holds."""
+    """A node's description of itself. The higher incarnation wins."""
 
     node: NodeId
     name: str
     endpoint: str
     incarnation: int
-    scopes: tuple[str, ...]  # the open ones, sorted
+    scopes: tuple[str, ...]  # its open scopes, sorted
 
 
 class Opinion(IntEnum):
-    """What somebody holds of a life; hearsay to everybody else."""
+    """One node's view of another node's state. Other nodes treat it as indirect information."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -118,16 +117,16 @@ class Opinion(IntEnum):
 
 @light
 class Hello:
-    """Here I am; if you hear me, answer to the endpoint in my fact. First on every connection."""
+    """The first message on every connection. The receiver answers to `info.endpoint`."""
 
     info: NodeInfo
     nonce: int
-    capabilities: int = 0  # a set of bits: what its sender understands beyond the first release
+    capabilities: int = 0  # bit set: features that the sender supports beyond the first release
 
 
 @light
 class Welcome:
-    """I heard your HELLO: its nonce back, my own nonce for this link, and whom I know."""
+    """Answers a HELLO with its nonce, the sender's own nonce for this link, and known nodes."""
 
     echo: int
     nonce: int
@@ -137,14 +136,14 @@ class Welcome:
 
 @light
 class Echo:
-    """The third frame: your nonce back, so that you too know that your link works."""
+    """Third step of the introduction: returns the receiver's nonce to prove that its link works."""
 
     echo: int
 
 
 @light
 class Goodbye:
-    """This life ends now. Final; only the life itself can say it."""
+    """The sender shuts down. Final; no node can send this on behalf of another."""
 
 
 # ---------------------------------------------------------------- failure detection
@@ -152,7 +151,7 @@ class Goodbye:
 
 @light
 class Probe:
-    """Are you there?"""
+    """SWIM's ping, with piggybacked node info."""
 
     nonce: int
     infos: tuple[NodeInfo, ...] = ()
@@ -160,7 +159,7 @@ class Probe:
 
 @light
 class Ack:
-    """Yes: the nonce of your probe back, and my own fact."""
+    """Answers a `Probe` with its nonce and the sender's node info."""
 
     nonce: int
     info: NodeInfo
@@ -168,10 +167,10 @@ class Ack:
 
 @light
 class ProbeFor:
-    """I cannot reach `target`: probe it for me, or have it probed by somebody who can.
+    """SWIM's ping-req: asks the receiver to probe `target`, or to relay the request further.
 
-    `through` are the lives the request has passed before its sender, nearest to the first
-    asker first: none of them is asked again, and at most `RELAYS_MAX` pass it on.
+    `through` lists the nodes that the request passed before its sender, earliest first. None of
+    them is asked again, and at most `RELAYS_MAX` nodes relay a request.
     """
 
     nonce: int
@@ -181,10 +180,10 @@ class ProbeFor:
 
 @light
 class RelayedAck:
-    """What came of a `ProbeFor`.
+    """The result of a `ProbeFor`.
 
-    `info` is the target's own if it answered me, None if it did not in time; `refused` says
-    that its endpoint refused a connection of mine just now.
+    `info` is the target's node info, or None if the target did not answer in time. `refused` means
+    that the target's endpoint has just refused a connection from the sender.
     """
 
     nonce: int
@@ -195,21 +194,21 @@ class RelayedAck:
 
 @light
 class Facts:
-    """Lives I hold alive, as they described themselves. Hearsay: it makes candidates, no peers."""
+    """Info on nodes that the sender considers alive. The receiver verifies unknown nodes itself."""
 
     infos: tuple[NodeInfo, ...]
 
 
 @light
 class Departed:
-    """These lives said goodbye to me, at most `RELAYS_MAX`: for a peer that may have missed it."""
+    """Up to `RELAYS_MAX` nodes that sent GOODBYE, for a peer that may have missed it."""
 
     nodes: tuple[NodeId, ...]
 
 
 @light
 class Accuse:
-    """To me `target`, at that incarnation, looks suspect or down. Refuted by the target alone."""
+    """The sender considers `target` suspect or down. Only the target can refute this."""
 
     target: NodeId
     incarnation: int
@@ -218,9 +217,9 @@ class Accuse:
 
 @light
 class Taken:
-    """I have dealt with every frame of your link `link` up to `seq`: send on.
+    """Flow control: the sender has processed the frames of the receiver's `link` up to `seq`.
 
-    Said after so many bytes, never after each frame: two idle nodes do not talk about it.
+    Sent after a number of bytes and not after each frame, so idle nodes exchange none.
     """
 
     link: int
@@ -232,7 +231,7 @@ class Taken:
 
 @light
 class Deltas:
-    """Pushed at once to every live peer of the scope; also the answer to a `Pull`."""
+    """Membership changes: pushed to every live peer of the scope, or the answer to a `Pull`."""
 
     scope: str
     deltas: tuple[Delta, ...]
@@ -242,7 +241,7 @@ class Deltas:
 
 @light
 class DigestEntry:
-    """One owner in a nutshell: the births seen, and count and sum of what is live."""
+    """A summary of one owner: sequence numbers seen, and count and hash of live memberships."""
 
     owner: NodeId
     ranges: Ranges
@@ -252,22 +251,22 @@ class DigestEntry:
 
 @light
 class Rows:
-    """A round of gossip: the root over the lives held alive or suspect, and rows if they matter.
+    """A gossip round: the root hash over alive and suspect nodes, and digest entries if needed.
 
-    `rows` None: only the root is said; who has another root answers with rows.
-    `stamp` is chosen by who asks and comes back in the reply.
+    If `rows` is None, a receiver with a different root hash answers with its digest entries. The
+    initiator chooses `stamp`, and the reply repeats it.
     """
 
     scope: str
     root: int
     rows: tuple[DigestEntry, ...] | None
     reply: bool
-    stamp: int = 0  # not 0: please reply with rows even if all is equal
+    stamp: int = 0  # not 0: reply with digest entries even if the root hashes are equal
 
 
 @light
 class Pull:
-    """I lack these births, and your row says that you have them. Always answered."""
+    """Requests sequence numbers that the receiver has and the sender lacks. Always answered."""
 
     scope: str
     owner: NodeId
@@ -277,17 +276,17 @@ class Pull:
 
 @light
 class Sums:
-    """Same births, another sum, much of it: here are mine per segment of 4096 births. Where?"""
+    """Hashes per segment of 4096 sequence numbers, to locate a difference in a large set."""
 
     scope: str
     owner: NodeId
     ranges: Ranges
-    sums: tuple[int, ...]  # of `ranges` inside each segment that `ranges` touch, rising
+    sums: tuple[int, ...]  # one hash for each segment that `ranges` touch, in ascending order
 
 
 @light
 class Live:
-    """A delta without bodies: of `ranges`, exactly `seqs` (birth -> version) is live here."""
+    """A delta without entries: within `ranges`, exactly `seqs` (seq -> version) are live."""
 
     scope: str
     owner: NodeId
@@ -297,7 +296,7 @@ class Live:
 
 @light
 class Ask:
-    """Have you seen all of this?"""
+    """Asks whether the receiver has seen all of `writes`."""
 
     scope: str
     id: int
@@ -306,7 +305,7 @@ class Ask:
 
 @light
 class Seen:
-    """What was asked under that id: yes, or not yet."""
+    """Answers the `Ask` with this `id`: yes, or not yet."""
 
     scope: str
     id: int
@@ -318,31 +317,31 @@ class Seen:
 
 @light
 class Marks:
-    """Of my marks that changed after `since`, these exist now and those do not.
+    """The sender's interest marks that changed after version `since`.
 
-    `since` 0: `present` has all of them. See `crdt/marks.py`.
+    If `since` is 0, `present` lists all marks. See `crdt/marks.py`.
     """
 
     scope: str
     since: int
     version: int
-    present: bytes  # 4 for each
+    present: bytes  # 4 bytes per mark
     absent: bytes = b""
 
 
 @light
 class Follow:
-    """I follow this channel, and hold this much of yours. Always answered, and said again."""
+    """Subscribes to the receiver's members of a channel. Always answered; renewed periodically."""
 
     scope: str
     channel: str
-    row: DigestEntry  # of the receiver's members in that channel
+    row: DigestEntry  # what the sender knows of the receiver's members in that channel
     groups_only: bool = False
 
 
 @light
 class Members:
-    """Of my memberships in these runs, exactly these are live in this channel."""
+    """The sender's live memberships in one channel, complete within the ranges of `delta`."""
 
     scope: str
     channel: str
@@ -350,7 +349,7 @@ class Members:
     more: bool = False  # further parts follow this one
 
 
-# ---------------------------------------------------------------- between users
+# ---------------------------------------------------------------- application messages
 
 
 @light
@@ -363,41 +362,41 @@ class Publication:
     sender: str = ""  # a client id of the sending node, or ''
     headers: dict[str, str] = field(default_factory=dict)
     exclude: tuple[NodeId, str] | None = None  # the one member that does not get it
-    after: tuple[Delta, ...] = ()  # what its receiver must know first, in one record with it
+    after: tuple[Delta, ...] = ()  # membership changes that the receiver must merge first
 
 
 @light
 class Publications:
-    """The same for many in a row to one channel, with no more to them than their payloads."""
+    """Consecutive publications to one channel that have only a payload each."""
 
     scope: str
     channel: str
-    payloads: tuple[bytes, ...]  # one at least, and no more than an array may hold: `CHUNK`
+    payloads: tuple[bytes, ...]  # 1 to `CHUNK` items
 
 
 @light
 class Age:
-    """The publications behind it in this frame are so old, and how old they may get.
+    """The age and the age limit of the publications that follow in this frame.
 
-    Said to who knows it, and only if they waited for some hundredths of a second, or expire.
+    Sent only to peers with `KNOWS_AGE`, and only if the publications waited 10 ms or can expire.
     """
 
     waited_ms: int  # in the queues of the sender
-    max_ms: int  # they are dropped when they are older than that; 0: never
+    max_ms: int  # older publications are dropped; 0: no limit
 
 
-# ---------------------------------------------------------------- on the way
+# ---------------------------------------------------------------- chunking
 
 
 @light
 class Chunk:
-    """Some bytes of a record that is too long to go in one piece.
+    """A part of a record that is too long for one frame.
 
-    `data` are those from `at` on, of `size` in all. The chunks of a record leave in order on
-    one link, with nothing between them but what says that the sender lives.
+    `data` starts at offset `at` of a record of `size` bytes. The chunks of a record are sent in
+    order on one link, and only urgent records such as probes go between them.
     """
 
-    id: int  # counts the records cut on that link
+    id: int  # counts the chunked records of the link
     size: int
     at: int
     data: bytes
@@ -441,7 +440,7 @@ Message = (
 
 @light
 class Frame:
-    """What arrives: a header and messages, all of them checked."""
+    """A received header and its messages, all validated."""
 
     header: Header
     messages: tuple[Message, ...]

@@ -1,4 +1,4 @@
-"""Parts of records that are numbers alone, each field checked."""
+"""Validation of the purely numeric parts of records."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["read_digest_entry", "read_writes"]
 
 
 def read_writes(part: object) -> Writes:
-    """What was written of one owner."""
+    """Read one owner's writes from an ASK record."""
     if type(part) is not tuple or len(part) != 5:
         bad("part of a question", part)
     owner, top, written, removed, updates = part
@@ -34,11 +34,11 @@ def read_writes(part: object) -> Writes:
     )
 
 
-def read_digest_entry(row: object) -> DigestEntry:
-    """One owner in a nutshell."""
-    if type(row) is not tuple or len(row) != 4:
-        bad("row", row)
-    owner, packed_ranges, live, sum_ = row
+def read_digest_entry(entry: object) -> DigestEntry:
+    """Read one owner's digest entry."""
+    if type(entry) is not tuple or len(entry) != 4:
+        bad("row", entry)
+    owner, packed_ranges, live, sum_ = entry
     ranges = fields.ranges(packed_ranges)
     return DigestEntry(
         fields.node_id(owner),

@@ -1,7 +1,7 @@
-"""What users publish, as bytes: msgpack of plain data, opaque to everybody in between.
+"""Packing of user payloads as msgpack. The layers in between treat a payload as opaque bytes.
 
-A payload comes from a peer, but is unpacked only when its consumer asks. What it may cost is
-bounded by its length, at most 70 bytes of objects for one byte of `{}`.
+A received payload is unpacked only when its consumer asks. Its length bounds the memory needed: the
+worst case is 70 bytes of objects per input byte, for `{}`.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ _CLAIMED_BYTES_MAX: Final = 64 * 1024 * 1024
 _NESTED_MAX: Final = 1024  # msgpack's stack; no more arrays can be open at a time
 _CAREFUL_DEPTH_MAX: Final = 256
 _KEPT_BYTES: Final = 1024 * 1024
-"""A packer never gives back what its buffer has grown to: after a longer payload it is replaced."""
+"""A packer's buffer never shrinks, so the packer is replaced after a longer payload than this."""
 _SIZED: Final = frozenset({bytes, bytearray, str, list, tuple, dict})
-"""A payload has at least a byte for each item of these."""
+"""Types whose `len` is a lower bound on their packed size."""
 _WITHOUT_EXTENSIONS: Final = bytes(
     0 if byte in b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8" else byte for byte in range(256)
 )
 """For `translate`: changes the bytes with which an extension type begins, and no other."""
-_FEW: Final = 32
+_SHORT_LIST_ITEMS: Final = 32
 _LISTS: Final = (list, tuple)
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
 
 
 class PayloadPacker:
-    """`pack` at a third of its cost, for one thread: it reuses one packer."""
+    """Packs at a third of the cost of `pack` by reusing one packer. Not thread-safe."""
 
     __slots__ = ("_default", "_pack")
 
@@ -63,7 +63,7 @@ class PayloadPacker:
         except Exception as error:
             self._pack = _new_packer(self._default)
             raise PayloadError(
-                f"cannot pack {type(data).__name__}: {_words(error)}; {_PLAIN_DATA}"
+                f"cannot pack {type(data).__name__}: {_error_text(error)}; {_PLAIN_DATA}"
             ) from error
         if len(packed) > _KEPT_BYTES:
             self._pack = _new_packer(self._default)  # the old one keeps a buffer of twice that size
@@ -84,19 +84,19 @@ def _new_packer(default: Default | None) -> Callable[[object], bytes]:
     return pack
 
 
-def _words(error: Exception) -> str:
-    """What it says, or its kind: it may be the user's own, and raise when it is asked."""
+def _error_text(error: Exception) -> str:
+    """Return the text of `error`, or its type name if a user-defined `__str__` raises."""
     try:
-        words = f"{error!s:.200}"
+        text = f"{error!s:.200}"
     except Exception:  # noqa: BLE001
         return type(error).__name__
-    if words.startswith("recursion limit"):
+    if text.startswith("recursion limit"):
         return f"it is nested more than {_NESTED_MAX} levels deep, or contains itself"
-    return words
+    return text
 
 
 def _check_readable(data: object, packed: bytes) -> None:
-    """Refuse what msgpack packs and `unpack` does not read: extension types, and great depth.
+    """Reject data that msgpack packs but `unpack` cannot read: extension types, deep nesting.
 
     Raises:
         PayloadError: the message names the type, or the depth.
@@ -129,10 +129,10 @@ def _check_readable(data: object, packed: bytes) -> None:
 
 
 def _are_numbers(items: Any) -> bool:
-    """Whether all are numbers. `sum` sees it several times as fast as a look at each of them."""
+    """Return whether `items` is a long list of numbers. `sum` beats a loop several times over."""
     try:
-        return len(items) > _FEW and sum(items) is not None
-    except Exception:  # noqa: BLE001 - the first that is no number, or one that is the user's own
+        return len(items) > _SHORT_LIST_ITEMS and sum(items) is not None
+    except Exception:  # noqa: BLE001 - an item is not a number, or a user-defined `__radd__` raised
         return False
 
 
@@ -144,24 +144,24 @@ def pack(
 ) -> bytes:
     """Pack None, bool, int, float, str, bytes, list and dict; a tuple becomes a list.
 
-    With `default` also what that makes plain data of. It is the user's own and may publish, so
-    nothing is reused for it.
+    `default` converts other types to plain data. It is user code and may itself publish, so each
+    call uses a new packer.
 
     Raises:
-        PayloadError: `unpack` could not read it: it holds another type, or is nested too deeply.
-        PayloadTooLargeError: it is longer than `limit_bytes`. `what` names it in the message.
+        PayloadError: `unpack` could not read `data`, because of its types or its depth.
+        PayloadTooLargeError: the result exceeds `limit_bytes`. `what` names it in the message.
     """
     if default is None:
         return PayloadPacker().pack(data, limit_bytes, what)
     replaced = False
 
-    def noted(value: Any) -> Any:
+    def tracking_default(value: Any) -> Any:
         nonlocal replaced
         replaced = True
         return default(value)
 
-    packed = PayloadPacker(noted).pack(data, limit_bytes, what)
-    if replaced:  # by what nobody has looked at
+    packed = PayloadPacker(tracking_default).pack(data, limit_bytes, what)
+    if replaced:  # the values that `default` returned have not been checked
         try:
             unpack(packed)
         except PayloadError as error:
@@ -173,14 +173,14 @@ def pack(
 
 
 def unpack(payload: bytes, object_hook: ObjectHook | None = None) -> Any:
-    """What was packed. Lists are lists; extension types and timestamps are refused.
+    """Unpack a payload. Arrays become lists; extension types and timestamps are rejected.
 
     Raises:
-        PayloadError: it is not msgpack, or of a kind `pack` does not make; or `object_hook` raised
-            something, which is its cause.
+        PayloadError: `payload` is not msgpack that `pack` could produce, or `object_hook` raised an
+            exception, which becomes the cause.
     """
     try:
-        if len(payload) <= _SMALL_BYTES or _claims_little(payload):
+        if len(payload) <= _SMALL_BYTES or _is_safe_to_unpack(payload):
             return _unpack_at_once(payload, object_hook)
         return _unpack_carefully(payload, object_hook)
     except PayloadError:
@@ -189,39 +189,47 @@ def unpack(payload: bytes, object_hook: ObjectHook | None = None) -> Any:
         name = type(error).__name__
         if object_hook is None:
             raise PayloadError(f"the payload cannot be unpacked: {name}") from None
-        raise PayloadError(f"the payload cannot be unpacked: {name}: {_words(error)}") from error
+        raise PayloadError(
+            f"the payload cannot be unpacked: {name}: {_error_text(error)}"
+        ) from error
 
 
 def _unpack_at_once(payload: bytes, object_hook: ObjectHook | None = None) -> Any:
-    # Whatever it claims to be long is limited by its own length, by default.
-    how: dict[str, Any] = {"strict_map_key": False, "max_ext_len": 0, "ext_hook": _no_ext}
+    # By default, `unpackb` limits every declared length to the length of the input.
+    options: dict[str, Any] = {
+        "strict_map_key": False,
+        "max_ext_len": 0,
+        "ext_hook": _reject_extension,
+    }
     if object_hook is not None:
-        how["object_hook"] = object_hook
+        options["object_hook"] = object_hook
     try:
-        return msgpack.unpackb(payload, **how)
-    except TypeError:  # a list cannot be a key: it was a tuple, which only this way knows
-        how["object_hook"] = None
-        return msgpack.unpackb(payload, **how, object_pairs_hook=partial(_table, object_hook))
+        return msgpack.unpackb(payload, **options)
+    except TypeError:  # a tuple key arrived as an unhashable list; retry, converting the keys
+        options["object_hook"] = None
+        return msgpack.unpackb(
+            payload, **options, object_pairs_hook=partial(_dict_from_pairs, object_hook)
+        )
 
 
-def _table(object_hook: ObjectHook | None, pairs: Iterable[tuple[object, object]]) -> Any:
+def _dict_from_pairs(object_hook: ObjectHook | None, pairs: Iterable[tuple[object, object]]) -> Any:
     table = {_as_key(key): value for key, value in pairs}
     return table if object_hook is None else object_hook(table)
 
 
 def _as_key(key: object) -> object:
-    """What `{(1, 2): ...}` has for a key was a tuple, though it travelled as a list."""
+    """Convert a key like that of `{(1, 2): ...}`, which travels as a list, back to a tuple."""
     return tuple(map(_as_key, key)) if isinstance(key, list) else key
 
 
 def unpack_many(payloads: Sequence[bytes]) -> list[object] | None:
-    """The same of each, read as one array; None if any cannot be: `unpack` says which, and why.
+    """Unpack all `payloads` as one array. On None, call `unpack` on each instead.
 
-    Payloads that hold two values and none may pass together: their sender has only himself fooled.
+    A payload with two values and an empty one can pass together. That harms only their sender.
     """
     joined = b"".join(payloads)
     try:
-        if not _claims_little(joined):
+        if not _is_safe_to_unpack(joined):
             return None
         read: list[object] = _unpack_at_once(_ARRAY.pack(0xDD, len(payloads)) + joined)
     except Exception:  # noqa: BLE001 - as in `unpack`
@@ -231,7 +239,7 @@ def unpack_many(payloads: Sequence[bytes]) -> list[object] | None:
 
 _ARRAY: Final = Struct(">BI")
 _SMALL_BYTES: Final = 1024
-"""So few bytes can claim 8 MB of arrays at worst: 1024 nested ones of 1024 items."""
+"""A payload this short can allocate at most 8 MB: 1024 nested arrays of 1024 items."""
 
 
 def _limits(size: int) -> dict[str, Any]:
@@ -244,30 +252,31 @@ def _limits(size: int) -> dict[str, Any]:
         "max_array_len": size,
         "max_map_len": size,
         "max_ext_len": 0,
-        "ext_hook": _no_ext,
+        "ext_hook": _reject_extension,
     }
 
 
-def _no_ext(code: int, _data: bytes) -> NoReturn:
+def _reject_extension(code: int, _data: bytes) -> NoReturn:
     raise PayloadError(f"the payload contains the msgpack extension type {code}")
 
 
-def _claims_little(payload: bytes) -> bool:
-    """Whether msgpack may be let loose on it.
+def _is_safe_to_unpack(payload: bytes) -> bool:
+    """Return whether msgpack can unpack `payload` without excessive allocation.
 
-    It allocates an array when its length is claimed, and claims nest: a megabyte of them
-    takes gigabytes. Long arrays start with one of two bytes; so few of these, little harm.
+    msgpack allocates an array as soon as it reads the length, and arrays nest, so a megabyte of
+    array headers takes gigabytes. Long arrays start with 0xDC or 0xDD, so counting these bytes
+    bounds the allocation.
     """
     size = len(payload)
     if b"\xdc" not in payload and b"\xdd" not in payload:
-        return True  # asked first: to count takes thirty times as long, for each message
+        return True  # fast path: counting takes thirty times as long as searching
     short = min(payload.count(b"\xdc"), _NESTED_MAX) * min(size, 0xFFFF)
     long = min(payload.count(b"\xdd"), _NESTED_MAX) * size
     return 8 * (short + long) <= _CLAIMED_BYTES_MAX + 16 * size
 
 
 def _unpack_carefully(payload: bytes, object_hook: ObjectHook | None = None) -> object:
-    """The same, at a few times the cost per item: no list is longer than what has come."""
+    """Unpack item by item: a few times slower, but lists grow only as their items are read."""
     size = len(payload)
     unpacker = msgpack.Unpacker(None, read_size=size, max_buffer_size=size, **_limits(size))
     unpacker.feed(payload)
@@ -277,10 +286,10 @@ def _unpack_carefully(payload: bytes, object_hook: ObjectHook | None = None) -> 
             raise PayloadError("the payload is nested too deeply")
         first = payload[unpacker.tell()]
         if 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
-            made: list[object] = []
+            items: list[object] = []
             for _ in range(unpacker.read_array_header()):
-                made.append(item(depth + 1))  # noqa: PERF401 - one Python frame per level
-            return made
+                items.append(item(depth + 1))  # noqa: PERF401 - one Python frame per level
+            return items
         if 0x80 <= first <= 0x8F or first in (0xDE, 0xDF):
             table: dict[object, object] = {}
             for _ in range(unpacker.read_map_header()):

@@ -1,4 +1,4 @@
-"""Records as messages, each field of them checked. The format stands in `codec`."""
+"""Conversion of unpacked records to validated messages. `codec` describes the format."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from typing import Any, Final
 from crdtpubsub.crdt.delta import PLAIN, Delta, Extra
 from crdtpubsub.crdt.intervals import pairs
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, numbers
-from crdtpubsub.wire import confirmed_reader as read_asked
-from crdtpubsub.wire import fields
+from crdtpubsub.wire import confirmed_reader, fields
 from crdtpubsub.wire.entries import read_entries
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.kind import Kind
@@ -65,32 +64,33 @@ from crdtpubsub.wire.parts import read_digest_entry, read_writes
 
 __all__ = ["reader"]
 
-_FEW_SCOPES: Final = 4
-"""Facts with more are not kept: 1024 of them could weigh 16 MB."""
+_CACHED_SCOPES_MAX: Final = 4
+"""Node info with more scopes is not cached: 1024 entries could take 16 MB."""
 
 
 def reader() -> Callable[[object], Message | None]:
-    """Reads the records of one frame: the message, or None if its kind is not known.
+    """Return a function that converts the records of one frame to messages.
 
-    Raises `FrameError`, or anything else, at a record that is not as it should be.
+    The function returns None for an unknown kind. For an invalid record it raises `FrameError` or
+    any other exception.
     """
     return _Reader().read
 
 
 class _Reader:
-    """The records of one frame, checked. Each name is looked at once per frame.
+    """Validates the records of one frame, checking each distinct name only once.
 
-    Every method takes a record whose arity is right and says no by raising.
+    The method for each kind takes a record of the right arity, and raises if a field is invalid.
     """
 
-    __slots__ = ("_in_a_row", "_names")
+    __slots__ = ("_names", "_payload_count")
 
     def __init__(self) -> None:
-        self._in_a_row = 0
+        self._payload_count = 0
         self._names: dict[object, str] = {}
 
     def read(self, record: object) -> Message | None:
-        """The message in `record`; None if it is of a kind that is not known."""
+        """Return the message in `record`, or None if its kind is unknown."""
         if type(record) is not tuple or not record or type(kind := record[0]) is not int:
             refuse("a record is no array that starts with its kind")
         if (entry := _READERS.get(kind)) is None:
@@ -131,8 +131,8 @@ class _Reader:
         if type(payloads) is not tuple or not payloads:  # the unpacker limits both lengths
             bad("list of payloads", payloads)
         fields.check_types("payload", payloads, bytes)
-        self._in_a_row += len(payloads)
-        if self._in_a_row > RECORDS_MAX:
+        self._payload_count += len(payloads)
+        if self._payload_count > RECORDS_MAX:
             refuse(f"more than {RECORDS_MAX} payloads")
         return Publications(self._name("scope", scope), self._name("channel", channel), payloads)
 
@@ -162,10 +162,10 @@ class _Reader:
         return Addressed(number, scope, channel, client, payload, headers, exclude)
 
     def request(self, record: tuple[Any, ...]) -> Request:
-        return read_asked.request(record, self.addressed)
+        return confirmed_reader.request(record, self.addressed)
 
     def invite(self, record: tuple[Any, ...]) -> Invite:
-        return read_asked.invite(record, self._name)
+        return confirmed_reader.invite(record, self._name)
 
     def deltas(self, record: tuple[Any, ...]) -> Deltas:
         _, scope, deltas, answers, more = record
@@ -206,10 +206,12 @@ class _Reader:
 
     def relayed_ack(self, record: tuple[Any, ...]) -> RelayedAck:
         _, nonce, target, info, refused = record
-        said = None if info is None else self._info(info)
-        return RelayedAck(fields.nonce(nonce), fields.node_id(target), said, fields.flag(refused))
+        target_info = None if info is None else self._info(info)
+        return RelayedAck(
+            fields.nonce(nonce), fields.node_id(target), target_info, fields.flag(refused)
+        )
 
-    def infos(self, record: tuple[Any, ...]) -> Facts:
+    def facts(self, record: tuple[Any, ...]) -> Facts:
         return Facts(self._infos(record[1]))
 
     def taken(self, record: tuple[Any, ...]) -> Taken:
@@ -243,7 +245,7 @@ class _Reader:
             fields.number("root", root, U64_MAX),
             None
             if rows is None
-            else tuple([read_digest_entry(row) for row in fields.unchunked(rows)]),
+            else tuple([read_digest_entry(entry) for entry in fields.unchunked(rows)]),
             fields.flag(reply),
             fields.number("stamp", stamp, U32_MAX),
         )
@@ -272,11 +274,11 @@ class _Reader:
         return Marks(self._name("scope", scope), since, version, present, absent)
 
     def follow(self, record: tuple[Any, ...]) -> Follow:
-        _, scope, channel, row, groups_only = record
+        _, scope, channel, entry, groups_only = record
         return Follow(
             self._name("scope", scope),
             self._name("channel", channel),
-            read_digest_entry(row),
+            read_digest_entry(entry),
             fields.flag(groups_only),
         )
 
@@ -295,11 +297,11 @@ class _Reader:
 
     def picked(self, record: tuple[Any, ...]) -> Addressed:
         _, group, after, *rest = record
-        said = self.addressed((record[0], *rest))
-        if not said.channel or not said.client:
+        message = self.addressed((record[0], *rest))
+        if not message.channel or not message.client:
             refuse("a member of a queue group who is in no channel, or nobody")
-        ahead = tuple([self._delta(delta) for delta in fields.unchunked(after)])
-        return replace(said, group=self._name("queue group", group), after=ahead)
+        deltas = tuple([self._delta(delta) for delta in fields.unchunked(after)])
+        return replace(message, group=self._name("queue group", group), after=deltas)
 
     def pull(self, record: tuple[Any, ...]) -> Pull:
         _, scope, owner, ranges, id_ = record
@@ -341,7 +343,7 @@ class _Reader:
     # ---------------------------------------------------------------- parts
 
     def _name(self, what: str, value: object) -> str:
-        """`value` if it is a name; one object for many that are equal."""
+        """Validate a name, and return one shared `str` for equal names."""
         if (known := self._names.get(value)) is not None:
             return known
         if type(value) is not str or (known := fields.known_name(value)) is None:
@@ -355,7 +357,7 @@ class _Reader:
         node, name, endpoint, incarnation, scopes = info
         if type(scopes) is not tuple or len(scopes) > SCOPES_MAX:
             bad("tuple of scopes", scopes)
-        if len(scopes) <= _FEW_SCOPES:  # the same lives are named again and again
+        if len(scopes) <= _CACHED_SCOPES_MAX:  # gossip repeats the same node info often
             return _known_info(node, name, endpoint, incarnation, scopes)
         return self.read_info(node, name, endpoint, incarnation, scopes)
 
@@ -413,8 +415,8 @@ class _Reader:
         if max(map(len, metas)) > META_BYTES_MAX:
             refuse(f"metadata beyond {META_BYTES_MAX} bytes")
         known = {group: group and self._name("queue group", group) for group in set(groups)}
-        told = zip(versions, map(known.__getitem__, groups), metas, strict=True)
-        extras: dict[int, Extra] = dict(zip(seqs, told, strict=True))
+        values = zip(versions, map(known.__getitem__, groups), metas, strict=True)
+        extras: dict[int, Extra] = dict(zip(seqs, values, strict=True))
         if len(extras) != len(seqs):
             refuse("two extras of one birth")
         if PLAIN in extras.values():
@@ -422,7 +424,7 @@ class _Reader:
         return extras
 
 
-@lru_cache(maxsize=1024, typed=True)  # typed: True and 1.0 are no incarnation, though equal to 1
+@lru_cache(maxsize=1024, typed=True)  # typed: True and 1.0 equal 1, but are invalid incarnations
 def _known_info(
     node: object, name: object, endpoint: object, incarnation: object, scopes: tuple[object, ...]
 ) -> NodeInfo:
@@ -438,7 +440,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[_Reader, tuple[Any, ...]], Messag
     int(Kind.ACK): (3, _Reader.ack),
     int(Kind.PROBE_FOR): (4, _Reader.probe_for),
     int(Kind.RELAYED_ACK): (5, _Reader.relayed_ack),
-    int(Kind.FACTS): (2, _Reader.infos),
+    int(Kind.FACTS): (2, _Reader.facts),
     int(Kind.ACCUSE): (4, _Reader.accuse),
     int(Kind.DEPARTED): (2, _Reader.departed),
     int(Kind.DELTAS): (5, _Reader.deltas),
@@ -460,9 +462,9 @@ _READERS: Final[dict[int, tuple[int, Callable[[_Reader, tuple[Any, ...]], Messag
     int(Kind.CHUNK): (5, _Reader.chunk),
     int(Kind.ADDRESSED): (8, _Reader.addressed),
     int(Kind.REQUEST): (9, _Reader.request),
-    int(Kind.REPLY): (5, lambda _reader, record: read_asked.reply(record)),
+    int(Kind.REPLY): (5, lambda _reader, record: confirmed_reader.reply(record)),
     int(Kind.INVITE): (7, _Reader.invite),
-    int(Kind.TERMS): (4, lambda _reader, record: read_asked.terms(record)),
-    int(Kind.ANSWERS): (4, lambda _reader, record: read_asked.answers(record)),
+    int(Kind.TERMS): (4, lambda _reader, record: confirmed_reader.terms(record)),
+    int(Kind.ANSWERS): (4, lambda _reader, record: confirmed_reader.answers(record)),
 }
 """Kind -> arity and method. Keyed by plain ints: an `IntEnum` takes twice as long to find."""

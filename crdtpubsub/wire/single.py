@@ -1,4 +1,4 @@
-"""Publications that come alone, one after the other: each begins as the one before it did."""
+"""Fast path for decoding a series of frames that hold one publication each."""
 
 from __future__ import annotations
 
@@ -8,55 +8,56 @@ from typing import Final
 from crdtpubsub.wire.header import HEADER_BYTES
 from crdtpubsub.wire.messages import Frame, Header, Publications
 
-__all__ = ["Alone"]
+__all__ = ["PrefixCache"]
 
-_PLACE: Final = Struct(">QQ")
-"""The end of a header: all before it is the same in each frame of a link."""
-_PLACE_AT: Final = HEADER_BYTES - _PLACE.size
+_POSITION: Final = Struct(">QQ")
+"""`seq` and `published`, the last header fields. The others are constant on a link."""
+_POSITION_OFFSET: Final = HEADER_BYTES - _POSITION.size
 
 
-class Alone:
-    """How the last publication of each link began: what begins so, too, was checked with it.
+class PrefixCache:
+    """Caches the prefix of the last single-publication frame on each link.
 
-    A frame is read at a quarter of the price, and what is read is the same: `Decoder` does it.
+    A frame with the same prefix needs no second validation. It decodes to the same result as on the
+    normal path of `Decoder`, at a quarter of the cost.
     """
 
     LINKS_MAX: Final = 1024
 
-    __slots__ = ("_begun",)
+    __slots__ = ("_prefixes",)
 
     def __init__(self) -> None:
-        self._begun: dict[bytes, tuple[Header, bytes, Publications]] = {}
+        self._prefixes: dict[bytes, tuple[Header, bytes, Publications]] = {}
 
     def read(self, data: bytes) -> Frame | None:
-        """The frame in `data`, if it differs from the last in its place and its payload alone."""
-        if (begun := self._begun.get(data[:_PLACE_AT])) is None:
+        """Decode `data` if only its position and payload differ from the cached frame."""
+        if (cached := self._prefixes.get(data[:_POSITION_OFFSET])) is None:
             return None
-        header, opening, said = begun
-        if not data.startswith(opening, HEADER_BYTES):
+        header, prefix, message = cached
+        if not data.startswith(prefix, HEADER_BYTES):
             return None
-        payload = _last(data, HEADER_BYTES + len(opening))
+        payload = _trailing_bin(data, HEADER_BYTES + len(prefix))
         if payload is None:
             return None
-        seq, published = _PLACE.unpack_from(data, _PLACE_AT)
+        seq, published = _POSITION.unpack_from(data, _POSITION_OFFSET)
         header = Header(header.cluster, header.sender, header.to, header.link, seq, published)
-        return Frame(header, (Publications(said.scope, said.channel, (payload,)),))
+        return Frame(header, (Publications(message.scope, message.channel, (payload,)),))
 
     def learn(self, data: bytes, frame: Frame) -> None:
-        """Keep how `data` began, if that `frame` is one publication."""
-        said = frame.messages[0] if len(frame.messages) == 1 else None
-        if type(said) is not Publications or len(said.payloads) != 1:
+        """Cache the prefix of `data` if `frame`, its decoded form, is a single publication."""
+        message = frame.messages[0] if len(frame.messages) == 1 else None
+        if type(message) is not Publications or len(message.payloads) != 1:
             return
-        at = len(data) - len(said.payloads[0]) - (2 if len(said.payloads[0]) < 256 else 3)
-        if _last(data, at) is None:
-            return  # long, or not written as short as can be
-        if len(self._begun) >= self.LINKS_MAX:
-            self._begun.clear()
-        self._begun[data[:_PLACE_AT]] = frame.header, data[HEADER_BYTES:at], said
+        at = len(data) - len(message.payloads[0]) - (2 if len(message.payloads[0]) < 256 else 3)
+        if _trailing_bin(data, at) is None:
+            return  # the payload is long, or its length is not in the shortest encoding
+        if len(self._prefixes) >= self.LINKS_MAX:
+            self._prefixes.clear()
+        self._prefixes[data[:_POSITION_OFFSET]] = frame.header, data[HEADER_BYTES:at], message
 
 
-def _last(data: bytes, at: int) -> bytes | None:
-    """The bin that begins there, if it is short and ends with `data`."""
+def _trailing_bin(data: bytes, at: int) -> bytes | None:
+    """Return the bin 8 or bin 16 at offset `at`, if it ends exactly where `data` ends."""
     size = len(data) - at
     if size > 1 and data[at] == 0xC4 and data[at + 1] == size - 2:
         return data[at + 2 :]

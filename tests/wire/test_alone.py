@@ -1,4 +1,4 @@
-"""Who has read a publication reads the next by its beginning, and hears what anybody hears."""
+"""The fast path for single publications decodes exactly as the normal path does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire import decode as decoding
 from crdtpubsub.wire.codec import Decoder, Encoder, FrameError, cluster_tag, frame
 from crdtpubsub.wire.messages import Frame, Header, Publications
-from crdtpubsub.wire.single import Alone
+from crdtpubsub.wire.single import PrefixCache
 
 CLUSTER = cluster_tag("here")
 NODE_IDS = [NodeId("a" * 32), NodeId("b" * 32)]
@@ -68,16 +68,16 @@ def test_earlier_frames_do_not_change_how_later_ones_decode(said: list[bytes]) -
 def test_the_second_is_not_read_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     decoder = Decoder(CLUSTER)
     decoder.decode(said(0, "room", (b"one",)))
-    monkeypatch.setattr(decoding, "_body", None)
+    monkeypatch.setattr(decoding, "_decode_body", None)
     heard = decoder.decode(said(1, "room", (b"x" * 300,)))
     assert heard.messages == (Publications("default", "room", (b"x" * 300,)),)
     assert (heard.header.seq, heard.header.published) == (1, 2)
 
 
 def test_of_too_many_links_all_are_forgotten() -> None:
-    alone = Alone()
-    for number in range(3 * Alone.LINKS_MAX):
+    alone = PrefixCache()
+    for number in range(3 * PrefixCache.LINKS_MAX):
         data = said(0, "room", (b"one",), NodeId(f"{number + 1:032x}"))
         alone.learn(data, Decoder(CLUSTER).decode(data))
         assert alone.read(data) is not None
-        assert len(alone._begun) <= Alone.LINKS_MAX
+        assert len(alone._prefixes) <= PrefixCache.LINKS_MAX

@@ -1,4 +1,4 @@
-"""What is said is what is heard; and what is not well said is refused, whatever it is."""
+"""Messages survive encoding and decoding, and every malformed frame is rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the codec keeps instead of computing it again says what the computation would."""
+"""The caches of the codec do not change its results."""
 
 from __future__ import annotations
 

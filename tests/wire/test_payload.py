@@ -1,4 +1,4 @@
-"""What users publish comes back, and what peers made of it cannot hurt."""
+"""Payloads survive packing, and hostile payloads do no harm."""
 
 from __future__ import annotations
 
@@ -219,5 +219,5 @@ def test_many_small_claims_are_not_unpacked_together() -> None:
 def test_many_floats_with_the_bytes_of_claims() -> None:
     """The careful way is taken, and comes to the same."""
     data: object = {"series": [i / 7 for i in range(50_000)], "deep": [[[{"a": [1]}]]]}
-    assert not module._claims_little(pack(data))
+    assert not module._is_safe_to_unpack(pack(data))
     assert unpack(pack(data)) == data
