@@ -1,1 +1,1 @@
-"""What waits to go out on each link. For the running node and the simulator."""
+"""The outgoing queues of all links, shared by the running node and the simulator."""

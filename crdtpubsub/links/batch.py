@@ -1,4 +1,4 @@
-"""Publications in a row to one channel, which are encoded and queued together."""
+"""Consecutive publications to one channel, which are encoded and queued together."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ __all__ = ["GATHERED_BYTES_MAX", "PLACE_BYTES", "PublishBatch"]
 
 GATHERED_BYTES_MAX: Final = 192 * 1024
 PLACE_BYTES: Final = 48
-"""What a payload counts beside its bytes, where the wire takes at most 5: so no more are gathered
-than an array may hold (`wire/limits.py:CHUNK`)."""
+"""Overhead charged per payload. The wire needs at most 5 bytes; the higher figure keeps a batch
+within the longest array (`wire/limits.py:CHUNK`)."""
 
 
 class PublishBatch:
     """Publications to one channel that have nothing but a payload, and wait to be encoded."""
 
     __slots__ = (
-        "begun",
         "channel",
         "closed",
+        "encoded",
         "head_bytes",
         "left",
         "links",
@@ -31,20 +31,22 @@ class PublishBatch:
     )
 
     def __init__(self, scope: str, channel: str, links: tuple[tuple[NodeId, str], ...]) -> None:
-        """They go to these nodes, each by the endpoint of its link."""
+        """Create an empty batch for `links`, which are pairs of node id and endpoint."""
         self.scope = scope
         self.channel = channel
         self.links = links
-        self.head_bytes = 2 * NAME_BYTES_MAX + PLACE_BYTES  # of the record, at most
-        self.payloads: list[bytes] = []  # always this list: `Streams.publish` adds without a lock
+        self.head_bytes = 2 * NAME_BYTES_MAX + PLACE_BYTES  # upper bound on the record's overhead
+        # Never rebind: the publish fast path appends without the lock.
+        self.payloads: list[bytes] = []
         self.room_bytes = 0
-        self.closed = True  # what is added now has to be taken out again, or was seen in time
-        self.begun: list[bytes] = []  # the first of them, of which there is a
-        self.record = b""  # while `Sender.seal` has begun to queue it
-        self.left: list[str] = []  # the links that have not got it yet
+        # If True, a lock-free publisher must check whether its payload was queued.
+        self.closed = True
+        self.encoded: list[bytes] = []  # the leading payloads, which `record` encodes
+        self.record = b""  # set while `Sender.seal` queues the record
+        self.left: list[str] = []  # endpoints whose outboxes still lack `record`
 
     def take(self, payload: bytes) -> bool:
-        """Gather it, if there is room."""
+        """Add `payload` to the batch. Return False if it does not fit."""
         size_bytes = len(payload) + PLACE_BYTES
         if size_bytes > self.room_bytes:
             return False

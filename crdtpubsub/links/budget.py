@@ -1,4 +1,4 @@
-"""What all outboxes of a node may hold together."""
+"""The memory limit that all outboxes of a node share."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Final
 __all__ = ["FLOOR_BYTES", "SHARED_BYTES", "Budget"]
 
 FLOOR_BYTES: Final = 256 * 1024
-"""Each link may hold so much, whatever the others hold: slow peers starve nobody."""
+"""Every outbox may always hold this much, so that slow peers cannot starve the others."""
 
 SHARED_BYTES: Final = 4096
-"""A record this long is counted once, however many outboxes share it. Shorter ones are counted
-in each: the place in the queue weighs as much as they do."""
+"""A record of at least this size is counted once, however many outboxes share it. Shorter records
+are counted per outbox, because the queue entry costs about as much as the record."""
 
 
 class Budget:
-    """Bytes queued in all outboxes, and what each of them may still take.
+    """Counts the bytes queued in all outboxes, and limits each outbox accordingly.
 
-    An outbox may be as long as what is left for all (dynamic thresholds: Choudhury and Hahne,
-    IEEE/ACM ToN 6(2), 1998): a few slow peers get much each, many get little each, and a healthy
-    one always finds as much room as any of them has.
+    An outbox may hold as many bytes as remain free in the budget (dynamic thresholds: Choudhury and
+    Hahne, IEEE/ACM ToN 6(2), 1998). A few slow peers get much each, many get little each, and a
+    healthy peer can always queue as much as a slow one.
     """
 
     __slots__ = ("_holders", "bytes", "bytes_max", "refused")
@@ -27,43 +27,43 @@ class Budget:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
-        self.refused = 0  # records that one outbox had room for, and all together had not
-        self._holders: dict[int, int] = {}  # id of a long record that is queued -> in how many
+        self.refused = 0  # records that fitted their outbox but not the budget
+        self._holders: dict[int, int] = {}  # `id` of a long record -> outboxes that hold it
 
     @property
     def share_bytes(self) -> int:
-        """How long any one outbox may be now."""
+        """The current size limit of a single outbox."""
         return max(self.bytes_max - self.bytes, FLOOR_BYTES)
 
     def fits(self, record: bytes, queued_bytes: int) -> bool:
-        """Whether an outbox that holds `queued_bytes` may take `record` too."""
+        """Return whether an outbox that holds `queued_bytes` may take `record`; count refusals."""
         if queued_bytes + len(record) <= max(self.bytes_max - self.bytes, FLOOR_BYTES):
             return True
         if not queued_bytes and id(record) in self._holders:
-            return True  # others hold it: here it costs nothing
+            return True  # already charged for another outbox
         self.refused += 1
         return False
 
     def charge(self, record: bytes) -> None:
-        """One outbox more holds it."""
+        """Account for `record` entering an outbox."""
         size = len(record)
         if size >= SHARED_BYTES:
-            held = self._holders[id(record)] = self._holders.get(id(record), 0) + 1
-            if held > 1:
+            holders = self._holders[id(record)] = self._holders.get(id(record), 0) + 1
+            if holders > 1:
                 return
         self.bytes += size
 
     def release(self, record: bytes) -> None:
-        """One outbox less holds it."""
+        """Account for `record` leaving an outbox."""
         size = len(record)
         if size >= SHARED_BYTES:
-            held = self._holders.pop(id(record), 0) - 1
-            if held > 0:
-                self._holders[id(record)] = held
+            holders = self._holders.pop(id(record), 0) - 1
+            if holders > 0:
+                self._holders[id(record)] = holders
                 return
         self.bytes -= size
 
     def clear(self) -> None:
-        """Nothing is queued: to be charged anew, after an interrupt."""
+        """Reset the count, so that the outboxes can charge again after an interrupt."""
         self.bytes = 0
         self._holders.clear()

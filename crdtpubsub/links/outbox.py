@@ -1,4 +1,4 @@
-"""What waits to go out on one link: bounded in bytes, in order. Shared by both drivers."""
+"""The outgoing queue of one link: ordered, and bounded in bytes. Shared by both drivers."""
 
 from __future__ import annotations
 
@@ -26,63 +26,63 @@ from crdtpubsub.wire.messages import (
 
 __all__ = ["CONFIRMED", "URGENT", "Outbox"]
 
-Cut = Callable[[int, int, int, memoryview], bytes]
-"""The record of a `Chunk`: its id, the size of what is cut, the place, and the bytes there."""
+ChunkEncoder = Callable[[int, int, int, memoryview], bytes]
+"""Encodes a `Chunk` from its id, the size of the whole record, the offset and the data."""
 
 URGENT: Final = (Probe, Ack, ProbeFor, RelayedAck, Taken, Answers)
-"""What says that somebody lives. It stands for itself, so its place among others is free."""
+"""Probes and acknowledgements. They depend on no other record, so they may skip the queue."""
 
 CONFIRMED: Final = (Addressed, Reply, Invite, Terms)
-"""What is said again until it is answered: to lose it is no loss. It keeps its order."""
+"""Messages that are resent until answered, so a drop is not a loss. They keep their order."""
 
 _GOSSIP, _PUBLICATION, _CONFIRMED, _STAMP = 0, 1, -1, -2
-"""What a record is; above 0: so many publications. A stamp does not travel, see `Outbox._stamp`."""
+"""Kinds of queue entries. A positive kind is a number of publications. Stamps are never sent: see
+`Outbox._stamp`."""
 
 STAMP_EVERY_S: Final = 0.01
-"""Publications within this time share a stamp, and what waits for less is told no age."""
+"""Publications within this interval share a timestamp. A shorter wait counts as age 0."""
 
 _Stamp: Final = Struct(">dI")
 
 URGENT_MAX: Final = 1024
 URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
-"""Nearly all are short; all answers to confirmed messages at once may be 200 kB."""
+"""Nearly all urgent records are short, but a complete `Answers` can take 200 kB."""
 
 WINDOW_MIN_BYTES: Final = 32 * 1024
-"""A link starts with so much under way, and keeps it on the slowest line: at 1 Mbit it delays
-an answer to a probe by a third of a second. Twice what a receiver takes before it says so."""
+"""The initial and smallest send window. At 1 Mbit/s it delays the answer to a probe by a third of a
+second. It is twice the amount after which a receiver sends `Taken`."""
 
 WIDE_FRAME_BYTES: Final = 192 * 1024
-"""What was gathered goes out in frames of up to a quarter of what may be under way, and no more
-than this: three times as many long messages a frame. A receiver takes 256 KiB in one go."""
+"""A publish batch may fill a frame up to this size and a quarter of the window, which fits three
+times as many long messages as a normal frame. A receiver decodes up to 256 KiB in one call."""
 
 WAIT_LOW_S: Final = 0.1
 WAIT_HIGH_S: Final = 0.25
-"""What is under way may wait this long on top of the best time seen: below the first more of
-it may, above the second half as much (the idea of LEDBAT, RFC 6817)."""
+"""Thresholds for the queueing delay, which is the round-trip time above the best one seen. The
+window grows below the first and halves above the second (the idea of LEDBAT, RFC 6817)."""
 
 
 class Outbox:
     """The queue of one link, from encoded records to frames.
 
-    Records are encoded once and shared by every outbox they are in. One that is too long for
-    a frame is cut when it is drawn, so that what says that this node lives goes between its
-    chunks. The header's sequence number is given when a frame is drawn, so that it says what
-    really went out.
+    Records are encoded once and shared between outboxes. A record too long for a frame is chunked
+    as frames are drawn, so that urgent records can go between its chunks. A frame is numbered when
+    it is drawn, so the numbers count only frames that left the queue.
 
-    What is under way (in ZeroMQ, in TCP, on the line) and not yet taken by the peer delays
-    every probe behind it. So it is kept within a window, from `WINDOW_MIN_BYTES` to the link's
-    credit, by how long the peer took to say that it took what was sent.
+    Data in flight (in ZeroMQ, TCP or the network) delays every probe behind it. A send window
+    limits that data, and adapts between `WINDOW_MIN_BYTES` and `credit_bytes` to the time that the
+    peer takes to acknowledge frames.
     """
 
     __slots__ = (
         "_age",
-        "_best_s",
+        "_best_rtt_s",
         "_chunk_id",
-        "_cut",
-        "_cut_at",
+        "_chunk_offset",
+        "_encode_age",
+        "_encode_chunk",
         "_greetings",
         "_records",
-        "_say_age",
         "_shrink_at",
         "_stamped",
         "_terms",
@@ -110,7 +110,7 @@ class Outbox:
         self,
         bytes_max: int,
         credit_bytes: int,
-        cut: Cut,
+        cut: ChunkEncoder,
         sent: Sent | None = None,
         budget: Budget | None = None,
         terms: Callable[[NodeId], bytes | None] = lambda _node_id: None,
@@ -119,27 +119,26 @@ class Outbox:
             None
         ),
     ) -> None:
-        """A queue of so many bytes, of which so many may be under way.
+        """Create an empty outbox that is not bound to a node yet.
 
         Args:
-            bytes_max: beyond it records are refused.
-            credit_bytes: sent and not yet taken by the peer, at most.
-            cut: encodes a chunk: the engine knows no bytes.
-            sent: the account, shared by all outboxes of a node.
-            budget: what all of them may hold together.
-            terms: the record that a frame with confirmed publications to a life begins with;
-                None: the peer ignores them, and they are said again when there is one.
-            age: the record that tells a life how long publications waited, and may wait; None: it
-                would not understand that.
+            bytes_max: the queue size beyond which records are refused.
+            credit_bytes: the largest send window.
+            cut: encodes a chunk.
+            sent: the publication counters, shared by all outboxes of a node.
+            budget: the memory limit, shared by all outboxes of a node.
+            terms: encodes the `Terms` that precede confirmed messages to a node. If it returns
+                None, the peer ignores the messages, and they are resent once there are terms.
+            age: encodes an `Age` for a node, or returns None if the node does not support it.
         """
         self.sent = sent or Sent()
         self.budget = budget or Budget(1 << 62)
         self._terms = terms
-        self._say_age = age
+        self._encode_age = age
         self._stamped = (float("-inf"), 0)  # the last stamp that was queued
-        self._age = (inf, 0)  # the last one that was drawn: since when, and for how many ms
+        self._age = (inf, 0)  # the last stamp that was drawn: (publish time, max_age_ms)
         self.in_flight_publications = 0
-        self.settled = 0  # publications that were acknowledged or lost, ever
+        self.settled = 0  # total of publications that were acknowledged, lost or expired
         self.bytes_max = bytes_max
         self.credit_bytes = credit_bytes
         self.in_flight_bytes = 0
@@ -152,44 +151,46 @@ class Outbox:
         self.dropped_publications = 0
         self.dropped_urgent = 0
         self.window_bytes = WINDOW_MIN_BYTES
-        self._best_s = inf
+        self._best_rtt_s = inf
         self._shrink_at = float("-inf")
-        self._cut = cut
-        self._cut_at = 0  # so many bytes of the first record are out
+        self._encode_chunk = cut
+        self._chunk_offset = 0  # bytes of the first record already sent as chunks
         self._chunk_id = 0
         self._greetings: deque[tuple[NodeId, bytes]] = deque(maxlen=16)
         self._urgent: deque[bytes] = deque()
         self._records: deque[tuple[bytes, int]] = deque()
-        # (seq, bytes, publications, when it was drawn) of each frame under way
+        # (seq, bytes, publications, time drawn) of each frame in flight
         self._unacked: deque[tuple[int, int, int, float]] = deque()
 
     def __bool__(self) -> bool:
         """Whether a frame may be drawn now."""
         if self._greetings:
             return True
-        return self.node_id is not None and bool(self._urgent or (self._records and self._credit))
+        return self.node_id is not None and bool(
+            self._urgent or (self._records and self._has_credit)
+        )
 
     @property
-    def _credit(self) -> bool:
+    def _has_credit(self) -> bool:
         return self.in_flight_bytes < self.window_bytes
 
     def connected(self, link: int) -> None:
-        """A handshake: frames carry this link id from 0 on. Nothing older goes out on it."""
+        """Start link `link` after a handshake: reset the numbering and drop older records."""
         self.link = link
         self.seq = 0
         self.window_bytes = WINDOW_MIN_BYTES
-        self._best_s = inf
+        self._best_rtt_s = inf
         self.clear()
 
     def bind(self, node_id: NodeId) -> None:
-        """Address the frames to `node_id`; what was queued for another one is dropped."""
+        """Address frames to `node_id`, dropping records that were queued for another node."""
         if node_id != self.node_id:
             self._drop_records()
             self._unacked = deque((s, size, 0, at) for s, size, _, at in self._unacked)
             self.node_id = node_id
 
     def clear(self) -> None:
-        """The link broke: what is queued or unacknowledged is lost, or may be, and counted."""
+        """Drop all queued and unacknowledged records, count the losses, and unbind the node."""
         self._greetings.clear()
         self._drop_records()
         self._unacked.clear()
@@ -198,15 +199,16 @@ class Outbox:
         self.lagging = False
 
     def greet(self, to: NodeId, record: bytes) -> None:
-        """Queue a frame of its own, ahead of everything; of too many the oldest is dropped."""
+        """Queue `record` as its own frame, ahead of all others. Overflow drops the oldest."""
         self._greetings.append((to, record))
 
     def put_urgent(self, record: bytes) -> None:
-        """Queue a record ahead of all others: what says that this node lives waits for nothing."""
+        """Queue `record` ahead of normal records and exempt from the send window."""
         if self.node_id is None:
             return
         self._urgent.append(record)
-        long = len(record) > URGENT_BYTES_MAX // URGENT_MAX  # else nobody need add them up
+        # Short records cannot exceed the byte limit.
+        long = len(record) > URGENT_BYTES_MAX // URGENT_MAX
         while len(self._urgent) > URGENT_MAX or (
             long and sum(map(len, self._urgent)) > URGENT_BYTES_MAX
         ):
@@ -215,7 +217,7 @@ class Outbox:
             self.sent.on_limit("dropped_urgent", self.node_id, 1)
 
     def _stamp(self, since: float, max_age_ms: int) -> None:
-        """Note that what is queued behind this was published at `since`, and when it expires."""
+        """Record the publish time and the age limit of the publications that are queued next."""
         before, max_before_ms = self._stamped
         if max_age_ms != max_before_ms or not 0 <= since - before < STAMP_EVERY_S:
             self._stamped = since, max_age_ms
@@ -224,15 +226,14 @@ class Outbox:
     def put(
         self, record: bytes, *, publication: bool, since: float | None = None, max_age_ms: int = 0
     ) -> bool:
-        """Queue a record. False: there is no room, or nobody to address; it was not taken.
+        """Queue a record. Return False if the outbox is full or not bound to a node.
 
-        Gossip that finds no room between publications takes the queued gossip with it, to make
-        room for them: the link is lagging, and will be repaired by rows when it has drained.
-        Among its like it is dropped alone: of an answer in four parts nothing was left else, and
-        the next answer fared the same.
+        Gossip that does not fit marks the link as lagging; a digest exchange repairs the peer once
+        the queue has drained. If publications are queued, all queued gossip is dropped too, to free
+        space for them. Otherwise only the new record is dropped, or a four-part answer that
+        overflows the queue would be lost completely on every retry.
 
-        `since` is when a publication was made. It is dropped when it is older than `max_age_ms`,
-        if that is not 0.
+        `since` is the publish time. A publication expires after `max_age_ms`, unless that is 0.
         """
         if self.node_id is None:
             return False
@@ -254,7 +255,7 @@ class Outbox:
         return True
 
     def _fits(self, record: bytes) -> bool:
-        # An empty one takes any record: the longest payload and its header pass the limit alone.
+        # An empty outbox ignores `bytes_max`, which the longest record exceeds on its own.
         queued_bytes = self.queued_bytes
         if queued_bytes and queued_bytes + len(record) > self.bytes_max:
             return False
@@ -270,25 +271,27 @@ class Outbox:
         self.budget.charge(record)
 
     def room_bytes(self, frame_bytes: int, high_water_bytes: int) -> int:
-        """How much `add` takes: what leaves in one frame, and stays below the mark."""
+        """Return the largest size for `add` that fits one frame and the high-water mark."""
         if self.node_id is None:
             return 0
         below_mark = self.mark_bytes(high_water_bytes) - self.queued_bytes
-        return min(max(min(frame_bytes, self.window_bytes // 2), self._wide), below_mark)
+        return min(
+            max(min(frame_bytes, self.window_bytes // 2), self._batch_frame_bytes), below_mark
+        )
 
     @property
-    def _wide(self) -> int:
+    def _batch_frame_bytes(self) -> int:
         return min(WIDE_FRAME_BYTES, self.window_bytes // 4)
 
     def add(self, record: bytes, publications: int, since: float | None = None) -> None:
-        """Queue many publications in one record, within `room_bytes`. Twice is as good as once."""
+        """Queue a batch of at most `room_bytes`. Repeating the last call has no effect."""
         if not self._records or self._records[-1][0] is not record:
             if since is not None:
                 self._stamp(since, 0)
             self._append(record, publications)
 
     def put_confirmed(self, record: bytes, since: float | None = None, max_age_ms: int = 0) -> bool:
-        """Queue a record that is said again if it is lost. False: it was not taken."""
+        """Queue a record that is resent if lost. Return whether it was queued."""
         if self.node_id is None or not self._fits(record):
             return False
         if since is not None:
@@ -297,18 +300,17 @@ class Outbox:
         return True
 
     def put_behind(self, probe: bytes) -> None:
-        """Queue a probe in its turn, and whatever the limit says: it is short."""
+        """Queue a probe behind all other records. A probe is short, so limits are ignored."""
         self._append(probe, _GOSSIP)
 
     def draw(  # noqa: PLR0915  (one pass over what is queued)
         self, frame_bytes: int, now: float, records_max: int = 4096
     ) -> tuple[NodeId, list[bytes], int] | None:
-        """The next frame: whom it is for, its records, and the publications sent before it.
+        """Dequeue the next frame: its receiver, its records, and the publications sent before.
 
-        None if nothing may go. It is about `frame_bytes` at most, and less on a link that turned
-        out to be slow; more if it is one record of many publications, see `WIDE_FRAME_BYTES`.
-        The driver keeps a drawn frame until its transport takes it; `number()` gives its place
-        in the link.
+        Return None if nothing can be sent. A frame has at most about `frame_bytes`, less on a slow
+        link and more for a publish batch (see `WIDE_FRAME_BYTES`). The caller numbers the frame
+        with `number()` and keeps it until the transport accepts it.
         """
         if self._greetings:
             to, record = self._greetings.popleft()
@@ -324,31 +326,35 @@ class Outbox:
         size = publications = 0
         confirmed = False
         queue, budget = self._records, self.budget
-        told, age = (0, 0), self._age_at(now)
-        if not self._credit:
+        announced_age, age = (0, 0), self._age_at(now)
+        if not self._has_credit:
             records_max = 0
         while queue and len(records) < records_max:
             record, kind = queue[0]
-            whole = len(record)
-            if kind == _STAMP or (kind and 0 < age[1] < age[0] and not self._cut_at):
-                age = self._pass_over(now)  # a stamp, or too old
+            record_bytes = len(record)
+            if kind == _STAMP or (kind and 0 < age[1] < age[0] and not self._chunk_offset):
+                age = self._discard_first(now)  # a stamp or an expired message
                 continue
-            left = whole - self._cut_at
-            if size + left > limit and (size or kind <= 1 or whole > self._wide or self._cut_at):
-                if not size:  # alone it is too long
+            left = record_bytes - self._chunk_offset
+            if size + left > limit and (
+                size or kind <= 1 or record_bytes > self._batch_frame_bytes or self._chunk_offset
+            ):
+                if not size:  # the record alone exceeds a frame
                     size = limit
                     records.append(self._chunk(record, limit))
                 break
-            if kind and age != told:
-                told = self._tell_age(self.node_id, age, records)
-            if self._cut_at:
+            if kind and age != announced_age:
+                announced_age = self._append_age(self.node_id, age, records)
+            if self._chunk_offset:
                 records.append(self._chunk(record, left))
-                self._whole()
+                self._end_chunking()
             else:
                 records.append(record)
             queue.popleft()
-            if whole < SHARED_BYTES:  # as `Budget.release`, some hundred times a frame
-                budget.bytes -= whole
+            if (
+                record_bytes < SHARED_BYTES
+            ):  # `Budget.release` inlined: runs hundreds of times a frame
+                budget.bytes -= record_bytes
             else:
                 budget.release(record)
             size += left
@@ -362,7 +368,7 @@ class Outbox:
             records.insert(0, terms)
         before = self.sent.to(self.node_id)
         self.queued_bytes -= size
-        if size:  # its number is the one `number()` gives next
+        if size:  # the next `number()` gives this frame `self.seq`
             self._unacked.append((self.seq, size, publications, now))
             self.in_flight_bytes += size
         if publications:
@@ -371,15 +377,15 @@ class Outbox:
         return self.node_id, records, before
 
     def _age_at(self, now: float) -> tuple[int, int]:
-        """How old the next publication is, in ms, and how old it may get; 0: as good as new."""
+        """Return the next publication's age (0 if negligible) and age limit, in milliseconds."""
         since, max_age_ms = self._age
         waited_s = now - since
         return (int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0), max_age_ms
 
-    def _pass_over(self, now: float) -> tuple[int, int]:
-        """The first record does not travel: the age of those behind it.
+    def _discard_first(self, now: float) -> tuple[int, int]:
+        """Discard the leading stamp or expired record, and return the age of the next records.
 
-        A publication that is too old is settled, and no loss: its publisher has asked for that.
+        An expired publication counts as settled and not as lost: its publisher set the limit.
         """
         record, kind = self._records.popleft()
         self.budget.release(record)
@@ -391,21 +397,25 @@ class Outbox:
             self.settled += kind
         return self._age_at(now)
 
-    def _tell_age(
+    def _append_age(
         self, node_id: NodeId, age: tuple[int, int], records: list[bytes]
     ) -> tuple[int, int]:
-        if (said := self._say_age(node_id, *age)) is not None:
-            records.append(said)
+        if (record := self._encode_age(node_id, *age)) is not None:
+            records.append(record)
         return age
 
     @property
     def idle(self) -> bool:
-        """Whether nothing waits here, and more may be under way."""
-        waits = self._records or self._urgent or self._greetings
-        return not waits and self.node_id is not None and self._credit
+        """Whether the outbox is bound and empty, and the send window is open."""
+        queued = self._records or self._urgent or self._greetings
+        return not queued and self.node_id is not None and self._has_credit
 
     def pass_alone(self, size_bytes: int, now: float) -> tuple[NodeId, int, int]:
-        """One publication leaves without having waited: as `put`, `draw` and `number` if `idle`."""
+        """Account for one publication that bypasses the queue of an `idle` outbox.
+
+        Equivalent to `put`, `draw` and `number`. Return the receiver, the frame's sequence number
+        and the count of publications sent before.
+        """
         assert self.node_id is not None
         seq = self.seq
         self._unacked.append((seq, size_bytes, 1, now))
@@ -415,24 +425,26 @@ class Outbox:
         return self.node_id, seq, self.sent.add(self.node_id, 1)
 
     def _chunk(self, record: bytes, size: int) -> bytes:
-        at = self._cut_at
-        self._cut_at = at + size
-        return self._cut(self._chunk_id, len(record), at, memoryview(record)[at : at + size])
+        at = self._chunk_offset
+        self._chunk_offset = at + size
+        return self._encode_chunk(
+            self._chunk_id, len(record), at, memoryview(record)[at : at + size]
+        )
 
-    def _whole(self) -> None:
-        """The first record is out, or given up: the next one that is cut has another id."""
-        if self._cut_at:
-            self._cut_at = 0
+    def _end_chunking(self) -> None:
+        """Stop chunking the first record, and advance the chunk id if it was used."""
+        if self._chunk_offset:
+            self._chunk_offset = 0
             self._chunk_id = (self._chunk_id + 1) & 0xFFFFFFFF
 
     def number(self) -> int:
-        """The sequence number of the frame that goes out now."""
+        """Allocate the sequence number of the frame that was just drawn."""
         seq = self.seq
         self.seq = seq + 1
         return seq
 
     def release(self, link: int, seq: int, now: float) -> None:
-        """The peer has dealt with the frames of that link up to `seq`."""
+        """Handle the peer's acknowledgement of the frames of `link` up to `seq`."""
         if link != self.link:
             return
         released_bytes, drawn_at = 0, None
@@ -444,61 +456,61 @@ class Outbox:
             self.sent.acknowledged += publications
         self.in_flight_bytes -= released_bytes
         if drawn_at is not None:
-            self._adapt(released_bytes, now - drawn_at, now)
+            self._adapt_window(released_bytes, now - drawn_at, now)
 
-    def _adapt(self, released_bytes: int, took_s: float, now: float) -> None:
-        """More may be under way if it does not wait, less if it does: see `WAIT_LOW_S`."""
-        if self._best_s == inf:
-            self._best_s = took_s
-            return  # nothing to compare it with: on a slow line, that was the waiting itself
-        self._best_s = min(self._best_s, took_s)
-        waited_s = took_s - self._best_s
+    def _adapt_window(self, released_bytes: int, rtt_s: float, now: float) -> None:
+        """Grow or shrink the send window according to the queueing delay: see `WAIT_LOW_S`."""
+        if self._best_rtt_s == inf:
+            self._best_rtt_s = rtt_s
+            return  # no baseline yet: on a slow link the first sample may be mostly queueing
+        self._best_rtt_s = min(self._best_rtt_s, rtt_s)
+        waited_s = rtt_s - self._best_rtt_s
         if waited_s < WAIT_LOW_S:
             grown = self.window_bytes + released_bytes  # doubles in each round trip
             self.window_bytes = min(grown, self.credit_bytes)
         elif waited_s > WAIT_HIGH_S and now >= self._shrink_at:
             self.window_bytes = max(self.window_bytes // 2, WINDOW_MIN_BYTES)
-            self._shrink_at = now + took_s  # what was sent before says the same once more
+            self._shrink_at = now + rtt_s  # frames already in flight will show the same delay
 
     @property
     def has_publications(self) -> bool:
-        """Whether one waits here, or is on its way and was not acknowledged."""
+        """Whether any publication is queued or unacknowledged."""
         if self.in_flight_publications:
             return True
         return any(kind > 0 for _, kind in reversed(self._records))
 
     @property
     def unacknowledged(self) -> int:
-        """How many of them."""
+        """The number of publications that are queued or in flight."""
         queued = sum([max(kind, 0) for _, kind in self._records])
         return self.in_flight_publications + queued
 
     def recount(self) -> None:
-        """What is queued, counted anew: an interrupt may have come between the two.
+        """Recount the queued bytes: an interrupt may have left the queue and its count unequal.
 
-        The budget is cleared before, once for all outboxes.
+        The caller clears the budget first, once for all outboxes.
         """
-        self.queued_bytes = sum(len(record) for record, _ in self._records) - self._cut_at
+        self.queued_bytes = sum(len(record) for record, _ in self._records) - self._chunk_offset
         for record, _ in self._records:
             self.budget.charge(record)
 
     def mark_bytes(self, high_water_bytes: int) -> int:
-        """Above this a publisher waits: lower where all outboxes together are nearly full."""
+        """Return the size above which publishers wait. A nearly full budget lowers it."""
         return min(high_water_bytes, self.budget.share_bytes // 2)
 
     def _drop_gossip(self) -> None:
         if self._records and not self._records[0][1]:
-            self._whole()
-        for record, publication in self._records:
-            if not publication:
+            self._end_chunking()
+        for record, kind in self._records:
+            if not kind:
                 self.budget.release(record)
         kept = deque(item for item in self._records if item[1])
         self.dropped_gossip += len(self._records) - len(kept)
         self._records = kept
-        self.queued_bytes = sum(len(record) for record, _ in kept) - self._cut_at
+        self.queued_bytes = sum(len(record) for record, _ in kept) - self._chunk_offset
 
     def _drop_records(self) -> None:
-        self._whole()
+        self._end_chunking()
         self._urgent.clear()
         unsent = 0
         for record, kind in self._records:

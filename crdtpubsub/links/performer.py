@@ -1,4 +1,4 @@
-"""Performs what the engine asks for. Both drivers use it: real sockets, and the simulator.
+"""Performs the engine's effects for both drivers: real sockets and the simulator.
 
 engine --effects--> Performer --messages--> Sender --frames--> transport
                               --the rest--> Driver: dialling, clients, reports
@@ -23,7 +23,7 @@ class Driver(Protocol):
     """What differs between a real node and a simulated one. `Performer` calls it under the lock."""
 
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
-        """Open, renew or close a connection. `Sender.add` is called here if it can be opened."""
+        """Open, renew or close a connection. Call `Sender.add` for one that can be opened."""
         ...
 
     def deliver(self, effect: ef.Deliver) -> None:
@@ -39,7 +39,7 @@ class Driver(Protocol):
         ...
 
     def on_settled(self, effect: ef.Settled) -> None:
-        """Report what became of a confirmed message on one node."""
+        """Report the outcome of a confirmed message on one node."""
         ...
 
     def on_changed(self, effect: ef.Changed) -> None:
@@ -47,15 +47,15 @@ class Driver(Protocol):
         ...
 
     def on_exited(self, effect: ef.Exited) -> None:
-        """Tell a client that others ended its membership."""
+        """Notify a client that its membership was ended by others."""
         ...
 
     def on_progress(self, effect: ef.Agreed | ef.Bind | ef.Release) -> None:
-        """Wake callers that wait for peers to be met, to agree, or to take what was sent."""
+        """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
         ...
 
     def report(self, effect: ef.Gap | ef.Limited | ef.Noted | ef.PeerChanged) -> None:
-        """Tell the application or the operator."""
+        """Report an event to the application or the operator."""
         ...
 
 
@@ -63,7 +63,7 @@ class Performer:
     """Queues what the engine sends, and hands everything else to the driver, in order."""
 
     def __init__(self, engine: Engine, sender: Sender[Any], driver: Driver) -> None:
-        self.taken: dict[str, Taken] = {}  # by endpoint: the latest receipt that its peer is owed
+        self.taken: dict[str, Taken] = {}  # endpoint -> the latest unsent acknowledgement
         self._engine = engine
         self._sender = sender
         self._driver = driver
@@ -71,7 +71,7 @@ class Performer:
         sender.age = self._age
 
     def perform(self) -> list[ef.Effect]:
-        """Perform the effects since the last time, and return them. Under the lock."""
+        """Perform and return the engine's pending effects. The caller holds the lock."""
         engine, sender, driver = self._engine, self._sender, self._driver
         effects = engine.take()
         for effect in effects:
@@ -83,7 +83,7 @@ class Performer:
                     driver.on_progress(effect)
                 case ef.Deliver():
                     driver.deliver(effect)
-                    if effect.sender == engine.me:  # picked here: the outcome is known at once
+                    if effect.sender == engine.me:  # a local delivery settles at once
                         effects += engine.take()
                 case ef.DeliverRun():
                     driver.deliver_run(effect)
@@ -112,8 +112,8 @@ class Performer:
         return effects
 
     def send_taken(self) -> None:
-        """Tell each peer how much of its frames was taken. Under the lock."""
-        while True:  # the condition is within, as in `Mailbox.take_many`
+        """Queue the pending acknowledgement for each peer. The caller holds the lock."""
+        while True:  # see `Mailbox.take_many` for why the condition is inside the loop
             if not self.taken:
                 break
             endpoint, message = self.taken.popitem()

@@ -22,10 +22,10 @@ __all__ = ["Sender"]
 FRAMES_PER_TURN = 8
 
 HERE_EVERY_S = 0.0003
-"""Frames leave from callers' threads as often, but for two in a row: a timer that is late brings
-those. What comes sooner is gathered by the I/O thread."""
+"""The shortest interval between sends from callers' threads. A burst of two is allowed, because a
+late timer causes one. The I/O thread batches faster traffic."""
 HERE_LINKS_MAX = 4
-"""A caller says it itself on so many links; some 15 us each."""
+"""A caller's thread sends directly on at most this many links, at about 15 us each."""
 
 Batch = TypeVar("Batch", bound=PublishBatch)
 
@@ -34,35 +34,35 @@ class FrameSink(Protocol):
     """The part of a transport that takes frames; see `transport/base.py:Transport`."""
 
     def try_send(self, endpoint: str, frame: bytes) -> bool:
-        """Take a frame; False: not now, and `Sender.writable` is called when there is room."""
+        """Queue a frame, or return False and have `Sender.writable` called when there is space."""
         ...
 
     def send_asleep(self, endpoint: str, frame: bytes) -> bool:
-        """The same from any thread, while the I/O thread sleeps."""
+        """Try to queue a frame from any thread while the I/O thread sleeps."""
         ...
 
 
 @dataclass(slots=True)
 class _Line:
-    """One link's way out."""
+    """The outbox and the send state of one link."""
 
     outbox: Outbox
     parked: bytes | None = None  # a frame the transport did not take yet
     blocked: bool = False
-    progress_at: float = 0.0  # when the peer last said what it took
-    stalled: bool = False  # a publisher waited for it in vain: it holds nobody any more
-    awaited: bool = False  # a publisher was told that it is above its mark; until there is room
+    progress_at: float = 0.0  # time of the peer's last acknowledgement
+    stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
+    awaited: bool = False  # a publisher found the outbox above its mark; until there is space
 
     @property
     def idle(self) -> bool:
-        """Whether what is sent now may leave at once."""
-        held = self.blocked or self.stalled or self.parked is not None
-        return not held and self.outbox.idle
+        """Whether a new record could be sent at once."""
+        busy = self.blocked or self.stalled or self.parked is not None
+        return not busy and self.outbox.idle
 
 
 @dataclass(slots=True)
 class Sender(Generic[Batch]):
-    """Every outbox of a node. Filled under the lock by anybody, drained by the I/O thread."""
+    """All outboxes of a node. Any thread fills them under the lock; the I/O thread drains them."""
 
     transport: FrameSink
     lock: AbstractContextManager[object]
@@ -77,30 +77,31 @@ class Sender(Generic[Batch]):
     terms: Callable[[NodeId], bytes | None] = lambda _node_id: None
     age: Callable[[NodeId, int, int], bytes | None] = lambda _node_id, _waited_ms, _max_ms: None
     drained_records: int = 0  # in the last drain
-    lagging: list[str] = field(default_factory=list)  # links that dropped gossip: tell the engine
-    open: Batch | None = None  # what is gathered now: behind all that is in the outboxes
-    streamed: int = 0  # publications that were gathered and are in the outboxes
+    # Endpoints that dropped gossip, for the engine.
+    lagging: list[str] = field(default_factory=list)
+    open: Batch | None = None  # the batch being filled; ordered after all queued records
+    streamed: int = 0  # total of publications queued or sent as `Publications`
     failed: list[tuple[str, Exception]] = field(
         default_factory=list
     )  # links to dial afresh, and why
-    _here_at: float = float("-inf")  # when the next from a caller's thread is due, at that pace
+    _here_at: float = float("-inf")  # GCRA: when the next send from a caller's thread is due
     _lines: dict[str, _Line] = field(default_factory=dict)
     _ready: set[str] = field(default_factory=set)
-    _dropped: Counter[str] = field(default_factory=Counter)  # by links that are gone
+    _dropped: Counter[str] = field(default_factory=Counter)  # counts of closed links
 
     def __post_init__(self) -> None:
-        """All outboxes share one budget."""
+        """Create the budget that all outboxes share."""
         self.budget = Budget(self.config.outboxes_bytes_max)
         self.outbox_bytes_max = self.config.outbox_bytes_max
 
     # ---------------------------------------------------------------- under the lock
 
     def line(self, endpoint: str) -> _Line | None:
-        """The line to `endpoint`, if it is dialled."""
+        """Return the state of the link to `endpoint`, or None if it is not dialled."""
         return self._lines.get(endpoint)
 
     def add(self, endpoint: str) -> None:
-        """A link is dialled."""
+        """Create the outbox for a newly dialled link. Idempotent."""
         config = self.config
         if endpoint not in self._lines:
             outbox = Outbox(
@@ -115,46 +116,46 @@ class Sender(Generic[Batch]):
             self._lines[endpoint] = _Line(outbox)
 
     def shut(self, endpoint: str) -> None:
-        """A link is dropped; what was queued is lost and counted."""
+        """Remove a link, and count its queued records as lost."""
         self.seal()
         line = self._lines.pop(endpoint, None)
         self._ready.discard(endpoint)
         if line is None:
             return
-        box = line.outbox
-        box.clear()
-        self._dropped["publications"] += box.dropped_publications
-        self._dropped["gossip"] += box.dropped_gossip
-        self._dropped["urgent"] += box.dropped_urgent
+        outbox = line.outbox
+        outbox.clear()
+        self._dropped["publications"] += outbox.dropped_publications
+        self._dropped["gossip"] += outbox.dropped_gossip
+        self._dropped["urgent"] += outbox.dropped_urgent
 
     def connected(self, endpoint: str, link: int) -> None:
-        """A handshake."""
+        """Reset the outbox of `endpoint` after a handshake."""
         self.seal()
         if (line := self._lines.get(endpoint)) is not None:
             line.outbox.connected(link)
             line.parked, line.blocked, line.stalled = None, False, False
 
     def bind(self, endpoint: str, node_id: NodeId) -> None:
-        """That life is behind the link."""
+        """Record that the link to `endpoint` leads to `node_id`."""
         self.seal()
         if (line := self._lines.get(endpoint)) is not None:
             line.outbox.bind(node_id)
 
     def disconnected(self, endpoint: str) -> None:
-        """The connection broke."""
+        """Clear and block the outbox of a broken connection."""
         self.seal()
         if (line := self._lines.get(endpoint)) is not None:
             line.outbox.clear()
             line.parked, line.blocked, line.stalled = None, True, False
 
     def writable(self, endpoint: str) -> None:
-        """The transport has room again."""
+        """Resume sending to `endpoint`: the transport accepts frames again."""
         if (line := self._lines.get(endpoint)) is not None:
             line.blocked = False
             self._ready.add(endpoint)
 
     def put_gossip(self, endpoint: str, record: bytes) -> bool:
-        """Queue a membership change. False: there is no room, and it is repaired later."""
+        """Queue a gossip record. Return False if it was dropped; anti-entropy repairs that."""
         self.seal()
         if (line := self._lines.get(endpoint)) is None:
             return False
@@ -168,7 +169,7 @@ class Sender(Generic[Batch]):
     def put_confirmed(
         self, endpoint: str, record: bytes, since: float, max_age_ms: int = 0
     ) -> None:
-        """Queue a record that is said again if it is lost, or finds no room."""
+        """Queue a confirmed message. The engine resends it if it is lost or does not fit."""
         self.seal()
         line = self._lines.get(endpoint)
         if line is not None and line.outbox.put_confirmed(record, since, max_age_ms):
@@ -189,14 +190,14 @@ class Sender(Generic[Batch]):
                 self._ready.add(endpoint)
 
     def give_up(self, node_ids: Container[NodeId]) -> None:
-        """Drop what is queued for them, or not acknowledged, and count it as lost."""
+        """Drop the queued and unacknowledged records for `node_ids`, and count them as lost."""
         self.seal()
         for line in self._lines.values():
             if line.outbox.node_id in node_ids:
                 line.outbox.clear()
 
     def release(self, endpoint: str, link: int, seq: int) -> None:
-        """The peer took so much: the next may go."""
+        """Handle the peer's acknowledgement, which may open the send window."""
         if (line := self._lines.get(endpoint)) is not None:
             line.progress_at = now = self.clock()
             line.outbox.release(link, seq, now)
@@ -223,85 +224,83 @@ class Sender(Generic[Batch]):
         self._ready.add(endpoint)
         return True
 
-    def gather(self, stream: Batch, payload: bytes) -> bool:
-        """Queue a publication with those of its stream. False: a link has no room, or it is long.
+    def gather(self, batch: Batch, payload: bytes) -> bool:
+        """Add `payload` to `batch`. Return False if a link is full or `payload` is too long.
 
-        So many are gathered that their record needs no chunks, and passes no mark.
+        A batch stays small enough to need no chunks and to exceed no high-water mark.
         """
-        if self.open is stream and stream.take(payload):
+        if self.open is batch and batch.take(payload):
             return True
         self.seal()
         frame_bytes, high_water_bytes = self.config.frame_bytes, self.config.outbox_high_water_bytes
         room_bytes = GATHERED_BYTES_MAX
-        for _, endpoint in stream.links:
+        for _, endpoint in batch.links:
             if (line := self._lines.get(endpoint)) is None:
                 return False
             room_bytes = min(room_bytes, line.outbox.room_bytes(frame_bytes, high_water_bytes))
             if room_bytes <= 0:
                 return False
             line.stalled = False
-        stream.room_bytes = room_bytes - stream.head_bytes
-        stream.closed = False
-        self.open = stream
-        if stream.take(payload):
+        batch.room_bytes = room_bytes - batch.head_bytes
+        batch.closed = False
+        self.open = batch
+        if batch.take(payload):
             return True
-        self.seal()  # another thread may have added one meanwhile
+        self.seal()  # another thread may have added a payload meanwhile
         return False
 
     def seal(self) -> None:
-        """Encode what was gathered, for all links at once. Under the lock.
+        """Encode the open batch once and queue it on all its links. The caller holds the lock.
 
-        Whatever breaks in, the next call goes on: nobody gets it twice, and none of it is lost.
+        After an interrupt the next call resumes, without loss or duplication.
         """
-        if (stream := self.open) is None:
+        if (batch := self.open) is None:
             return
-        stream.closed = True  # first: who adds one now, without the lock, looks again
+        batch.closed = True  # set first: a lock-free publisher checks it after appending
         now = self.clock()
-        while payloads := stream.payloads:
-            if not stream.record:
-                stream.left = [endpoint for _, endpoint in stream.links]
-                stream.begun = payloads[:CHUNK]
-                stream.record = self.encoder.publications(
-                    stream.scope, stream.channel, stream.begun
-                )
-            count = len(stream.begun)
-            while stream.left:
-                endpoint = stream.left[-1]
-                self._lines[endpoint].outbox.add(stream.record, count, now)
+        while payloads := batch.payloads:
+            if not batch.record:
+                batch.left = [endpoint for _, endpoint in batch.links]
+                batch.encoded = payloads[:CHUNK]
+                batch.record = self.encoder.publications(batch.scope, batch.channel, batch.encoded)
+            count = len(batch.encoded)
+            while batch.left:
+                endpoint = batch.left[-1]
+                self._lines[endpoint].outbox.add(batch.record, count, now)
                 self._ready.add(endpoint)
-                stream.left.pop()
-            self.streamed += count  # from here to the next round no signal is looked for
+                batch.left.pop()
+            self.streamed += count  # no signal handler runs between here and the next iteration
             del payloads[:count]
-            stream.record = b""
+            batch.record = b""
         self.open = None
 
     @property
     def gathered(self) -> int:
-        """Publications that wait to be encoded."""
+        """The number of publications in the open batch."""
         return 0 if self.open is None else len(self.open.payloads)
 
     def room_at(self, endpoint: str) -> float | None:
-        """None: the outbox of `endpoint` has room. Else when it last made progress."""
+        """Return when a full outbox last made progress, or None if the outbox has space."""
         line, high_water_bytes = self._lines.get(endpoint), self.config.outbox_high_water_bytes
         if line is None or line.outbox.queued_bytes <= line.outbox.mark_bytes(high_water_bytes):
             return None
         return line.progress_at
 
     def stall(self, endpoint: str) -> int:
-        """A publisher waited for this link in vain: nobody waits for it until it has drained."""
+        """Stop publishers from waiting for this link until it drains. Return 1 if it exists."""
         if (line := self._lines.get(endpoint)) is None:
             return 0
         line.stalled = True
         return 1
 
     def greet(self, endpoint: str, to: NodeId, record: bytes) -> None:
-        """Queue a frame of its own."""
+        """Queue a greeting as its own frame."""
         if (line := self._lines.get(endpoint)) is not None:
             line.outbox.greet(to, record)
             self._ready.add(endpoint)
 
     def recover(self) -> None:
-        """Something broke into a write: count anew, and look at every line again."""
+        """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
         self.seal()
         self.budget.clear()
         for endpoint, line in self._lines.items():
@@ -315,12 +314,12 @@ class Sender(Generic[Batch]):
 
     @property
     def has_publications(self) -> bool:
-        """Whether a publication was not acknowledged by the peer it is for."""
-        boxes = [line.outbox for line in self._lines.values()]
-        return self.open is not None or any(box.has_publications for box in boxes)
+        """Whether any publication still awaits its receiver's acknowledgement."""
+        outboxes = [line.outbox for line in self._lines.values()]
+        return self.open is not None or any(outbox.has_publications for outbox in outboxes)
 
     def unacknowledged(self) -> Iterator[tuple[NodeId, int]]:
-        """How many were not, by life; 0 where only gossip is queued."""
+        """Yield each busy peer and its unacknowledged publications; 0 if only gossip waits."""
         gathered = set() if self.open is None else {endpoint for _, endpoint in self.open.links}
         for endpoint, line in self._lines.items():
             count = line.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
@@ -328,42 +327,42 @@ class Sender(Generic[Batch]):
                 yield line.outbox.node_id, count
 
     def accounts(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
-        """Life and outbox of each link with publications on it, and its `settled` after them."""
+        """Yield each node and outbox with pending publications, and the `settled` to wait for."""
         self.seal()
         for line in self._lines.values():
-            box = line.outbox
-            if box.node_id is not None and (count := box.unacknowledged):
-                yield (box.node_id, box), box.settled + count
+            outbox = line.outbox
+            if outbox.node_id is not None and (count := outbox.unacknowledged):
+                yield (outbox.node_id, outbox), outbox.settled + count
 
     def queued_bytes(self) -> int:
-        """What waits, in all outboxes."""
+        """Return the bytes queued in all outboxes."""
         return sum(line.outbox.queued_bytes for line in self._lines.values())
 
     def dropped_urgent(self) -> int:
-        """Answers to probes and the like that found no room."""
-        boxes = [line.outbox for line in self._lines.values()]
-        return self._dropped["urgent"] + sum(box.dropped_urgent for box in boxes)
+        """Return the number of urgent records dropped on overflow."""
+        outboxes = [line.outbox for line in self._lines.values()]
+        return self._dropped["urgent"] + sum(outbox.dropped_urgent for outbox in outboxes)
 
     def dropped(self) -> tuple[int, int]:
-        """Publications and gossip records that links have dropped."""
-        boxes = [line.outbox for line in self._lines.values()]
+        """Return the numbers of dropped publications and dropped gossip records."""
+        outboxes = [line.outbox for line in self._lines.values()]
         return (
-            self._dropped["publications"] + sum(box.dropped_publications for box in boxes),
-            self._dropped["gossip"] + sum(box.dropped_gossip for box in boxes),
+            self._dropped["publications"] + sum(outbox.dropped_publications for outbox in outboxes),
+            self._dropped["gossip"] + sum(outbox.dropped_gossip for outbox in outboxes),
         )
 
-    def _hurried(self, now: float) -> bool:
-        """Whether the last two came too soon after one another (GCRA, ITU-T I.371)."""
+    def _is_rate_limited(self, now: float) -> bool:
+        """Return whether sends from callers' threads exceed their rate (GCRA, ITU-T I.371)."""
         return self._here_at - now > HERE_EVERY_S
 
     def send_here(self, now: float) -> None:
-        """Spare the I/O thread, which sleeps, a wake-up: send what is ready from this thread.
+        """Send ready frames from the calling thread, to avoid waking the I/O thread.
 
-        It draws no frame while the caller holds the lock, so frames keep their order. A frame
-        that an interrupt hits is lost, or was sent; the peer sees the gap in its numbers.
+        The I/O thread draws no frame while the caller holds the lock, so frames keep their order.
+        An interrupt may lose a frame; the peer then sees a gap in the frame numbers.
         """
         gathered = () if self.open is None else self.open.links
-        if self._hurried(now) or len(self._ready) + len(gathered) > HERE_LINKS_MAX:
+        if self._is_rate_limited(now) or len(self._ready) + len(gathered) > HERE_LINKS_MAX:
             return
         self._here_at = max(self._here_at, now) + HERE_EVERY_S
         self.seal()
@@ -379,13 +378,13 @@ class Sender(Generic[Batch]):
             if not line.outbox:
                 self._ready.discard(endpoint)
 
-    def send_alone(self, stream: PublishBatch, payload: bytes) -> bool:
-        """What `gather`, `seal` and `send_here` come to for one publication on idle links.
+    def send_alone(self, batch: PublishBatch, payload: bytes) -> bool:
+        """Send one publication on idle links: the fast path of `gather`, `seal`, `send_here`.
 
-        False: they are not, or it is too soon; nothing was done.
+        Return False, with nothing changed, if a link is busy or a limit on direct sends applies.
         """
-        now, links = self.clock(), stream.links
-        if self._ready or self._hurried(now) or len(links) > HERE_LINKS_MAX:
+        now, links = self.clock(), batch.links
+        if self._ready or self._is_rate_limited(now) or len(links) > HERE_LINKS_MAX:
             return False
         lines: list[tuple[str, _Line]] = []
         for _, endpoint in links:
@@ -393,7 +392,7 @@ class Sender(Generic[Batch]):
                 return False
             lines.append((endpoint, line))
         self._here_at = max(self._here_at, now) + HERE_EVERY_S
-        record = self.encoder.publications(stream.scope, stream.channel, (payload,))
+        record = self.encoder.publications(batch.scope, batch.channel, (payload,))
         for endpoint, line in lines:
             to, seq, before = line.outbox.pass_alone(len(record), now)
             header = Header(self.cluster, self.me, to, line.outbox.link, seq, before)
@@ -407,7 +406,7 @@ class Sender(Generic[Batch]):
     # ---------------------------------------------------------------- the I/O thread
 
     def drain(self) -> list[str]:
-        """Hand over what the transport takes, a few frames a link; the links that ran empty."""
+        """Pass a few frames per link to the transport. Return the endpoints that ran empty."""
         emptied: list[str] = []
         self.drained_records, before = 0, self.sent.publications
         if self.open is not None:
@@ -417,7 +416,7 @@ class Sender(Generic[Batch]):
             line = self._lines.get(endpoint)
             try:
                 done = line is None or line.blocked or self._drain_line(endpoint, line)
-            except Exception as error:  # noqa: BLE001  (the other links are well)
+            except Exception as error:  # noqa: BLE001 - one failing link must not stop the others
                 assert line is not None
                 line.parked, line.blocked, done = None, True, True
                 self.failed.append((endpoint, error))
@@ -425,7 +424,7 @@ class Sender(Generic[Batch]):
                 self._ready.discard(endpoint)
                 with self.lock:
                     if line is not None and not line.blocked:
-                        if line.outbox:  # filled between the last look and now
+                        if line.outbox:  # refilled since the last check
                             self._ready.add(endpoint)
                         else:
                             emptied.append(endpoint)
@@ -433,7 +432,7 @@ class Sender(Generic[Batch]):
         return emptied
 
     def send_last(self, record: bytes) -> None:
-        """Where something is still queued, `record` goes out in its place, if anything can."""
+        """Try to send `record` ahead of the backlog, on every link that still has one."""
         with self.lock:
             self.seal()
             for endpoint, line in self._lines.items():
@@ -443,7 +442,7 @@ class Sender(Generic[Batch]):
         self.drain()
 
     def _drain_line(self, endpoint: str, line: _Line) -> bool:
-        """Whether the line is done for now: empty, or blocked."""
+        """Send up to `FRAMES_PER_TURN` frames. Return whether the link is empty or blocked."""
         for _ in range(FRAMES_PER_TURN):
             with self.lock:
                 drawn = None
@@ -460,7 +459,7 @@ class Sender(Generic[Batch]):
         return False
 
     def _draw(self, line: _Line, now: float) -> tuple[bytes, list[bytes]] | None:
-        """Header and records of the next frame, if one may go."""
+        """Return the header and the records of the next frame, if one can be sent."""
         outbox = line.outbox
         if (drawn := outbox.draw(self.config.frame_bytes, now)) is None:
             return None

@@ -1,4 +1,4 @@
-"""The account of what was published to each life, over all its links."""
+"""Counters of the publications sent to each node, across reconnections."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ __all__ = ["Sent"]
 
 
 class Sent:
-    """Publications that went out, of all links: so many to each life, and what came of them.
+    """Counts sent publications per node, and their outcomes in total.
 
-    Frames say the count for their life, so it goes on from one link to the next. Of too many
-    lives the one that was sent nothing for longest is forgotten, and counted anew if it returns.
+    Each frame carries the count for its receiver, so the count must outlive a link. Beyond
+    `NODE_IDS_MAX` nodes, the least recently used count is evicted and restarts at 0.
     """
 
     NODE_IDS_MAX: Final = 1024
@@ -36,18 +36,18 @@ class Sent:
         )
         self.on_limit: Callable[[str, NodeId, int], object] = lambda _limit, _node_id, _times: None
         self.publications = 0
-        self.expired = 0  # they were too old before they could be sent
+        self.expired = 0  # exceeded their age limit before they were sent
         self.acknowledged = 0
-        self.unknown = 0  # on their way when the link broke: they may have arrived
+        self.unknown = 0  # in flight when the link broke: they may have arrived
         self.unsent = 0  # still queued when the link broke
         self._to: dict[NodeId, int] = {}
 
     def to(self, node_id: NodeId) -> int:
-        """How many went out to `node_id`."""
+        """Return the number of publications sent to `node_id`."""
         return self._to.get(node_id, 0)
 
     def add(self, node_id: NodeId, publications: int) -> int:
-        """More go out to it now, after so many."""
+        """Count more publications sent to `node_id`, and return the previous count."""
         self.publications += publications
         before = self._to.pop(node_id, 0)
         self._to[node_id] = before + publications  # in order of use
@@ -56,7 +56,7 @@ class Sent:
         return before
 
     def lose(self, node_id: NodeId, *, unsent: int, unknown: int) -> None:
-        """A link to it broke."""
+        """Count and report the publications affected by a broken link to `node_id`."""
         self.unsent += unsent
         self.unknown += unknown
         self.on_loss(node_id, unsent, unknown)

@@ -23,27 +23,27 @@ from crdtpubsub.wire.messages import (
 __all__ = ["slices"]
 
 COSTLY = frozenset({Rows, Pull, Sums, Live, Hello, ProbeFor})
-_LOOKED_AT = COSTLY | {Deltas}
+_MAY_NEED_SLICING = COSTLY | {Deltas}
 _DELTA_SEQS = 8
-"""To merge a delta costs at least as much as so many births."""
-_RUNS = frozenset({Publication, Publications})
-"""Cheap in any number: they are taken together."""
+"""Merging any delta costs at least as much as merging this many sequence numbers."""
+_PUBLICATIONS = frozenset({Publication, Publications})
+"""Cheap in any number, because consecutive publications are handled together."""
 
 
 def slices(frame: Frame, seqs_max: int) -> Iterable[Frame]:
-    """The same frame as a sequence of frames with at most `seqs_max` births to merge each.
+    """Split `frame` into frames with at most `seqs_max` sequence numbers to merge each.
 
-    Nor are there more messages in one, but for publications in a row. What costs more than it
-    weighs (a question that is answered at length) stands alone.
+    A slice also has at most `seqs_max` messages, unless the frame holds only publications. A slice
+    has at most one `COSTLY` message: a short request that can need a long answer.
 
-    They share one header: hand them to the engine one after the other, without another frame
-    of the same sender in between. What a `Deltas` answers is said by its last slice.
+    The slices share one header. Pass them to the engine in order, with no other frame of the same
+    sender in between. Only the last slice of a `Deltas` carries its `answers`.
     """
     messages = frame.messages
     kinds = {*map(type, messages)}  # in C: hundreds of publications are in one frame
-    if len(messages) > seqs_max and not kinds <= _RUNS:
+    if len(messages) > seqs_max and not kinds <= _PUBLICATIONS:
         return _sliced(frame, seqs_max)
-    if _LOOKED_AT.isdisjoint(kinds) or not _is_big(messages, seqs_max):  # nearly always
+    if _MAY_NEED_SLICING.isdisjoint(kinds) or not _is_big(messages, seqs_max):  # nearly always
         return (frame,)
     return _sliced(frame, seqs_max)
 
@@ -63,30 +63,30 @@ def _sliced(frame: Frame, seqs_max: int) -> Iterator[Frame]:
 
 
 def _pieces(messages: Iterable[Message], seqs_max: int) -> Iterator[tuple[Message, int]]:
-    """Each message and its births; one with too many in parts."""
+    """Yield each message with its merge cost, splitting `Deltas` that exceed `seqs_max`."""
     for message in messages:
-        seqs = _seqs(message) if isinstance(message, Deltas) else 0
+        seqs = _merge_cost(message) if isinstance(message, Deltas) else 0
         if not isinstance(message, Deltas) or seqs <= seqs_max:
             yield message, seqs
             continue
         parts = [part for delta in message.deltas for part in delta.slices(seqs_max)]
         for part in parts[:-1]:
-            yield (piece := Deltas(message.scope, (part,))), _seqs(piece)
-        yield (piece := replace(message, deltas=(parts[-1],))), _seqs(piece)
+            yield (piece := Deltas(message.scope, (part,))), _merge_cost(piece)
+        yield (piece := replace(message, deltas=(parts[-1],))), _merge_cost(piece)
 
 
 def _is_big(messages: Sequence[Message], seqs_max: int) -> bool:
     seqs = costly = 0
     for message in messages:
         if isinstance(message, Deltas):
-            seqs += _seqs(message)
+            seqs += _merge_cost(message)
         elif message.__class__ in COSTLY:
             costly += 1
     return costly > 1 or seqs > seqs_max
 
 
-def _seqs(message: Deltas) -> int:
-    """How many are live in it, or may end; a delta with few or none counts as some."""
+def _merge_cost(message: Deltas) -> int:
+    """Estimate the cost of merging `message`, in sequence numbers added or removed."""
     return sum(
         [
             max(_DELTA_SEQS, sum(map(len, delta.entries.values())), delta.width // GAP)
