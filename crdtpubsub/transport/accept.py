@@ -1,11 +1,13 @@
-"""Who knocks, and how many are let in: strangers must not use up the open files of the process.
+"""Limits incoming connections, so that they cannot use up the process's file descriptors.
 
-ZeroMQ accepts whoever comes, and keeps one who says nothing for `HANDSHAKE_IVL`. So the newest are
-shut when there are too many. While the process has hardly a file left nobody is let in at all: see
-`transport/listeners.py`. Somebody may have come before that. For him one file is kept in reserve:
-when the application has used up all others it is given away, and those that wait are accepted with
-it, one after the other, and shut. (ZeroMQ tells of each failure to accept: a hundred thousand a
-second, behind which the news of an accepted one comes too late. So we look for ourselves.)
+ZeroMQ accepts every connection and keeps a silent one for `HANDSHAKE_IVL`, so this module shuts
+down the newest when there are too many. While descriptors are scarce, the listeners are paused (see
+`transport/listeners.py`). One descriptor is reserved for connections already in the backlog: when
+all others are used, it is released, and ZeroMQ accepts those connections one by one to have them
+shut down.
+
+The module polls for free descriptors. ZeroMQ can report failed accepts, but at 100,000 events a
+second they would delay the report of a successful one.
 """
 
 from __future__ import annotations
@@ -33,11 +35,11 @@ _LISTENING: Final = int(zmq.EVENT_LISTENING)
 _WATCHED: Final = _ACCEPTED | _LISTENING | DISCONNECTED | FAILED | SILENT
 _LOOK_EVERY_S: Final = 0.25
 _LOOK_CROWDED_S: Final = 0.05
-"""So often where more than half of the files are in use."""
+"""The polling interval when more than half of the descriptors are in use."""
 FILES_LOW: Final = 16
 FILES_LOW_CROWDED: Final = 64
-"""With fewer left nobody is let in: the application may use them up before the next look. Where it
-may have few at all, a sixteenth of them."""
+"""With fewer free descriptors the listeners pause, because the application may use the rest before
+the next poll. Under a low limit, the crowded threshold is a sixteenth of that limit."""
 
 
 class Acceptor:
@@ -67,21 +69,21 @@ class Acceptor:
         self._addresses: list[object] = []  # ports and paths that were bound
         self._listening = 0  # the descriptor that was bound last
         self._listeners: list[Listener] = []
-        self.paused = False  # there is hardly a file left
-        self._reserve: int | None = _spare()
+        self.paused = False  # descriptors are scarce
+        self._reserve: int | None = _open_reserve()
         self._look_at = 0.0
         self._monitor = watch_over(context, inbound, _WATCHED)
-        self._on_news([])  # finds it empty: from now on it announces what comes
-        selector.register(self._monitor.FD, selectors.EVENT_READ, self._on_news)
+        self._on_monitor([])  # drain once to arm the edge-triggered descriptor
+        selector.register(self._monitor.FD, selectors.EVENT_READ, self._on_monitor)
 
     def bound(self, endpoint: str) -> None:
-        """Connections to this endpoint are those that may be shut."""
-        self._on_news([])  # which socket listens there
+        """Register a newly bound endpoint, whose connections may be shut down."""
+        self._on_monitor([])  # sets `_listening`
         scheme, _, rest = endpoint.partition("://")
         if scheme == "tcp":
             self._addresses.append(int(rest.rpartition(":")[2]))
             self._listeners.append(Port(self._listening))
-        elif rest.startswith("@"):  # an abstract name is told in bytes, and cannot be hidden
+        elif rest.startswith("@"):  # an abstract name is reported as bytes and cannot be paused
             self._addresses.append(f"\0{rest[1:]}".encode())
         else:
             self._addresses.append(rest)
@@ -89,21 +91,21 @@ class Acceptor:
 
     @property
     def look_at(self) -> float:
-        """When to look again: also where nothing happens, or nobody could be let in."""
+        """When `look` is next due, even if the transport is idle or paused."""
         return self._look_at if self._listeners else inf
 
     def look(self, now: float) -> None:
-        """Now and then: are there files left beside the one in reserve?"""
+        """If a check is due, pause or resume the listeners according to the free descriptors."""
         if now < self._look_at:
             return
         if self._reserve is None:
-            self._reserve = _spare()
-        least, free = FILES_LOW, free_files(FILES_LOW)
+            self._reserve = _open_reserve()
+        threshold, free = FILES_LOW, free_files(FILES_LOW)
         self._look_at = now + _LOOK_EVERY_S
         if free and free[0] > self._files_max // 2:  # a file gets the lowest number that is free
-            least, free = self._files_low_crowded, free_files(self._files_low_crowded)
+            threshold, free = self._files_low_crowded, free_files(self._files_low_crowded)
             self._look_at = now + _LOOK_CROWDED_S
-        if (low := len(free) < least) != self.paused:
+        if (low := len(free) < threshold) != self.paused:
             self.paused = low
             self._stats["files_short"] += low
             for listener in self._listeners:
@@ -112,19 +114,19 @@ class Acceptor:
                 else:
                     listener.resume()
         if not free:
-            self._give_way()
+            self._release_reserve()
 
     def close(self) -> None:
-        """Before the socket is closed."""
+        """Stop monitoring. Call this before closing the inbound socket."""
         self._selector.unregister(self._monitor.FD)
         self._inbound.monitor(None, 0)
         self._monitor.close(linger=0)
-        self._give_way()
+        self._release_reserve()
         for listener in self._listeners:
             listener.close()
 
-    def _on_news(self, out: list[Happening], /) -> None:
-        """Of strangers that we did not let in one is reported; all are counted."""
+    def _on_monitor(self, out: list[Happening], /) -> None:
+        """Handle monitor events. Count all rejected connections, and report only the last."""
         why = None
         for event, value in news(self._monitor):
             if event == _ACCEPTED:
@@ -137,7 +139,7 @@ class Acceptor:
             elif event == _LISTENING:
                 self._listening = value
                 inherited.listens(value)
-            elif event == SILENT:  # a look from outside, or the other half of what differs
+            elif event == SILENT:  # a port probe, or the other side rejected the handshake
                 self._stats["strangers_broke_off"] += 1
             else:
                 self._stats["strangers_refused"] += 1
@@ -145,30 +147,30 @@ class Acceptor:
         if why is not None:
             out.append(HandshakeFailed(None, why))
 
-    def _give_way(self) -> None:
+    def _release_reserve(self) -> None:
         if self._reserve is not None:
             os.close(self._reserve)
             self._reserve = None
 
     def _shut(self, fd: int) -> None:
-        """End a connection; ZeroMQ closes it. The number may be another file's by now."""
+        """Shut a connection down for ZeroMQ to close, unless `fd` was reused for another file."""
         with contextlib.suppress(OSError):
             connection = socket.socket(fileno=fd)
             try:
-                if self._is_mine(connection):
+                if self._is_inbound(connection):
                     connection.shutdown(socket.SHUT_RDWR)
                     self._stats["connections_shut"] += 1
             finally:
                 connection.detach()
 
-    def _is_mine(self, connection: socket.socket) -> bool:
+    def _is_inbound(self, connection: socket.socket) -> bool:
         name = connection.getsockname()
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             return name[1] in self._addresses and connection.type == socket.SOCK_STREAM
         return name in self._addresses
 
 
-def _spare() -> int | None:
+def _open_reserve() -> int | None:
     try:
         return os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -19,7 +19,7 @@ _SIOCGIFADDR: Final = 0x8915
 
 
 def is_here(endpoint: str) -> bool:
-    """Whether the address in `endpoint` is one of this machine. A host name never is."""
+    """Return whether `endpoint` has an address of this machine. False for host names."""
     found = address_of(endpoint)
     if found is None or isinstance(found[1], str):
         return False
@@ -33,7 +33,7 @@ def is_here(endpoint: str) -> bool:
 
 
 def source_to(endpoints: Iterable[str]) -> str | None:
-    """The address of this machine from which the first of `endpoints` with a route is reached."""
+    """Return the local source address for the first of `endpoints` that has a route."""
     for endpoint in endpoints:
         found = address_of(endpoint)
         if found is None or isinstance(found[1], str):
@@ -45,12 +45,12 @@ def source_to(endpoints: Iterable[str]) -> str | None:
 
 
 def address_of_interface(name: str) -> str | None:
-    """The IPv4 address of a network interface; None if it has none now."""
+    """Return the IPv4 address of a network interface, or None if it has none."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            told = fcntl.ioctl(
+            ifreq = fcntl.ioctl(
                 probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15])
             )
         except OSError:
             return None
-    return str(socket.inet_ntoa(told[20:24]))
+    return str(socket.inet_ntoa(ifreq[20:24]))

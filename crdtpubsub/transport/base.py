@@ -1,4 +1,4 @@
-"""What a transport can do, and what can happen on it."""
+"""The transport interface and its events."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ FRAME_BYTES_MAX: Final = 1024 * 1024
 
 @dataclass(slots=True)
 class FrameIn:
-    """Somebody sent us `data`. Who, only the frame itself says.
+    """A received frame. Only its content identifies the sender.
 
-    Treat it as frozen. It is not: one is made per frame, and freezing doubles its cost.
+    Treat it as immutable. The class is not frozen, because that doubles the cost per frame.
     """
 
     data: bytes
@@ -37,7 +37,7 @@ class FrameIn:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """The far end of the link to `endpoint` shook hands: it speaks our protocol, now."""
+    """The link to `endpoint` completed its handshake."""
 
     endpoint: str
 
@@ -46,7 +46,7 @@ class Connected:
 class Disconnected:
     """The link to `endpoint` broke, once per `Connected`. Frames in flight are lost.
 
-    Dialling goes on by itself.
+    The transport redials automatically.
     """
 
     endpoint: str
@@ -54,10 +54,10 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Nobody listens at `endpoint`: the machine is up, the process is not.
+    """`endpoint` refused a connection: the machine is up, the process is not.
 
-    At most once per `connect` or `redial`, and once per `Disconnected`. Its absence says
-    nothing (a firewall, a dead machine, a restart that was faster than we).
+    Reported at most once per `connect`, `redial` or `Disconnected`. Its absence proves nothing: a
+    firewall, a dead machine or a quick restart gives no refusal.
     """
 
     endpoint: str
@@ -65,36 +65,36 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Writable:
-    """`try_send` to `endpoint` said False, and is now worth another try. Once per refusal."""
+    """`try_send` to `endpoint` returned False and is worth retrying now. Once per refusal."""
 
     endpoint: str
 
 
 @dataclass(frozen=True, slots=True)
 class HandshakeFailed:
-    """The far end of a connection is there, and we do not agree on who may talk.
+    """A connection was made, but its security handshake failed.
 
-    At most once a round of dials, with all keys; strangers who dial us: at most once a `poll`.
-    Dialling goes on by itself, slower and slower.
+    Reported at most once per round through all keys, and for incoming connections at most once per
+    `poll`. The transport redials with back-off.
     """
 
-    endpoint: str | None  # None: a stranger who dialled us
-    why: str  # for people; names no secret and no key
+    endpoint: str | None  # None for an incoming connection
+    why: str  # human-readable; contains no secret or key
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Our own code failed over something that happened. That is lost; all else goes on."""
+    """An event handler of the transport raised. That event is lost; the transport continues."""
 
     error: Exception
-    endpoint: str | None = None  # of the link it was about
+    endpoint: str | None = None  # the affected link, if known
 
 
 Happening = FrameIn | Connected | Disconnected | Refused | Writable | HandshakeFailed | Failed
 
 
 class Transport(Protocol):
-    """Bytes in, bytes out. Called from one thread, the owner's; `wake`, `send_asleep` from any.
+    """Sends and receives frames. One thread owns it; any may call `wake` and `send_asleep`.
 
     Raises:
         ForkedError: from every other method but `close`, in a child of `os.fork`.
@@ -103,32 +103,32 @@ class Transport(Protocol):
 
     @property
     def stats(self) -> dict[str, int]:
-        """Counters since the start, live: copy it to keep it."""
+        """Counters since the start. The dict is live: copy it for a snapshot."""
         ...
 
     def bind(self, endpoint: str) -> str:
         """Listen at `endpoint`; return the actual one (`tcp://127.0.0.1:*` takes a free port).
 
         Raises:
-            BindError: the endpoint is taken or makes no sense. Nothing is left behind.
+            BindError: the endpoint is in use or invalid. Nothing is left behind.
         """
         ...
 
     def restore(self, endpoint: str) -> bool:
-        """Make the files of a bound ipc endpoint again, if somebody deleted them; whether one had.
+        """Recreate deleted files of a bound ipc endpoint. Return whether any were recreated.
 
         Links that are there are not touched. Other endpoints have no files.
 
         Raises:
-            BindError: they cannot be made now. What works goes on working.
+            BindError: the files cannot be created now. Existing links keep working.
         """
         ...
 
     def connect(self, endpoint: str, at: str | None = None) -> None:
-        """Dial `endpoint`, and again for ever until `disconnect`. Idempotent.
+        """Dial `endpoint`, and keep reconnecting until `disconnect`. Idempotent.
 
-        `at`: the same place in numbers, to be dialled in its stead. What happens on the link is
-        told of `endpoint`. A host name that is dialled is resolved on the thread all links share.
+        `at` is a resolved address to dial instead; events still name `endpoint`. Without it, a host
+        name is resolved on the thread that all links share.
 
         Raises:
             ConfigError: `is_endpoint(endpoint)` is false, or no file descriptors are left for
@@ -137,11 +137,11 @@ class Transport(Protocol):
         ...
 
     def disconnect(self, endpoint: str) -> None:
-        """Drop the link and what is queued on it; report nothing more of it. Idempotent."""
+        """Drop the link, its queued frames and its pending events. Idempotent."""
         ...
 
     def redial(self, endpoint: str, at: str | None = None) -> None:
-        """Drop the link and dial afresh, `at` another address perhaps, against a link that hangs.
+        """Replace a link that hangs with a new connection, optionally `at` another address.
 
         A link that was up reports `Disconnected`; no `Refused` follows. An endpoint that
         was not dialled is left alone.
@@ -163,10 +163,10 @@ class Transport(Protocol):
         ...
 
     def send_asleep(self, endpoint: str, frame: bytes) -> bool:
-        """Queue `frame` from any thread while the owner waits in `poll`; it need not wake up.
+        """Queue `frame` from any thread while the owner waits in `poll`, without waking it.
 
-        False: the owner does not wait, there is no connection, no room, or a `Writable` is owed.
-        Nothing was done and nothing follows: the owner may try. For callers who see to the order.
+        Return False, with no effect, if the owner is not waiting, the link is down or full, or a
+        `Writable` is owed. The caller is responsible for the order of frames.
         """
         ...
 
@@ -179,25 +179,26 @@ class Transport(Protocol):
         ...
 
     def lend(self) -> int:
-        """Have another thread receive, instead of `poll`: a descriptor, readable when it should.
+        """Hand receiving over from `poll` to another thread. Return a descriptor to wait on.
 
-        It tells of news only once: who is told calls `receive`, or `has_frames`.
+        The descriptor is edge-triggered: after each wake-up, call `receive` or `has_frames`.
         """
         ...
 
     def take_back(self) -> None:
-        """`poll` receives again. Idempotent."""
+        """Undo `lend`, so that `poll` receives again. Idempotent."""
         ...
 
     def receive(self, out: list[Happening], bytes_max: int) -> bool:
-        """Add the frames that are there. False: that was more, or there are others.
+        """Append waiting frames to `out`. Return False if they exceed `bytes_max` or more remain.
 
-        For one thread at a time, while it is lent; after a False nothing more is announced.
+        Call it after `lend`, from one thread at a time. After False, the descriptor may not signal
+        again.
         """
         ...
 
     def has_frames(self) -> bool:
-        """Whether there are any. As `receive`."""
+        """Return whether frames are waiting. The threading rules of `receive` apply."""
         ...
 
     def wake(self) -> None:
@@ -205,11 +206,10 @@ class Transport(Protocol):
         ...
 
     def close(self, linger_s: float = 0.0) -> None:
-        """Let go of everything; queued frames get `linger_s` to leave. Idempotent.
+        """Release all resources; queued frames get `linger_s` to reach the kernel. Idempotent.
 
-        To leave is to reach the kernel. What a slow peer has not read by then is lost if it
-        writes (a heartbeat, say) to the closed connection: TCP resets. Whoever must know asks
-        for an answer before closing.
+        A slow peer loses unread data if it writes, for example a heartbeat, to the closed
+        connection, because TCP resets. For certainty, wait for an answer before closing.
 
         In a child of `os.fork` it does nothing: the sockets are the parent's.
         """
@@ -222,7 +222,7 @@ _IPC_PATH_BYTES_MAX: Final = 107  # sockaddr_un on Linux, less the closing NUL
 
 
 def is_endpoint(text: object) -> bool:
-    """Whether `text` may be dialled: `tcp://host:port` or `ipc://path`. Nothing is resolved."""
+    """Return whether `text` is a valid `tcp://host:port` or `ipc://path`. Nothing is resolved."""
     if not isinstance(text, str) or not text.isprintable():
         return False
     if match := _TCP.fullmatch(text):

@@ -1,8 +1,8 @@
-"""Endpoints as people write them: read what is clearly meant, else say what is wrong.
+"""Lenient parsing of endpoints that users write, with precise errors.
 
     localhost:7400   TCP://localhost:7400/   ::1:7400   ->   tcp://host:port
 
-What can be dialled as it is stays as it is. Nothing is resolved here.
+A valid endpoint is returned unchanged. Nothing is resolved here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LOOPBACK_NAMES: Final = frozenset(
         "ip6-localhost", "ip6-loopback",
     }
 )  # fmt: skip
-"""As the `/etc/hosts` of Debian and of Fedora have them."""
+"""The loopback names in the `/etc/hosts` of Debian and Fedora."""
 
 _SCHEME: Final = re.compile(
     r"([A-Za-z][A-Za-z0-9+.-]*)://+|(tcp|dns|ipc):/*(?=[^/])", re.IGNORECASE
@@ -44,7 +44,7 @@ _FORMS: Final = {"tcp": "tcp://host:port", "dns": "dns://name:port", "ipc": "ipc
 _PORT: Final = re.compile(r"[0-9]{1,9}", re.ASCII)
 _PORTS: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,9})", re.ASCII)
 _PORT_MIN: Final = 1024
-"""Behind an IPv6 address without brackets: a shorter number is rather a part of the address."""
+"""After an IPv6 address without brackets, a lower number is more likely part of the address."""
 
 
 class PortError(ConfigError):
@@ -70,19 +70,19 @@ def read_endpoint(
     """Return the endpoint that `text` means, as `scheme://host:port` or `ipc://path`.
 
     Args:
-        text: what somebody wrote.
-        argument: its name, for the error.
-        schemes: those that are allowed; without one in `text`, it is tcp.
+        text: the user's input.
+        argument: the name of the argument, for the error.
+        schemes: the allowed schemes; `text` without a scheme means tcp.
         listen: `*`, 0 and a range as in 7400-7431 are allowed as port, and `*` as host.
         any_port: `*` is allowed as port.
 
     Raises:
-        ConfigError: it is none; the message names the argument, the rule and the value.
-        PortError: the same, if only the port to `listen` at is wrong.
+        ConfigError: `text` is invalid; the message names the argument, the rule and the value.
+        PortError: only the port to `listen` at is wrong.
     """
     rule = _Rule(text, argument, schemes, listen=listen, any_port=any_port or listen)
     if not isinstance(text, str):
-        rule.broken("it must be a str")
+        rule.fail("it must be a str")
     if "ipc" in schemes and text.startswith("ipc://") and is_endpoint(text):
         return text
     typed = unquote(text)
@@ -90,11 +90,11 @@ def read_endpoint(
     scheme = "tcp" if match is None else str(match[1] or match[2]).lower()
     rest = typed if match is None else typed[match.end() :]
     if scheme not in schemes:
-        rule.broken(f"{scheme}:// is not allowed here")
+        rule.fail(f"{scheme}:// is not allowed here")
     if scheme == "ipc":
         path = typed.partition(":")[2].removeprefix("//")
         if not is_endpoint(f"ipc://{path}"):
-            rule.broken("the path must be 1 to 107 bytes without control characters")
+            rule.fail("the path must be 1 to 107 bytes without control characters")
         return f"ipc://{path}"
     # Full-width colons and digits, as input methods for Chinese and Japanese give them.
     host, port = _split(unicodedata.normalize("NFKC", rest).rstrip("/"), rule)
@@ -102,7 +102,7 @@ def read_endpoint(
 
 
 class _Rule:
-    """What an argument must be, for the error."""
+    """The forms that an argument may take, for error messages."""
 
     def __init__(
         self,
@@ -121,34 +121,34 @@ class _Rule:
         if any_port:
             self._forms.insert(1, "tcp://host:*")
 
-    def broken(self, why: str, *, port: bool = False) -> NoReturn:
+    def fail(self, why: str, *, port: bool = False) -> NoReturn:
         """Raise a `ConfigError`; for a `port` to listen at a `PortError`."""
         forms = f"{', '.join(self._forms[:-1])} or {self._forms[-1]}"
-        words = f"{self._argument} must be {forms}, got {shown(self._text)}: {why}"
-        raise PortError(words, why) if port and self.listen else ConfigError(words)
+        message = f"{self._argument} must be {forms}, got {shown(self._text)}: {why}"
+        raise PortError(message, why) if port and self.listen else ConfigError(message)
 
 
 def _split(rest: str, rule: _Rule) -> tuple[str, str]:
-    """The host, an IPv6 address in brackets, and the port."""
+    """Split `rest` into host and port. An IPv6 host is returned in brackets."""
     if rest.startswith("["):
         address, bracket, port = rest.partition("]")
         host = address + bracket
         if port and not port.startswith(":"):
-            rule.broken("the bracket must be followed by a colon and the port")
+            rule.fail("the bracket must be followed by a colon and the port")
     elif rest.count(":") > 1:
         address, _, port = rest.rpartition(":")
         number = _PORT.fullmatch(port) is not None and int(port) >= _PORT_MIN
         if _ipv6(address) is None or not (number or port == "*" or _PORTS.fullmatch(port)):
-            rule.broken("an IPv6 address needs brackets, as in tcp://[::1]:7400")
+            rule.fail("an IPv6 address needs brackets, as in tcp://[::1]:7400")
         return f"[{address}]", port
     else:
         host, colon, port = rest.partition(":")
         if _PORT.fullmatch(rest) and not colon:
             host, port = "", rest
     if not host:
-        rule.broken("the host is missing; use 127.0.0.1 for this host")
+        rule.fail("the host is missing; use 127.0.0.1 for this host")
     if port in ("", ":"):
-        rule.broken(f"the port is missing, as in {host}:7400", port=True)
+        rule.fail(f"the port is missing, as in {host}:7400", port=True)
     return host, port.removeprefix(":")
 
 
@@ -156,7 +156,7 @@ def _host(host: str, rule: _Rule) -> str:
     if host.lower() == "localhost.":  # the dot of the root, which few hosts files have
         return host[:-1]
     if (host != "*" or not rule.listen) and not is_endpoint(f"tcp://{host}:1"):
-        rule.broken(f"{shown(host)} is not a valid host name or address")
+        rule.fail(f"{shown(host)} is not a valid host name or address")
     return host
 
 
@@ -166,23 +166,23 @@ def _port(port: str, rule: _Rule) -> str:
     if rule.listen and (ports := _PORTS.fullmatch(port)) is not None:
         low, high = int(ports[1]), int(ports[2])
         if not 1 <= low <= high <= 65535:
-            rule.broken("a range of ports must rise within 1 to 65535, as 7400-7431", port=True)
+            rule.fail("a range of ports must rise within 1 to 65535, as 7400-7431", port=True)
         return f"{low}-{high}"
     if not _PORT.fullmatch(port):
-        rule.broken(f"the port must be a number, not {shown(port)}", port=True)
+        rule.fail(f"the port must be a number, not {shown(port)}", port=True)
     if not (0 if rule.listen else 1) <= int(port) <= 65535:
-        rule.broken(f"the port must be 1 to 65535, not {int(port)}", port=True)
+        rule.fail(f"the port must be 1 to 65535, not {int(port)}", port=True)
     return str(int(port))
 
 
 def each_port(endpoint: str) -> Iterator[str]:
     """Yield an endpoint for each port of a range, the lowest first; without one, `endpoint`."""
-    place, _, port = endpoint.rpartition(":")
+    prefix, _, port = endpoint.rpartition(":")
     if not endpoint.startswith("tcp://") or (ports := _PORTS.fullmatch(port)) is None:
         yield endpoint
         return
     for number in range(int(ports[1]), int(ports[2]) + 1):
-        yield f"{place}:{number}"
+        yield f"{prefix}:{number}"
 
 
 def with_port_of(endpoint: str, bound: str) -> str:
@@ -193,7 +193,7 @@ def with_port_of(endpoint: str, bound: str) -> str:
 
 
 def is_for_this_host(endpoint: str) -> bool:
-    """Whether only processes of this host can dial it: a path, or a loopback address or name."""
+    """Return whether `endpoint` is local only: a path, or a loopback address or name."""
     scheme, host = _parts(endpoint)
     address = _address(host)
     return scheme == "ipc" or (
@@ -202,12 +202,12 @@ def is_for_this_host(endpoint: str) -> bool:
 
 
 def only_this_host(bind: str, bound: str, advertise: str | None = None) -> str:
-    """Why other hosts cannot dial a node that shall listen for them, in words, or nothing.
+    """Explain why other hosts cannot dial a node that is meant to accept them, or return ''.
 
     Args:
-        bind: where it was told to listen.
-        bound: the same, in numbers.
-        advertise: what others are told to dial, where it differs.
+        bind: the configured endpoint.
+        bound: the numeric address that was bound.
+        advertise: the endpoint announced to peers, if it differs.
     """
     if is_for_this_host(bind):
         return ""
@@ -227,23 +227,23 @@ def only_this_host(bind: str, bound: str, advertise: str | None = None) -> str:
 
 
 def is_everywhere(endpoint: str) -> bool:
-    """Whether it stands for all addresses of a host, which can be listened on and not dialled."""
+    """Return whether `endpoint` is a wildcard address, which can be bound but not dialled."""
     scheme, host = _parts(endpoint)
     address = _address(host)
     return scheme == "tcp" and (host == "*" or (address is not None and address.is_unspecified))
 
 
 def _parts(endpoint: str) -> tuple[str, str]:
-    """The scheme and the host, an IPv6 address in brackets."""
+    """Return the scheme and the host. An IPv6 host keeps its brackets."""
     scheme, _, rest = endpoint.partition("://")
     address, bracket, _ = rest.partition("]")
     return scheme, address + bracket if bracket else rest.partition(":")[0]
 
 
 def _address(host: str) -> IPv4Address | IPv6Address | None:
-    """The number that `host` is, written in any way that the system takes (0, 127.1)."""
-    if (long := _ipv6(host.strip("[]"))) is not None:
-        return long.ipv4_mapped or long
+    """Parse `host` as an IP address in any form that the system accepts (0, 127.1)."""
+    if (ipv6 := _ipv6(host.strip("[]"))) is not None:
+        return ipv6.ipv4_mapped or ipv6
     try:
         return IPv4Address(socket.inet_aton(host.strip("[]")))
     except (OSError, UnicodeError):

@@ -1,6 +1,6 @@
-"""What a child of `fork` inherits of its parent's nodes: their connections, which it closes.
+"""Closes the nodes' sockets that a child of `fork` inherits.
 
-Else the port of a closed node stays taken while the child lives, and the peers of a parent that was
+Otherwise a closed node's port stays taken while the child runs, and the peers of a parent that was
 killed see no connection break.
 
 ZeroMQ names the descriptor of its listener and no other. But the epoll instance that watches the
@@ -28,13 +28,13 @@ _listeners: dict[int, int] = {}  # descriptors on which nodes listen, or listene
 
 
 def listens(fd: int) -> None:
-    """A node listens with this descriptor of ZeroMQ's."""
+    """Register a listening descriptor of ZeroMQ, to be closed in forked children."""
     if (inode := _inode(fd)) is not None:
         _listeners[fd] = inode
 
 
 def _inode(fd: int) -> int | None:
-    """What tells a socket from all others, also when its number is used again."""
+    """Return the inode of a socket, which identifies it even when descriptors are reused."""
     try:
         status = os.fstat(fd)
     except OSError:
@@ -43,9 +43,9 @@ def _inode(fd: int) -> int | None:
 
 
 def _epolls() -> Iterator[dict[int, int]]:
-    """What each epoll instance of this process watches: descriptors and their inodes."""
+    """Yield the descriptors and inodes that each epoll instance of this process watches."""
     for file in _FILES.iterdir():
-        with contextlib.suppress(OSError):  # the one that lists them, for instance
+        with contextlib.suppress(OSError):  # closed meanwhile, like that of `iterdir`
             if str(file.readlink()).endswith("[eventpoll]"):
                 info = Path(f"/proc/self/fdinfo/{file.name}").read_text("ascii")
                 yield {int(fd): int(inode, 16) for fd, inode in _WATCHED.findall(info)}
@@ -57,7 +57,7 @@ def _close_in_child() -> None:
     _listeners.clear()
     if not listeners:
         return
-    inherited = [listeners]  # by themselves, too: ZeroMQ watches a new one a little later
+    inherited = [listeners]  # ZeroMQ adds a new listener to its epoll only a little later
     with contextlib.suppress(OSError):  # there is no /proc
         inherited += [fds for fds in _epolls() if not listeners.items().isdisjoint(fds.items())]
     for fds in inherited:

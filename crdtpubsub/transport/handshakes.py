@@ -1,8 +1,8 @@
-"""Dials whose handshake failed: with which key next, and when; and what to call it.
+"""Failed handshakes: which key to try next, when to redial, and how to explain the failure.
 
-ZeroMQ redials by itself when a connection is refused or breaks, slower and slower. A handshake
-that fails is another matter: it redials ten times a second, for ever with the same key, or, after
-an ERROR and after a mechanism that differs, never again. So those are ours.
+ZeroMQ redials a refused or broken connection with back-off. After a failed handshake it either
+redials ten times a second with the same key or, after an ERROR or a mechanism mismatch, never
+again. The transport therefore schedules these redials itself.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ import zmq
 __all__ = ["FAILED", "NONSENSE", "SILENT", "Retries", "why_inbound", "why_outbound"]
 
 SILENT: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
-"""The far end hung up, or said nothing until the time was over."""
+"""The other side closed the connection, or the handshake timed out."""
 FAILED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL) | int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 
 NONSENSE: Final = 0
-"""No event of ZeroMQ: what came was not its protocol, of which it says nothing."""
+"""A pseudo-event: the other side does not speak ZMTP, for which ZeroMQ has no event."""
 
 RETRY_MIN_S: Final = 0.1
 RETRY_MAX_S: Final = 5.0
-"""Between two rounds through all keys; it doubles from the one to the other."""
+"""Bounds of the exponential back-off between rounds through all keys."""
 
 SILENT_ROUNDS: Final = 2
-"""Who hangs up once may be dying. Only then it is said that the secret differs."""
+"""Silent rounds before a wrong secret is reported: a peer that hangs up once may be exiting."""
 
 REMEMBERED_MAX: Final = 4096
-"""Endpoints of which it is remembered that another key than the first is theirs."""
+"""The most endpoints for which a working key other than the first is remembered."""
 
 _MECHANISM_DIFFERS: Final = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 
@@ -43,28 +43,28 @@ class Retries:
         self._keys = max(keys, 1)
         self._other: dict[str, int] = {}  # the key that worked last, where it is not the first
         self._failing: dict[str, _Failing] = {}
-        self._due: list[tuple[float, str]] = []  # a heap; some of it is out of date
+        self._due: list[tuple[float, str]] = []  # a heap; may hold stale entries
 
     def key(self, endpoint: str) -> int:
-        """The number of the key to dial `endpoint` with now."""
+        """Return the index of the key for the next dial of `endpoint`."""
         failing = self._failing.get(endpoint)
         first = self._other.get(endpoint, 0)
         return first if failing is None else (first + failing.tries) % self._keys
 
     def failed(self, endpoint: str, now_s: float) -> int:
-        """Plan the next dial. Return how many rounds through all keys have failed, or 0 in one."""
+        """Schedule the next dial. Return the failed rounds through all keys, or 0 mid-round."""
         failing = self._failing.setdefault(endpoint, _Failing())
         failing.tries += 1
         rounds, within = divmod(failing.tries, self._keys)
         failing.due_s = now_s
         if not within:
             wait_s = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(rounds - 1, 16))
-            failing.due_s += wait_s * random.uniform(0.8, 1.2)  # all saw the same cut
+            failing.due_s += wait_s * random.uniform(0.8, 1.2)  # jitter: links fail together
         heapq.heappush(self._due, (failing.due_s, endpoint))
         return 0 if within else rounds
 
     def worked(self, endpoint: str) -> None:
-        """The key last dialled with is the right one: begin with it the next time."""
+        """Remember the key that succeeded, to try it first next time."""
         key = self.key(endpoint)
         self._failing.pop(endpoint, None)
         self._other.pop(endpoint, None)
@@ -74,7 +74,7 @@ class Retries:
             self._other[endpoint] = key
 
     def forget(self, endpoint: str) -> None:
-        """Nobody wants `endpoint` dialled any more. Its key stays known."""
+        """Stop redialling `endpoint`, but remember its key."""
         self._failing.pop(endpoint, None)
 
     def __bool__(self) -> bool:
@@ -82,7 +82,7 @@ class Retries:
         return bool(self._due)
 
     def due(self, now_s: float) -> list[str]:
-        """The endpoints to dial now, each said once."""
+        """Return the endpoints that are due, once per scheduled dial."""
         found = []
         while self._due and self._due[0][0] <= now_s:
             due_s, endpoint = heapq.heappop(self._due)
@@ -93,7 +93,7 @@ class Retries:
         return found
 
     def timeout_s(self, limit_s: float | None, now_s: float) -> float | None:
-        """The shorter of `limit_s` and the time to the next dial."""
+        """Return the shorter of `limit_s` and the time to the next dial."""
         if not self._due:
             return limit_s
         left_s = max(0.0, self._due[0][0] - now_s)
@@ -109,15 +109,15 @@ class _Failing:
 
 
 def why_outbound(event: int, value: int, rounds: int, *, secret: bool) -> str | None:
-    """What a failed dial of ours means, for people; None: nothing yet."""
+    """Explain a failed outgoing handshake, or return None if it is too early to tell."""
     if not rounds or (event == SILENT and (value == errno.EAGAIN or rounds < SILENT_ROUNDS)):
-        return None  # EAGAIN: it did not hang up, the time was over. It may be stopped, or busy
+        return None  # EAGAIN is a timeout: the peer may be stopped or busy
     if event == NONSENSE:
         return "the program that listens there is not a node"
     if not secret:
         return "the other side uses a secret or is not a node, and this node has no secret"
     if event == SILENT:
-        # Also when the mechanisms differ: who reads the other's greeting first closes.
+        # Also on a mechanism mismatch: the side that reads the greeting first closes.
         return (
             "it closes the connection: the secret differs or the other side uses none, or it is "
             "not a node"
@@ -128,7 +128,7 @@ def why_outbound(event: int, value: int, rounds: int, *, secret: bool) -> str | 
 
 
 def why_inbound(value: int, *, secret: bool) -> str:
-    """What a stranger's failed handshake means, for people."""
+    """Explain a failed incoming handshake."""
     if not secret:
         return (
             "rejected an incoming connection: the other side uses a secret or is not a node, and "

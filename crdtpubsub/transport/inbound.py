@@ -1,4 +1,4 @@
-"""The bound socket: whatever anybody sends to this node, for whichever thread receives."""
+"""The bound socket, on which this node receives all frames."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Inbound"]
 
 
 class Inbound:
-    """Watched by the selector of its owner, unless it is lent to another thread."""
+    """The inbound socket. The owner's selector watches it unless it is lent to another thread."""
 
     def __init__(
         self,
@@ -36,11 +36,11 @@ class Inbound:
 
     @property
     def due(self) -> bool:
-        """Whether the owner shall look, though nothing was announced. Not while it is lent."""
+        """Whether the owner must read without waiting for the descriptor. False while lent."""
         return self._more and not self._lent
 
     def look(self) -> None:
-        """Something may have taken the announcement of a frame: the owner looks next time."""
+        """Force a read in the next poll: a socket call may have consumed the readiness signal."""
         self._more = True
 
     def lend(self) -> int:
@@ -64,9 +64,9 @@ class Inbound:
         return self.take(out) <= bytes_max and not self._more
 
     def take(self, out: list[Happening], /) -> int:
-        """Take frames until there are none, or the portion is full; how many bytes.
+        """Append waiting frames to `out`, up to the drain limits, and return their total size.
 
-        Parts of a stranger's multipart message are frames like any other: rubbish, to be refused.
+        Each part of a multipart message counts as a frame, and is left to the decoder to reject.
         """
         recv = self.socket.recv
         frames, size = 0, 0
@@ -77,7 +77,7 @@ class Inbound:
                 frames += 1
                 size += len(data)
                 out.append(FrameIn(data))
-                if frames == 1 and not self.has_frames():  # who comes alone is waited for
+                if frames == 1 and not self.has_frames():  # lower latency for a single frame
                     self._more = False
                     break
         except zmq.Again:
@@ -87,7 +87,7 @@ class Inbound:
         return size
 
     def close(self) -> None:
-        """Frames that nobody has taken are lost."""
+        """Close the socket, discarding unread frames."""
         if not self._lent:
             self._selector.unregister(self._fd)
         self.socket.close(linger=0)

@@ -1,4 +1,4 @@
-"""Who listens at an ipc path: ZeroMQ lets a second bind steal it without an error."""
+"""Exclusive ownership of an ipc path, which ZeroMQ would let a second bind steal silently."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ __all__ = ["PathLock", "check_path", "path_of"]
 
 
 def path_of(endpoint: str) -> str | None:
-    """The file an ipc endpoint lives at; abstract names (`ipc://@name`) have none."""
+    """Return the file path of an ipc endpoint. Abstract names (`ipc://@name`) have none."""
     path = endpoint.removeprefix("ipc://")
     return None if path == endpoint or path[:1] in ("@", "*", "") else path
 
 
 def check_path(endpoint: str, path: str) -> None:
-    """See that nothing of others is at `path`: ZeroMQ deletes whatever it finds where it binds.
+    """Check that `path` is not another program's: ZeroMQ deletes any file where it binds.
 
     Raises:
         BindError: a file that is no socket, or a socket on which another program listens.
     """
     try:
         mode = Path(path).stat().st_mode
-    except OSError:  # nothing is there; if it is anything else, who binds is told
+    except OSError:  # the path is free, or the bind will report the error
         return
     if not stat.S_ISSOCK(mode):
         raise BindError(endpoint=endpoint, reason="the path is a file, and not a socket")
-    if Path(path + ".lock").exists():  # one of ours, and the lock knows whether it lives
+    if Path(path + ".lock").exists():  # a node's socket: `PathLock` finds out if it is in use
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -54,7 +54,7 @@ class PathLock:
         self._path = Path(path + ".lock")
         while True:
             try:
-                flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW  # /tmp is everybody's
+                flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW  # /tmp is shared
                 self._fd = os.open(self._path, flags, 0o600)
             except OSError as error:
                 reason = error.strerror or str(error)
@@ -67,30 +67,30 @@ class PathLock:
                     endpoint=endpoint,
                     reason=f"another node listens there, and has locked {self._path}",
                 ) from error
-            if self._is_mine():
-                if not os.fstat(self._fd).st_size:  # else it may be somebody's, and hold something
-                    # By this `discovery/local.py` tells it from a new one.
+            if self._is_current():
+                if not os.fstat(self._fd).st_size:  # never overwrite existing content
+                    # `discovery/local.py` treats an empty file as not locked yet.
                     with contextlib.suppress(OSError):  # a full disk, say
                         os.write(self._fd, b"held\n")
                 _held.add(self)
                 return
-            os.close(self._fd)  # its holder let go and removed it between our two steps
+            os.close(self._fd)  # the previous holder removed the file between open and flock
 
     def restore(self, bind: Callable[[], object]) -> PathLock | None:
-        """The lock to hold from now on, if files were deleted and are there again; else None.
+        """Recreate deleted files. Return the lock to hold now, or None if nothing was missing.
 
-        `bind` puts the socket at the path. The old listener stays, nameless: to unbind it would
-        break the links that it accepted.
+        `bind` creates the socket file. The old listener stays open without a path, because
+        unbinding it would break the connections that it accepted.
 
         Raises:
-            BindError: they cannot be made. This lock holds what it held.
+            BindError: the files cannot be created. This lock is unchanged.
         """
-        mine = self._is_mine()
-        if mine and self._socket_path.exists():
+        current = self._is_current()
+        if current and self._socket_path.exists():
             with contextlib.suppress(OSError):
-                os.utime(self._fd)  # in use: who cleans up /tmp goes by the age
+                os.utime(self._fd)  # cleaners of /tmp delete by age
             return None
-        lock = self if mine else PathLock(self.endpoint, str(self._socket_path))
+        lock = self if current else PathLock(self.endpoint, str(self._socket_path))
         try:
             if not self._socket_path.exists():
                 bind()
@@ -102,21 +102,21 @@ class PathLock:
             self.let_go()
         return lock
 
-    def _is_mine(self) -> bool:
-        """Whether the file of that name is the one that is held."""
+    def _is_current(self) -> bool:
+        """Return whether the path still names the locked file."""
         try:
             return os.path.samestat(os.fstat(self._fd), self._path.stat())
         except OSError:
             return False
 
     def let_go(self) -> None:
-        """Close it without removing anything."""
+        """Close the lock's descriptor without removing any file."""
         _held.discard(self)
         os.close(self._fd)
 
     def release(self, *, bound: bool) -> None:
-        """Remove what is ours while the lock is held, so that nobody locks a nameless file."""
-        if self._is_mine():  # else it was deleted, and may be another node's by now
+        """Remove the files and then unlock, so that no process locks a file about to vanish."""
+        if self._is_current():  # else it was deleted, and may be another node's by now
             for path in (self._socket_path, self._path) if bound else (self._path,):
                 with contextlib.suppress(OSError):
                     path.unlink()
@@ -126,9 +126,9 @@ class PathLock:
 _held: weakref.WeakSet[PathLock] = weakref.WeakSet()
 
 
-def _let_go_in_child() -> None:
-    while _held:  # or it would be held when the parent is gone
-        _held.pop().let_go()  # once: the number may be another file's later
+def _close_in_child() -> None:
+    while _held:  # otherwise the child keeps the locks after the parent exits
+        _held.pop().let_go()  # only once: the descriptor may be reused later
 
 
-os.register_at_fork(after_in_child=_let_go_in_child)
+os.register_at_fork(after_in_child=_close_in_child)

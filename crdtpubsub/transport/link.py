@@ -1,4 +1,4 @@
-"""The sockets of one link: what dials an endpoint, and what tells how that goes."""
+"""The sockets of one link: the outbound socket and its monitor."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ __all__ = ["DISCONNECTED", "HANDSHAKE_SUCCEEDED", "REFUSED", "Link", "news", "wa
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 REFUSED: Final = int(zmq.EVENT_CONNECT_RETRIED)
-"""ZeroMQ will dial again: nobody listens, or, after another event, the connection is gone."""
+"""ZeroMQ will redial: the connection was refused or, if another event came first, lost."""
 
 EAGER_S: Final = 0.15
-"""So long after a link was made it is dialled again soon, see `Eager`: who starts later than that
-was not started at the same time."""
+"""For this long a new link is redialled quickly (see `Eager`), for nodes that start together."""
 
 _EVENT: Final = struct.Struct("=HI")
 
@@ -53,22 +52,22 @@ class Link:
     socket: zmq.Socket[bytes]
     monitor: zmq.Socket[bytes]
 
-    at: str  # where it is dialled: `endpoint`, or the same in numbers
+    at: str  # the address to dial: `endpoint` or its resolved form
     address: Address | None
 
     def __init__(self, endpoint: str, at: str) -> None:
         self.endpoint = endpoint
         self.go_to(at)
         self.eager_until_s = monotonic() + EAGER_S
-        self.dialled = False  # socket and monitor are there
+        self.dialled = False  # `socket` and `monitor` are open
         self.connected = False
-        self.checked = False  # it was asked whether anybody listens there
-        self.announced = False  # it was said why the handshake failed; the end of it follows
+        self.checked = False  # a refusal check was started
+        self.announced = False  # ZeroMQ reported a failed handshake; DISCONNECTED follows
         self.refused_a_frame = False  # a `Writable` is owed
-        self.watched = False  # the selector looks for room
+        self.watched = False  # the selector waits for the socket to become writable
 
     def go_to(self, at: str) -> None:
-        """From the next dial on it leads there."""
+        """Set the address for future dials."""
         self.at = at
         self.address = address_of(at)
 
@@ -94,20 +93,20 @@ class Link:
         self.announced = self.checked = False
 
     def dial_again(self) -> None:
-        """Now, and not when ZeroMQ would: there is no connection yet."""
-        with contextlib.suppress(zmq.ZMQError):  # it has given up by itself
+        """Redial an unconnected link now, without waiting for ZeroMQ's timer."""
+        with contextlib.suppress(zmq.ZMQError):  # ZeroMQ has already given up
             self.socket.disconnect(self.at)
         self.socket.connect(self.at)
 
     def hang_up(self, *, linger_ms: int) -> None:
-        """Monitor, then socket: the other order ends in a monitor of nothing."""
+        """Close the monitor and then the socket, so that the monitor never outlives it."""
         self.dialled = self.connected = False
         self.socket.monitor(None, 0)
         self.monitor.close(linger=0)
         self.socket.close(linger=linger_ms)
 
     def has_room(self) -> bool:
-        """Whether a send would be taken. Reading EVENTS empties the socket's mailbox."""
+        """Return whether the socket is writable. Reading EVENTS empties the socket's mailbox."""
         return bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT)
 
     def send(self, frame: bytes) -> bool:
@@ -115,7 +114,7 @@ class Link:
         try:
             self.socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            # send() looks for news of room only once in a while; reading EVENTS always does.
+            # send() processes the socket's mailbox only now and then; reading EVENTS always does.
             try:
                 if not self.has_room():
                     return False
@@ -128,7 +127,7 @@ class Link:
 def watch_over(
     context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], events: int
 ) -> zmq.Socket[bytes]:
-    """A monitor of `socket`: see `news`."""
+    """Create a monitor for `events` of `socket`. Read it with `news`."""
     endpoint = f"inproc://monitor-{next(_serial)}"
     socket.monitor(endpoint, events)
     monitor = context.socket(zmq.PAIR)
@@ -140,7 +139,7 @@ def watch_over(
 
 
 def news(monitor: zmq.Socket[bytes]) -> Iterator[tuple[int, int]]:
-    """What a monitor has to tell, as (event, value), until it says EAGAIN."""
+    """Yield a monitor's pending (event, value) pairs until EAGAIN."""
     while True:
         try:
             description, *_endpoint = monitor.recv_multipart(zmq.NOBLOCK)

@@ -1,12 +1,12 @@
-"""What a node listens on, closed to newcomers while the process has hardly a file left.
+"""Listeners that can pause while the process is short of file descriptors.
 
-ZeroMQ goes on accepting whatever happens. Without a file for the connection its I/O thread tries
-again at once, with a whole core, as long as somebody waits (tcp), or ends the process (ipc, libzmq
-4.3.5). So newcomers are kept from the socket. They dial again by themselves, and are told nothing
-that they would take for the end of this node. Connections that are there are not touched.
+ZeroMQ never stops accepting. Without a free descriptor, its I/O thread spins on a whole core while
+a connection waits (tcp), or aborts the process (ipc, libzmq 4.3.5). A paused listener keeps new
+connections from the socket. Peers redial, and see no error that suggests that this node has died.
+Existing connections are not affected.
 
-What remains: an application that uses up its last files between two looks of `transport/accept.py`,
-while somebody dials the ipc endpoint in that very moment.
+One race remains: the application uses its last descriptors between two polls of
+`transport/accept.py`, just as a peer dials the ipc endpoint.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from crdtpubsub.native import socket
 __all__ = ["KEPT_SUFFIX", "Listener", "Port", "SocketFile"]
 
 KEPT_SUFFIX: Final = ".kept"
-"""Of the name that a paused socket has. `discovery/local.py` removes what a killed process left."""
+"""Suffix of a paused socket's file. `discovery/local.py` removes those of killed processes."""
 
 _IP_MINTTL: Final = 21  # of <linux/in.h> and <linux/in6.h>; Python does not name them
 _IPV6_MINHOPCOUNT: Final = 73
@@ -32,24 +32,24 @@ class Listener(Protocol):
     """One endpoint that is bound."""
 
     def pause(self) -> None:
-        """Keep newcomers out. They find nobody who answers."""
+        """Block new connections without refusing them."""
 
     def resume(self) -> None:
-        """Let them in again."""
+        """Accept new connections again."""
 
     def close(self) -> None:
-        """Leave nothing behind. The socket is closed by ZeroMQ."""
+        """Remove temporary files. ZeroMQ closes the socket."""
 
 
 class Port:
-    """A tcp port. While it is paused the kernel drops what comes for it, but for connections.
+    """A TCP port. While it is paused, the kernel drops the packets of new connections.
 
-    It does so by the time to live: hosts send with 64 or 128, and 255 is asked for (RFC 5082).
-    Where the system cannot do that, nothing happens.
+    Pausing demands a TTL of 255 (RFC 5082), and hosts send with 64 or 128. On systems without that
+    option, pausing has no effect.
     """
 
     def __init__(self, fd: int) -> None:
-        """Args: fd: the socket that listens. It stays ZeroMQ's."""
+        """Wrap the listening descriptor `fd`, which ZeroMQ still owns."""
         self._fd = fd
 
     def pause(self) -> None:
@@ -75,10 +75,10 @@ class Port:
 
 
 class SocketFile:
-    """The path of an ipc endpoint. While it is paused, a link to itself stands in its place.
+    """The path of an ipc endpoint. While paused, the path is a symbolic link to itself.
 
-    Who dials that gets ELOOP, and tries again later. ENOENT and ECONNREFUSED would say that this
-    node is gone.
+    A peer that dials gets ELOOP and retries. ENOENT or ECONNREFUSED would mean that this node is
+    gone.
     """
 
     def __init__(self, path: str) -> None:
@@ -87,7 +87,7 @@ class SocketFile:
         self._loop = Path(f"{path}.{os.getpid()}")
 
     def pause(self) -> None:
-        """See `Listener`. At no moment there is nothing at the path."""
+        """See `Listener`. The path is replaced atomically."""
         with contextlib.suppress(OSError):
             self._kept.unlink(missing_ok=True)  # of a process that was killed
             os.link(self._path, self._kept)
@@ -96,7 +96,7 @@ class SocketFile:
 
     def resume(self) -> None:
         """See `Listener`."""
-        with contextlib.suppress(OSError):  # somebody deleted it: the node makes it anew
+        with contextlib.suppress(OSError):  # the file was deleted: the node will recreate it
             self._kept.rename(self._path)
 
     def close(self) -> None:

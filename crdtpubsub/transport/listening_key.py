@@ -1,7 +1,7 @@
-"""Which of two readings of a secret the running nodes use: dial them with both and see.
+"""Chooses between two readings of a secret by dialling the running nodes with both.
 
-A node listens with one key. Others can dial it only if they hold the same reading of the secret,
-so a node whose text has two (see `SecretReadings`) asks before it listens.
+A node listens with one key, and peers need the same reading of the secret to dial it. A node whose
+secret is ambiguous (see `SecretReadings`) therefore probes before it listens.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from crdtpubsub.transport.secret import CurveSecurity
 __all__ = ["choose_listening_key"]
 
 WAIT_S: Final = 1.0
-"""For the first node that answers. Where there is none, the earlier reading stays."""
+"""How long to wait for any node to answer. Without an answer, the earlier reading is used."""
 
 GRACE_S: Final = 0.2
-"""After the first answer to the reading that is meant: one to the earlier reading outweighs it."""
+"""After a node accepts the intended reading, how long to wait for one with the earlier reading."""
 
 LOOK_EVERY_S: Final = 0.01
 
@@ -36,15 +36,15 @@ def choose_listening_key(
     endpoints: Callable[[], Iterable[str]],
     closing: Callable[[], bool],
 ) -> None:
-    """Have `security` listen as the nodes at `endpoints` do; up to a second.
+    """Make `security` listen with the key that the nodes at `endpoints` use. Takes up to 1 s.
 
-    Does nothing for a secret with one reading. A node that runs with the earlier one decides:
-    it may be of an earlier version, which knows no other.
+    Do nothing for a secret with one reading. The earlier reading wins if any node uses it, because
+    that node may run an earlier version that knows no other.
 
     Args:
         security: the keys of this node, which does not listen yet.
-        endpoints: those known by now, in numbers; asked again and again.
-        closing: whether nobody needs the answer any more.
+        endpoints: returns the resolved endpoints known so far; called repeatedly.
+        closing: returns True to stop waiting.
 
     Raises:
         ConfigError: too few files may still be opened, or threads started.
@@ -62,10 +62,10 @@ def choose_listening_key(
                 if endpoint not in dialled and len(dialled) < ENDPOINTS_MAX:
                     dialled.add(endpoint)
                     links += _dial(context, security, endpoint)
-            taken = {key for key, link in links if _is_taken(link)}
-            if 0 in taken:
+            accepted = {key for key, link in links if _handshake_succeeded(link)}
+            if 0 in accepted:
                 return
-            if taken and not answered:
+            if accepted and not answered:
                 answered, until_s = True, min(until_s, monotonic() + GRACE_S)
             sleep(LOOK_EVERY_S)
         if answered:
@@ -82,11 +82,11 @@ def _dial(
     """Dial with the first key of either reading."""
     for key in (0, security.meant):
         link = Link(endpoint, endpoint)
-        with contextlib.suppress(zmq.ZMQError):  # it cannot be dialled: the node will say so
+        with contextlib.suppress(zmq.ZMQError):  # the node reports a bad endpoint later
             link.dial(context, security, key)
             yield key, link
 
 
-def _is_taken(link: Link) -> bool:
-    """Whether the far end took the key since the last look."""
+def _handshake_succeeded(link: Link) -> bool:
+    """Return whether a handshake has succeeded since the last call."""
     return HANDSHAKE_SUCCEEDED in [event for event, _value in news(link.monitor)]

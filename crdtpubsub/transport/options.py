@@ -1,4 +1,4 @@
-"""ZeroMQ options and limits. Each was measured; the comment says against what it stands."""
+"""ZeroMQ options and limits. Each was measured; its comment says what it protects against."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from crdtpubsub.transport.base import FRAME_BYTES_MAX
 
 SEND_FRAMES_MAX: Final = 128
 RECEIVE_FRAMES_MAX: Final = 256
-"""Per link. ZeroMQ counts frames, not bytes, at both ends: the bytes a link can hold are this
-times the frame size, so whoever sends long frames keeps an outbox bounded in bytes."""
+"""Per link. ZeroMQ counts frames, not bytes, at both ends, so a link can hold this many times the
+frame size. The outbox provides the limit in bytes."""
 
 DRAIN_FRAMES_MAX: Final = 256
 DRAIN_BYTES_MAX: Final = 1024 * 1024
 """What one `poll` takes from the inbound socket before the caller gets to its other work."""
 
 ANSWER_BYTES_MAX: Final = 4096
-"""Nobody answers through an outbound socket; it only has to take handshakes and heartbeats."""
+"""An outbound socket receives only handshakes and heartbeats."""
 
 FDS_PER_LINK: Final = 6
 """Mailbox, TCP, both ends of the monitor; the peer's link to us; a refusal check."""
 FDS_SPARED: Final = 128
 FDS_WANTED: Final = 65_536
-"""The soft limit is raised so far, enough for 10,000 links. The hard one may be 2**30, and children
-inherit it: a program that closes all files there could be would do so for minutes."""
+"""The target for the soft limit, enough for 10,000 links. The hard limit may be 2**30, and a child
+that inherited that and closed every possible descriptor would take minutes."""
 FDS_TO_START: Final = 32
-"""Half of them are opened at once, the others by the first links."""
+"""Descriptors needed to start: half are opened at once, the others by the first links."""
 THREADS_TO_START: Final = 2
-"""Those of ZeroMQ."""
+"""The threads of a ZeroMQ context."""
 FDS_STRANGERS: Final = 64
-"""Connections beyond those of as many peers as we may dial, before the newest are shut."""
+"""Incoming connections allowed beyond one per possible link, before the newest are shut down."""
 RESTORES_MAX: Final = 64
-"""An ipc path that somebody deletes is bound again so often: each time leaves a listener behind."""
+"""The most rebinds of a deleted ipc path. Each leaves a listener open."""
 SOCKETS_MAX: Final = 65535  # ZeroMQ's ceiling; the default is 1023
 
 _OPTIONS: Final = (
@@ -55,7 +55,7 @@ _OPTIONS: Final = (
 
 INBOUND_OPTIONS: Final = (
     *_OPTIONS,
-    (zmq.BACKLOG, 1024),  # everybody reconnects at once after an outage
+    (zmq.BACKLOG, 1024),  # all peers reconnect at once after an outage
     (zmq.RCVHWM, RECEIVE_FRAMES_MAX),
     (zmq.SNDHWM, 1),
     (zmq.MAXMSGSIZE, FRAME_BYTES_MAX),
@@ -63,9 +63,9 @@ INBOUND_OPTIONS: Final = (
 
 OUTBOUND_OPTIONS: Final = (
     *_OPTIONS,
-    (zmq.HEARTBEAT_IVL, 4000),  # ms; a path that is dead without a word is dropped within 7 s
+    (zmq.HEARTBEAT_IVL, 4000),  # ms; a silently dead path is dropped within 7 s
     (zmq.HEARTBEAT_TIMEOUT, 3000),
-    (zmq.HEARTBEAT_TTL, 12_000),  # the far end sends none, and drops a path that brings it none
+    (zmq.HEARTBEAT_TTL, 12_000),  # ms; the inbound side sends no heartbeats and relies on this
     (zmq.IMMEDIATE, 1),  # without a connection a send fails visibly and queues nothing
     (zmq.CONNECT_TIMEOUT, 2000),  # ms; black holes
     (zmq.RECONNECT_IVL, 100),  # ms
@@ -77,21 +77,21 @@ OUTBOUND_OPTIONS: Final = (
 
 
 def needs_ipv6(endpoint: str) -> int:
-    """1, dual stack, for all but IPv4 numbers: ZeroMQ would tell us those as ::ffff:1.2.3.4."""
+    """Return 1 (dual stack), except for IPv4 addresses: ZeroMQ would report ::ffff:1.2.3.4."""
     return 0 if re.match(r"tcp://[0-9.]+:", endpoint) else 1
 
 
 def is_interface(endpoint: str) -> bool:
-    """Whether `endpoint` names a network interface of this host, as in `tcp://eth0:7400`.
+    """Return whether `endpoint` names a network interface, as in `tcp://eth0:7400`.
 
-    With IPv6 ZeroMQ takes its IPv6 address, which is good on one link only (fe80::), or not there.
+    With IPv6 on, ZeroMQ would bind the interface's IPv6 address, often link-local or missing.
     """
     host = endpoint.removeprefix("tcp://").rpartition(":")[0]
     return host in (name for _number, name in socket.if_nameindex())
 
 
 def raise_fd_limit() -> int:
-    """Raise the soft limit of open files, if it may be; return what holds now."""
+    """Raise the soft limit of open files if permitted, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = FDS_WANTED if hard == resource.RLIM_INFINITY else min(hard, FDS_WANTED)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -102,7 +102,7 @@ def raise_fd_limit() -> int:
 
 
 def free_files(at_most: int) -> list[int]:
-    """The numbers of the next files that this process may open. None of them stays open."""
+    """Return up to `at_most` free descriptor numbers, found by opening and closing them."""
     opened: list[int] = []
     try:
         opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
@@ -117,7 +117,7 @@ def free_files(at_most: int) -> list[int]:
 
 
 def check_room_to_start(threads: int = THREADS_TO_START) -> None:
-    """See that a context can be made: without a file or a thread for it ZeroMQ ends the process.
+    """Check for enough descriptors and threads: without them ZeroMQ aborts the process.
 
     Raises:
         ConfigError: too few may still be opened or started.
@@ -135,10 +135,10 @@ def check_room_to_start(threads: int = THREADS_TO_START) -> None:
 
 
 def _can_start(threads: int) -> bool:
-    """Whether so many can run at a time. When this returns none of them counts any more."""
+    """Return whether `threads` more threads can run at once. The test threads are gone by then."""
     gate, started, ids = Lock(), list[Thread](), list[int]()
 
-    def stay() -> None:
+    def wait_for_gate() -> None:
         ids.append(get_native_id())
         with gate:
             pass
@@ -146,16 +146,16 @@ def _can_start(threads: int) -> bool:
     gate.acquire()
     try:
         for _ in range(threads):
-            one = thread(stay, "crdtpubsub-room")
-            one.start()
-            started.append(one)
+            worker = thread(wait_for_gate, "crdtpubsub-room")
+            worker.start()
+            started.append(worker)
     except RuntimeError:
         return False
     finally:
         gate.release()
-        for one in started:
-            one.join()
-        for number in ids:  # it is over for Python a moment before it is for the kernel
-            while Path(f"/proc/self/task/{number}").exists():
+        for worker in started:
+            worker.join()
+        for thread_id in ids:  # `join` returns just before the kernel releases the thread
+            while Path(f"/proc/self/task/{thread_id}").exists():
                 sleep(0.0001)
     return True

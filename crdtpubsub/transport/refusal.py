@@ -1,4 +1,4 @@
-"""Asks, after a link broke, whether anybody still listens there.
+"""Checks whether a process still listens at an endpoint after its link broke.
 
 ZeroMQ redials with back-off and does not say why a dial failed. A plain `connect()` of our own
 does: ECONNREFUSED is the kernel of a live machine telling us that the process is gone, within
@@ -19,7 +19,7 @@ from crdtpubsub.transport.base import Happening, Refused
 __all__ = ["Address", "RefusalChecks", "address_of"]
 
 CHECKS_MAX: Final = 256
-"""Pending at a time; beyond that a check is skipped, and the failure detector has to do."""
+"""The most pending checks. Further checks are skipped and left to the failure detector."""
 
 CHECK_TIMEOUT_S: Final = 1.0
 """Black holes and stopped processes do not answer; the check ends silently."""
@@ -27,11 +27,11 @@ CHECK_TIMEOUT_S: Final = 1.0
 TRIES_MAX: Final = 4
 
 Address = tuple[socket.AddressFamily, tuple[str | int | bytes, ...] | str]
-"""What `socket.socket` and `connect` want."""
+"""The arguments for `socket.socket` and `connect`."""
 
 
 def address_of(endpoint: str) -> Address | None:
-    """Where `endpoint` is, or None if that would take a resolver. Never blocks."""
+    """Return the socket address of `endpoint`, or None if it needs resolving. Never blocks."""
     scheme, _, rest = endpoint.partition("://")
     if scheme == "ipc":
         return socket.AF_UNIX, "\0" + rest[1:] if rest.startswith("@") else rest
@@ -52,9 +52,9 @@ def address_of(endpoint: str) -> Address | None:
 class RefusalChecks:
     """The pending checks, at most one per endpoint.
 
-    The far end sees a connection that closes after its greeting, which ZeroMQ takes in its
-    stride. We wait for that greeting: a listener that is about to die still completes TCP
-    handshakes in its backlog, and resets them a moment later.
+    A check waits for ZeroMQ's greeting and then closes, which the peer tolerates. Connecting alone
+    proves nothing: a dying listener still completes TCP handshakes in its backlog, and resets them
+    a moment later.
     """
 
     def __init__(self, selector: selectors.BaseSelector, stats: dict[str, int]) -> None:
@@ -63,7 +63,7 @@ class RefusalChecks:
         self._checks: dict[str, _Check] = {}
 
     def start(self, endpoint: str, address: Address, out: list[Happening]) -> None:
-        """Ask whether `endpoint` refuses; the answer may come at once."""
+        """Start a check of `endpoint`. `Refused` may be appended to `out` at once."""
         self.cancel(endpoint)
         if len(self._checks) >= CHECKS_MAX:
             self._stats["checks_skipped"] += 1
@@ -73,30 +73,30 @@ class RefusalChecks:
         self._dial(check, out)
 
     def cancel(self, endpoint: str) -> None:
-        """Forget about `endpoint`. Idempotent."""
+        """Cancel the check of `endpoint`. Idempotent."""
         if (check := self._checks.pop(endpoint, None)) is not None:
             self._hang_up(check)
 
     def close(self) -> None:
-        """Cancel all."""
+        """Cancel all checks."""
         for endpoint in list(self._checks):
             self.cancel(endpoint)
 
     def __bool__(self) -> bool:
-        """Whether any is under way."""
+        """Return whether a check is pending."""
         return bool(self._checks)
 
     def timeout_s(self, limit_s: float | None) -> float | None:
-        """The shorter of `limit_s` and the time to the next deadline."""
+        """Return the shorter of `limit_s` and the time to the next deadline."""
         if not self._checks:
             return limit_s
-        # All deadlines are equally far away from their start: the first started ends first.
+        # All checks have the same timeout, so the oldest expires first.
         first = next(iter(self._checks.values()))
         left_s = max(0.0, first.deadline_s - monotonic())
         return left_s if limit_s is None else min(limit_s, left_s)
 
     def expire(self) -> None:
-        """Give up, silently, on those that took too long."""
+        """Silently cancel the checks that have timed out."""
         if not self._checks:
             return
         now_s = monotonic()
@@ -119,32 +119,32 @@ class RefusalChecks:
             self.cancel(check.endpoint)
             return
         if code == errno.EINPROGRESS:
-            self._watch(check, selectors.EVENT_WRITE, self._dialled)
+            self._watch(check, selectors.EVENT_WRITE, self._on_writable)
         else:
-            self._judge(check, code, out)
+            self._on_connect_result(check, code, out)
 
-    def _dialled(self, check: _Check, out: list[Happening]) -> None:
+    def _on_writable(self, check: _Check, out: list[Happening]) -> None:
         assert check.socket is not None
         code = check.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         self._selector.unregister(check.socket)
-        self._judge(check, code, out)
+        self._on_connect_result(check, code, out)
 
-    def _judge(self, check: _Check, code: int, out: list[Happening]) -> None:
+    def _on_connect_result(self, check: _Check, code: int, out: list[Happening]) -> None:
         assert check.socket is not None
-        if code == 0 and _is_itself(check.socket):
+        if code == 0 and _is_self_connected(check.socket):
             code = errno.ECONNREFUSED
         if code == 0:
-            self._watch(check, selectors.EVENT_READ, self._greeted)
+            self._watch(check, selectors.EVENT_READ, self._on_readable)
             return
         if code == errno.ECONNRESET:
-            self._ask_again(check, out)
+            self._retry(check, out)
             return
         self.cancel(check.endpoint)
         if code in (errno.ECONNREFUSED, errno.ENOENT):  # ENOENT: the path of an ipc endpoint
             self._stats["refused"] += 1
             out.append(Refused(check.endpoint))
 
-    def _greeted(self, check: _Check, out: list[Happening]) -> None:
+    def _on_readable(self, check: _Check, out: list[Happening]) -> None:
         assert check.socket is not None
         try:
             alive = check.socket.recv(64) != b""
@@ -155,10 +155,10 @@ class RefusalChecks:
         if alive:
             self.cancel(check.endpoint)
         else:
-            self._ask_again(check, out)
+            self._retry(check, out)
 
-    def _ask_again(self, check: _Check, out: list[Happening]) -> None:
-        """Whoever hung up on us is about to die, or does not like us: the next dial tells."""
+    def _retry(self, check: _Check, out: list[Happening]) -> None:
+        """Redial after a reset, to tell a dying peer from one that rejects this connection."""
         check.tries += 1
         if check.tries >= TRIES_MAX:
             self.cancel(check.endpoint)
@@ -173,18 +173,18 @@ class RefusalChecks:
         then: Callable[[_Check, list[Happening]], None],
     ) -> None:
         assert check.socket is not None
-        mine = check.socket
+        watched = check.socket
 
         def handle(out: list[Happening]) -> None:
-            if check.socket is not mine:  # it was cancelled earlier in this very poll
+            if check.socket is not watched:  # it was cancelled earlier in this very poll
                 return
             try:
                 then(check, out)
             except Exception:
-                self.cancel(check.endpoint)  # or the next poll would find the same
+                self.cancel(check.endpoint)  # otherwise the next poll would fail again
                 raise
 
-        self._selector.register(mine, events, handle)
+        self._selector.register(watched, events, handle)
 
     def _hang_up(self, check: _Check) -> None:
         if check.socket is None:
@@ -196,7 +196,7 @@ class RefusalChecks:
 
 
 class _Check:
-    """One question under way."""
+    """One pending check."""
 
     __slots__ = ("address", "deadline_s", "endpoint", "socket", "tries")
 
@@ -208,14 +208,14 @@ class _Check:
         self.tries = 0
 
 
-def _is_itself(ours: socket.socket) -> bool:
-    """Whether TCP's simultaneous open made us our own peer.
+def _is_self_connected(connection: socket.socket) -> bool:
+    """Return whether the socket connected to itself by TCP's simultaneous open.
 
-    With nobody listening, we may be given the very port we dial as our own, and get through.
+    If no process listens, the kernel may pick the dialled port as the source port.
     """
-    if ours.family not in (socket.AF_INET, socket.AF_INET6):
+    if connection.family not in (socket.AF_INET, socket.AF_INET6):
         return False
     try:
-        return bool(ours.getsockname() == ours.getpeername())
+        return bool(connection.getsockname() == connection.getpeername())
     except OSError:  # reset already; reading will tell
         return False

@@ -1,8 +1,8 @@
-"""One secret string makes the keys of a cluster: CURVE on every link, and who is admitted.
+"""Derives the CURVE keys of a cluster from one shared secret, and admits their holders.
 
     secret --scrypt--> 64 bytes = the server's secret key | the client's secret key
 
-Whoever holds the string can compute both pairs, so there is nothing else to hand out. A node
+Any holder of the secret can compute both pairs, so there is nothing else to hand out. A node
 listens with the server pair, dials with the client pair, and expects the server pair at the far
 end. Two pairs and not one, so that a key is used in one role only; docs/security.md says the
 rest (https://rfc.zeromq.org/spec/26/ is CurveZMQ).
@@ -25,10 +25,10 @@ from crdtpubsub.transport.security import ADMITTED, DOMAIN, LATER, ZapRequest
 __all__ = ["SECRETS_MAX", "SECRET_CHARS_MIN", "CurveSecurity", "SecretReadings", "check_secrets"]
 
 SECRET_CHARS_MIN: Final = 16
-"""Shorter strings are guessed. One recorded handshake is enough to try guesses against."""
+"""Shorter secrets can be guessed offline from one recorded handshake."""
 
 SECRETS_MAX: Final = 8
-"""Two are enough to roll; each is tried in turn at a stranger's endpoint."""
+"""Rotation needs only two. Each secret is tried in turn at a new endpoint."""
 
 SALT: Final = b"crdtpubsub/curve/1"
 """Keeps these keys apart from whatever else is derived from the same string."""
@@ -42,14 +42,15 @@ CURVE_BYTES: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class SecretReadings:
-    """One text that other nodes may read as other secrets than this one. Both were checked."""
+    """Two readings of one secret text, which versions parse differently. Both are validated."""
 
     earlier: tuple[str, ...] = field(repr=False)  # as earlier versions read it
-    meant: tuple[str, ...] = field(repr=False)  # the first of them is none of the earlier ones
+    # The intended reading; its first is not in `earlier`.
+    meant: tuple[str, ...] = field(repr=False)
 
 
 class CurveSecurity:
-    """Only holders of one of the secrets shake hands with us, and we only with them.
+    """Allows handshakes, in both directions, only with holders of one of the secrets.
 
     Holds keys, never a secret, and shows neither.
     """
@@ -60,7 +61,7 @@ class CurveSecurity:
         """Derive the keys; about 50 ms for each secret.
 
         Args:
-            secrets: listen with the first, dial with each in turn, admit who holds any. Of
+            secrets: listen with the first, dial with each in turn, admit holders of any. Of
                 readings, the earlier ones come first: see `listen_as_meant`.
 
         Raises:
@@ -91,34 +92,34 @@ class CurveSecurity:
 
     @property
     def meant(self) -> int:
-        """The number of the key to listen with if the other nodes read the secret as it is meant.
+        """The index of the listening key for the intended reading of the secret.
 
-        0: there is one reading, or this node listens so already.
+        0 if there is only one reading, or this node already listens with that key.
         """
         return self._meant[0] if self._meant else 0
 
     def listen_as_meant(self) -> None:
-        """From now on the keys of the secret as it is meant come first."""
+        """Move the keys of the intended reading to the front."""
         others = (n for n in range(len(self._keys)) if n not in self._meant)
         self._keys = tuple(self._keys[n] for n in (*self._meant, *others))
         self._meant = ()
 
     def prepare_inbound(self, socket: zmq.Socket[bytes]) -> None:
         """See `Security`."""
-        mine = self._keys[0]
+        keys = self._keys[0]
         socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, mine.server_public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, mine.server_secret)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.server_public)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, keys.server_secret)
         socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX + CURVE_BYTES)
 
     def prepare_outbound(self, socket: zmq.Socket[bytes], key: int) -> None:
         """See `Security`."""
-        mine = self._keys[key]
-        socket.setsockopt(zmq.CURVE_SERVERKEY, mine.server_public)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, mine.client_public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, mine.client_secret)
+        keys = self._keys[key]
+        socket.setsockopt(zmq.CURVE_SERVERKEY, keys.server_public)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.client_public)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, keys.client_secret)
 
     def admit(self, request: ZapRequest) -> bytes:
         """See `Security`. The key a client shows is one it has proved to hold."""
@@ -137,22 +138,22 @@ class _Keys:
     __slots__ = ("client_public", "client_raw", "client_secret", "server_public", "server_secret")
 
     def __init__(self, secret: str) -> None:
-        said = secret.encode()
+        encoded = secret.encode()
         try:
-            both = hashlib.scrypt(said, salt=SALT, n=SCRYPT_N, r=8, p=1, dklen=2 * KEY_BYTES)
+            derived = hashlib.scrypt(encoded, salt=SALT, n=SCRYPT_N, r=8, p=1, dklen=2 * KEY_BYTES)
         except (AttributeError, ValueError, MemoryError) as error:
             raise ConfigError(
                 f"secret= needs scrypt from this Python's OpenSSL, which failed: {error}"
             ) from None
-        self.server_secret = z85.encode(both[:KEY_BYTES])
+        self.server_secret = z85.encode(derived[:KEY_BYTES])
         self.server_public = zmq.curve_public(self.server_secret)
-        self.client_secret = z85.encode(both[KEY_BYTES:])
+        self.client_secret = z85.encode(derived[KEY_BYTES:])
         self.client_public = zmq.curve_public(self.client_secret)
         self.client_raw = z85.decode(self.client_public)
 
 
 def check_secrets(secrets: str | Sequence[str], source: str = "secret=") -> tuple[str, ...]:
-    """The secrets, each once. Complaints say what is wrong in `source` and show nothing of it."""
+    """Validate and deduplicate `secrets`. Errors name `source` and never show a secret."""
     unchecked: object = secrets
     if not isinstance(unchecked, str | list | tuple):
         raise ConfigError(
@@ -166,20 +167,20 @@ def check_secrets(secrets: str | Sequence[str], source: str = "secret=") -> tupl
             "to use no secret"
         )
     checked: dict[str, None] = {}
-    for place, secret in enumerate(given):
-        which = source if isinstance(secrets, str) else f"{source}, number {place + 1},"
+    for index, secret in enumerate(given):
+        label = source if isinstance(secrets, str) else f"{source}, number {index + 1},"
         if not isinstance(secret, str):
-            raise ConfigError(f"{which} must be a str, not {type(secret).__name__}")
+            raise ConfigError(f"{label} must be a str, not {type(secret).__name__}")
         if len(secret) < SECRET_CHARS_MIN:
             raise ConfigError(
-                f"{which} must have at least {SECRET_CHARS_MIN} characters, got {len(secret)}; "
+                f"{label} must have at least {SECRET_CHARS_MIN} characters, got {len(secret)}; "
                 "`crdtpubsub keygen` prints a secret that cannot be guessed"
             )
         if secret != secret.strip():
             raise ConfigError(
-                f"{which} must not begin or end with white space; strip text that comes from a file"
+                f"{label} must not begin or end with white space; strip text that comes from a file"
             )
         if any("\ud800" <= character <= "\udfff" for character in secret):
-            raise ConfigError(f"{which} must not contain a lone surrogate")
+            raise ConfigError(f"{label} must not contain a lone surrogate")
         checked[secret] = None
     return tuple(checked)

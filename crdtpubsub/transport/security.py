@@ -1,4 +1,4 @@
-"""Who may shake hands: with keys, whom a ZAP handler admits; without, every peer of ZMTP 3.
+"""Admission of connections: by a ZAP handler if there are keys, else for any ZMTP 3 peer.
 
 The handler (https://rfc.zeromq.org/spec/27/) fails closed: no answer, no admission. It is asked
 about incoming connections only. libzmq 4.3.5 aborts the process if an answer about an outgoing one
@@ -22,9 +22,10 @@ DOMAIN: Final = b"crdtpubsub"
 
 ADMITTED: Final = b"200"
 LATER: Final = b"300"
-"""Not now: the peer dials again. For keys we do not know yet, and for our own mistakes.
+"""Temporary failure: the peer redials. Used for unknown keys and for internal errors.
 
-libzmq closes the connection at once, or, if our answer was quick, at the end of HANDSHAKE_IVL."""
+libzmq closes the connection at once, or, if our answer was quick, at the end of HANDSHAKE_IVL.
+"""
 NEVER: Final = b"400"
 """libzmq gives up for good, while `send()` goes on accepting. Only for revoked keys."""
 
@@ -46,19 +47,19 @@ class Security(Protocol):
 
     @property
     def keys(self) -> int:
-        """How many keys there are to dial with; 0: none is needed."""
+        """The number of keys to dial with; 0 without security."""
         ...
 
     def prepare_inbound(self, socket: zmq.Socket[bytes]) -> None:
-        """Set what a listening socket needs, before it binds."""
+        """Set the options of a listening socket before it binds."""
         ...
 
     def prepare_outbound(self, socket: zmq.Socket[bytes], key: int) -> None:
-        """Set what a socket needs before it dials with key number `key`, from 0."""
+        """Set the options of a socket before it dials with the key at index `key`."""
         ...
 
     def admit(self, request: ZapRequest) -> bytes:
-        """Return `ADMITTED`, `LATER` or `NEVER`. Called by the handler, which needs keys."""
+        """Return `ADMITTED`, `LATER` or `NEVER`. Called only if there are keys."""
         ...
 
 
@@ -110,7 +111,7 @@ class ZapHandler:
         try:
             while True:
                 self._socket.send_multipart(self._answer(self._socket.recv_multipart()))
-        except zmq.ZMQError:  # ContextTerminated; after any other, nobody is admitted any more
+        except zmq.ZMQError:  # ContextTerminated; any other error ends all admissions
             pass
         finally:
             self._socket.close(linger=0)
@@ -120,7 +121,7 @@ class ZapHandler:
             _version, _id, domain, address, _routing_id, mechanism, *credentials = frames
             request = ZapRequest(domain, address, mechanism, tuple(credentials))
             status = self._security.admit(request)
-        except Exception:  # noqa: BLE001 - a mistake of ours must not end the thread, nor admit anybody
+        except Exception:  # noqa: BLE001 - a bug must neither end the thread nor admit the peer
             status = LATER
         if status != ADMITTED:
             self.denied += 1

@@ -1,4 +1,4 @@
-"""The sleep of the thread that polls: how others end it, and what they may do while it lasts."""
+"""The polling thread's wait: how other threads wake it, or use its sockets meanwhile."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ __all__ = ["Sleep"]
 
 
 class Sleep:
-    """Waits in a selector, which holds one end of a pair of sockets: many calls are one wake-up.
+    """Waits in a selector, woken through a socket pair. Several wake-ups coalesce into one.
 
-    `gate` is held to fall asleep, to get up, and by another thread that works meanwhile: who
-    holds it and finds `deep` true knows that the sleeper touches nothing but the selector.
+    The polling thread takes `gate` before and after it waits. Another thread that holds `gate` and
+    finds `asleep` true knows that the polling thread touches only the selector.
     """
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
-        self.deep = False
-        # Both may be taken again by a finalizer or a handler that runs in the middle.
+        self.asleep = False
+        # Both locks are reentrant, because a finalizer or signal handler may take them again.
         self.gate = RLock()
         self._selector = selector
         self._closing = RLock()  # only against a close() in the middle of a wake()
@@ -31,25 +31,25 @@ class Sleep:
         selector.register(self._out, selectors.EVENT_READ, self._on_wake)
 
     def until(self, timeout_s: float | None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Sleep until something is ready, somebody calls, or the time is over."""
+        """Wait until a descriptor is ready, `wake` is called, or the timeout expires."""
         with self.gate:
-            self.deep = True
+            self.asleep = True
         try:
             return self._selector.select(timeout_s)
         finally:
             with self.gate:
-                self.deep = False
+                self.asleep = False
 
     def wake(self) -> None:
-        """End it. From any thread, at any time."""
-        # Whoever finds the flag up was heard: it is lowered before `poll` returns to its caller.
+        """End the current or next wait. Safe from any thread, at any time."""
+        # No wake-up is lost here: the flag is cleared before `poll` returns to its caller.
         if self._awake:
             return
         self._awake = True
         try:
             with self._closing, contextlib.suppress(OSError):
                 self._in.send(b"!")
-        except BaseException:  # an interrupt: with the flag up and no byte nobody is heard again
+        except BaseException:  # an interrupt: a set flag without a byte would block all wake-ups
             self._awake = False
             raise
 
@@ -59,7 +59,7 @@ class Sleep:
         self._awake = False
 
     def close(self) -> None:
-        """The selector is closed. Who calls `wake` now is not heard."""
+        """Close the socket pair, after the selector. Later calls of `wake` do nothing."""
         with self._closing:
             self._in.close()
             self._out.close()

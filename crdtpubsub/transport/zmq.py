@@ -1,14 +1,13 @@
 """The transport on ZeroMQ: one bound DEALER in, one connected DEALER per endpoint out.
 
-We never answer through the inbound socket, so it needs no routing ids, and a ROUTER's (claims
-of the remote side, by which one peer can silence another) are avoided.
+This node never answers through the inbound socket, so it needs no routing ids. A ROUTER's ids are
+chosen by the remote side, which lets one peer silence another.
 
-Waiting is done on ZeroMQ's descriptors in a selector, not by `zmq.Poller`: `zmq_poll` makes a
-system call per socket, so with a monitor per peer each call would cost O(peers). Those
-descriptors are edge-triggered: readable means "there may be news", and news that nobody fetches
-is not announced again. Hence the one rule here: *a socket that is new, or that woke us, is read
-until it says EAGAIN, or is remembered as having more*. EAGAIN from `recv`, and reading EVENTS,
-both empty the socket's mailbox, so the next news raises the descriptor again.
+The transport waits on ZeroMQ's descriptors in a selector, not with `zmq.Poller`: `zmq_poll` makes a
+system call per socket, which is O(peers) with a monitor per peer. The descriptors are
+edge-triggered, so unread data is not signalled again. Hence the rule: *a socket that is new or was
+signalled is read until EAGAIN, or is remembered as having more*. Both EAGAIN from `recv` and
+reading EVENTS empty the socket's mailbox, which re-arms the descriptor.
 """
 
 from __future__ import annotations
@@ -73,13 +72,12 @@ class _Handler(Protocol):
 class ZmqTransport:
     """A `Transport` on ZeroMQ. It owns a context and a small thread from construction on.
 
-    Known limit: ZeroMQ assembles a multipart message before anybody sees it, and counts it as
-    one. A stranger who is admitted and never ends his message fills our memory; keep strangers
-    out (keys, or a network of your own).
+    Known limit: ZeroMQ buffers a whole multipart message and counts it as one. An admitted peer
+    that never ends a message can exhaust memory. Use a secret or a private network.
     """
 
     def __init__(self, *, security: Security | None = None) -> None:
-        """Open what it needs.
+        """Create the ZeroMQ context and the inbound socket.
 
         Raises:
             ConfigError: too few files may still be opened.
@@ -108,7 +106,7 @@ class ZmqTransport:
         self._eager = Eager()
         self._failed: list[tuple[Link, int, int]] = []  # handshakes, in this poll
         self._pending: list[Happening] = []
-        # A pipe announces news only to a reader who once found it empty: the next poll looks.
+        # A new monitor signals only after it was read empty once; the next poll does that.
         self._fresh: list[Link] = []
         self._locks: list[PathLock] = []
 
@@ -118,7 +116,7 @@ class ZmqTransport:
 
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)  # counts before the first socket only
-        # Without keys there must be none: see `transport/security.py`.
+        # Without keys a handler can crash libzmq: see `transport/security.py`.
         self._zap = ZapHandler(self._context, self._security) if self._security.keys else None
         self._inbound = Inbound(self._context, self._security, self._selector, self.stats)
         self._door = Acceptor(
@@ -161,7 +159,7 @@ class ZmqTransport:
             raise BindError(endpoint=endpoint, reason=reason) from error
         if lock is not None:
             self._locks.append(lock)
-        self._inbound.look()  # bind() may have taken the announcement of an earlier link
+        self._inbound.look()  # bind() may have consumed the signal for a waiting frame
         actual = self._inbound.socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(actual, bytes)
         # A name like localhost needs a dual socket, and that shows IPv4 as [::ffff:127.0.0.1].
@@ -172,14 +170,14 @@ class ZmqTransport:
     def restore(self, endpoint: str) -> bool:
         """See `Transport`."""
         self._check_usable()
-        place = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
-        if place is None or self._door.paused or self.stats["paths_restored"] >= RESTORES_MAX:
+        index = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
+        if index is None or self._door.paused or self.stats["paths_restored"] >= RESTORES_MAX:
             return False
-        lock = self._locks[place].restore(lambda: self._inbound.socket.bind(endpoint))
+        lock = self._locks[index].restore(lambda: self._inbound.socket.bind(endpoint))
         if lock is None:
             return False
         self._inbound.look()
-        self._locks[place] = lock
+        self._locks[index] = lock
         self.stats["paths_restored"] += 1
         return True
 
@@ -236,7 +234,7 @@ class ZmqTransport:
             raise
 
     def _dial(self, link: Link) -> None:
-        """Dial.
+        """Open the sockets of `link` and register its monitor.
 
         Raises:
             zmq.ZMQError, OSError: no files are left, for instance. Nothing was left behind.
@@ -267,7 +265,7 @@ class ZmqTransport:
         """See `Transport`."""
         self._check_usable()
         if len(frame) > FRAME_BYTES_MAX:
-            # The far end would drop the connection without a word.
+            # The peer would silently drop the connection.
             self.stats["oversized"] += 1
             raise PayloadTooLargeError(
                 what="frame", size_bytes=len(frame), limit_bytes=FRAME_BYTES_MAX
@@ -282,7 +280,7 @@ class ZmqTransport:
             self._watch(link)
             return False
         if link.refused_a_frame:
-            # This send may have eaten the news that the watch waits for: keep the promise.
+            # This send may have consumed the signal that `_watch` awaits: report `Writable` now.
             link.refused_a_frame = False
             self._unwatch(link)
             self._pending.append(Writable(endpoint))
@@ -299,7 +297,7 @@ class ZmqTransport:
             return False
         with self._sleep.gate:
             link = self._links.get(endpoint)
-            if not self._sleep.deep or link is None or not link.connected or link.refused_a_frame:
+            if not self._sleep.asleep or link is None or not link.connected or link.refused_a_frame:
                 return False
             if not link.send(frame):
                 return False
@@ -356,7 +354,7 @@ class ZmqTransport:
             handler: _Handler = key.data
             try:
                 handler(out)
-            except Exception as error:  # noqa: BLE001  (the others are about other links)
+            except Exception as error:  # noqa: BLE001 - the other handlers must still run
                 out.append(Failed(error))
             if handler == self._inbound.take:
                 had_more = False
@@ -368,7 +366,7 @@ class ZmqTransport:
             self._retry(out)
 
     def _wait(self, timeout_s: float | None, now: float) -> list[tuple[selectors.SelectorKey, int]]:
-        """Sleep until something is ready or the time is over, and look after the door meanwhile."""
+        """Wait for a ready descriptor or the timeout, polling the acceptor meanwhile."""
         until_s = inf if timeout_s is None else now + timeout_s
         while (look_at := self._door.look_at) < until_s:
             if ready := self._sleep.until(max(0.0, look_at - now)):
@@ -378,7 +376,7 @@ class ZmqTransport:
         return self._sleep.until(None if until_s == inf else max(0.0, until_s - now))
 
     def _retry(self, out: list[Happening]) -> None:
-        """Give up on dials whose handshake failed, and begin those whose time has come."""
+        """Close the links whose handshake failed, and redial those that are due."""
         while self._failed:
             link, event, value = self._failed.pop(0)
             if self._links.get(link.endpoint) is not link or link.connected or not link.dialled:
@@ -417,7 +415,7 @@ class ZmqTransport:
         for event, value in news(link.monitor):
             try:
                 self._on_event(link, event, value, out)
-            except Exception as error:  # noqa: BLE001  (what is left unread is not announced again)
+            except Exception as error:  # noqa: BLE001 - unread events are not signalled again
                 out.append(Failed(error, link.endpoint))
 
     def _on_event(self, link: Link, event: int, value: int, out: list[Happening]) -> None:
@@ -432,7 +430,7 @@ class ZmqTransport:
             self._on_failed(link, event, value)
 
     def _on_failed(self, link: Link, event: int, value: int) -> None:
-        link.announced, link.eager_until_s = True, 0.0  # somebody listens
+        link.announced, link.eager_until_s = True, 0.0  # a process listens there
         self.stats["handshakes_failed"] += 1
         if event != SILENT or self._security.keys > 0:  # else ZeroMQ redials as well as we could
             self._failed.append((link, event, value))
@@ -452,7 +450,7 @@ class ZmqTransport:
 
     def _on_disconnected(self, link: Link, out: list[Happening]) -> None:
         if not link.connected:
-            if not link.announced:  # ZeroMQ gives up for ever, and says no more than this
+            if not link.announced:  # ZeroMQ gives up for good, with no other event
                 self._on_failed(link, NONSENSE, 0)
             link.announced = False
             return
@@ -463,7 +461,7 @@ class ZmqTransport:
         self._check(link, out)
 
     def _check(self, link: Link, out: list[Happening]) -> None:
-        """Ask whether anybody listens there: once after a dial, and once after a break."""
+        """Start a refusal check, at most once per dial and once per disconnection."""
         if link.address is not None and not link.checked:
             link.checked = True
             self._checks.start(link.endpoint, link.address, out)
@@ -486,7 +484,7 @@ class ZmqTransport:
         self._links.clear()
         self._door.close()
         self._inbound.close()
-        self._context.term()  # ends the ZAP handler, and waits for those who linger
+        self._context.term()  # ends the ZAP handler, and waits for lingering sockets
         if self._zap is not None:
             self._zap.join()
         for lock in self._locks:
