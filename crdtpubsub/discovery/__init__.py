@@ -1,4 +1,4 @@
-"""Where other nodes may be: a directory of one's own on this host, and names that are resolved."""
+"""Finds endpoints of other nodes: in a private directory on this host, and through DNS."""
 
 from crdtpubsub.discovery.local import RUNTIME_DIR, Rendezvous
 from crdtpubsub.discovery.names import Names, resolve

@@ -1,21 +1,22 @@
-"""How the nodes of one user on one host find each other: a directory nobody else can enter.
+"""Discovery among the nodes of one user on one host, through a private directory.
 
-    $XDG_RUNTIME_DIR/crdtpubsub  or  /tmp/crdtpubsub-<uid>      0700, ours
-        <hash of the cluster's name>/                           0700, ours
+    $XDG_RUNTIME_DIR/crdtpubsub  or  /tmp/crdtpubsub-<uid>      0700, owned by this user
+        <hash of the cluster's name>/                           0700, owned by this user
             <random>.sock                                       where a node listens
-            <random>.sock.lock                                  held (flock) as long as it lives
+            <random>.sock.lock                                  held (flock) while the node runs
 
-A node listens first and looks around then, so of two that start at the same time one at least
-sees the other; the other hears of it by its HELLO. A lock that can be taken belongs to a process
-that is gone, however it ended: who finds it removes its files. Files are only a hint whom to dial:
-what is wrong here costs a dial, and is looked at again.
+A node listens before it scans the directory. Of two nodes that start together, at least one
+therefore sees the other and sends HELLO. A lock that can be acquired belongs to a dead process, and
+the node that finds it removes that process's files. The files are only hints: a stale one costs a
+dial, and the scan is repeated.
 
-`CRDTPUBSUB_RUNTIME_DIR` takes the place of `XDG_RUNTIME_DIR`, for us alone: who sets it means it.
-A runtime directory that others may write to, or this user may not, is passed over: WSL2 makes such
-ones. Processes without the variable go to /tmp, too, and so all of the user meet there.
+`CRDTPUBSUB_RUNTIME_DIR` overrides `XDG_RUNTIME_DIR` for this library, and has no fallback.
 
-System services and cron jobs have no such variable, and login sessions do. So a node in one of
-these two places looks for others in the other one, too: a command in a shell reaches the service.
+`XDG_RUNTIME_DIR` is ignored if other users may write to it or this user may not, as happens on
+WSL2. The node then uses /tmp, like processes without the variable.
+
+Login sessions set the variable; system services and cron jobs do not. A node in either default
+location therefore scans the other one too, so that a shell command can reach a service.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ from crdtpubsub.native import socket
 __all__ = ["PATH_BYTES_MAX", "RUNTIME_DIR", "Rendezvous"]
 
 RUNTIME_DIR: Final = "CRDTPUBSUB_RUNTIME_DIR"
-"""The variable that names a directory in which only those meet who have the same."""
+"""Names a rendezvous directory. Only nodes with the same value find each other."""
 
 PATH_BYTES_MAX: Final = 107
-"""Of the path of a unix socket on Linux; `transport/base.py:is_endpoint` says the same."""
+"""The longest path of a unix socket on Linux. Must match `transport/base.py:is_endpoint`."""
 
 LOCK_SUFFIX: Final = ".lock"
-"""As `transport/ipc.py:PathLock` has it."""
+"""Must match `transport/ipc.py:PathLock`."""
 
 KEPT_SUFFIX: Final = ".kept"
-"""As `transport/listeners.py:SocketFile` has it."""
+"""Must match `transport/listeners.py:SocketFile`."""
 
 ORPHAN_AFTER_S: Final = 60.0
-"""A lock without a socket: its node is about to listen, or died on the way there."""
+"""A lock file without a socket is removed at this age. Before, its node may be about to listen."""
 
 _NAME: Final = "crdtpubsub"
 
@@ -60,17 +61,17 @@ _SESSIONS: Final = "/run/user"
 
 
 class Rendezvous:
-    """One node's place among those of its user and its cluster. Blocks for file access only."""
+    """One node's entry in the directory of its user and cluster. Blocks only for file access."""
 
     def __init__(self, cluster: str) -> None:
-        """Choose a place; nothing is touched before `prepare`.
+        """Choose a socket path. Nothing is created before `prepare`.
 
         Raises:
             ConfigError: the path would be too long for a unix socket.
         """
         self.base = _base(os.environ)
         self._directory = self.base / blake2b(cluster.encode(), digest_size=8).hexdigest()
-        self._elsewhere = _elsewhere(os.environ, self.base)
+        self._other_base = _other_base(os.environ, self.base)
         self._path = self._directory / f"{os.urandom(6).hex()}.sock"
         if len(os.fsencode(self._path)) > PATH_BYTES_MAX:
             raise ConfigError(
@@ -82,64 +83,64 @@ class Rendezvous:
 
     @property
     def endpoint(self) -> str:
-        """Where this node listens."""
+        """The endpoint at which this node listens."""
         return f"ipc://{self._path}"
 
     def prepare(self) -> None:
-        """Make the directories, if they are not there, and see that they are ours alone.
+        """Create the directories if needed, and check that they are private to this user.
 
         Raises:
-            ConfigError: they are not, or cannot be made; the message says what to do.
+            ConfigError: a directory is not private or cannot be created.
         """
         _check_parent(self.base.parent)
-        _own(self.base)
-        _own(self._directory)
+        _ensure_private(self.base)
+        _ensure_private(self._directory)
 
     def others(self) -> tuple[str, ...]:
-        """Where the others listen, by directory. Files of those that are gone are removed."""
-        found = _living(self._directory, but=self._path)
-        if self._elsewhere is not None and _is_ours(self._elsewhere):
-            found += _living(self._elsewhere / self._directory.name)
+        """Return the endpoints of the other running nodes, and remove the files of dead ones."""
+        found = _live_sockets(self._directory, exclude=self._path)
+        if self._other_base is not None and _is_private(self._other_base):
+            found += _live_sockets(self._other_base / self._directory.name)
         return tuple(f"ipc://{path}" for path in found)
 
     def clean_up(self) -> None:
-        """Remove what is left of other clusters, of which no node may ever start again."""
+        """Remove the stale files of other clusters, which may never run again to do so."""
         with contextlib.suppress(OSError):
             for directory in self.base.iterdir():
-                if directory != self._directory and not _living(directory):
-                    with contextlib.suppress(OSError):  # not empty: somebody begins to listen
+                if directory != self._directory and not _live_sockets(directory):
+                    with contextlib.suppress(OSError):  # not empty: a node is starting
                         directory.rmdir()
 
     def leave(self) -> None:
-        """This node listens no more: the last one takes the directory along."""
+        """Remove the cluster's directory if this node was the last one in it."""
         with contextlib.suppress(OSError):
             self._directory.rmdir()
 
 
 def _base(environ: Mapping[str, str]) -> Path:
-    """The runtime directory of a login session, if it is safe for us; else one in /tmp."""
+    """Return the base directory: the configured one, else the session's if safe, else in /tmp."""
     if given := environ.get(RUNTIME_DIR, ""):
         return Path(given, _NAME).absolute()
     given = environ.get("XDG_RUNTIME_DIR", "")
     if given.startswith("/") and _is_safe(Path(given)):
         return Path(given, _NAME)
-    return _in_tmp()
+    return _tmp_base()
 
 
-def _in_tmp() -> Path:
+def _tmp_base() -> Path:
     return Path(_SHARED_TMP, f"{_NAME}-{os.geteuid()}")
 
 
-def _elsewhere(environ: Mapping[str, str], base: Path) -> Path | None:
-    """Where else nodes of this user may be that were told no place of their own."""
-    of_session = Path(_SESSIONS, str(os.geteuid()), _NAME)
-    if environ.get(RUNTIME_DIR) or base not in {of_session, _in_tmp()}:
+def _other_base(environ: Mapping[str, str], base: Path) -> Path | None:
+    """Return the other default base directory, or None if `base` is not a default one."""
+    session_base = Path(_SESSIONS, str(os.geteuid()), _NAME)
+    if environ.get(RUNTIME_DIR) or base not in {session_base, _tmp_base()}:
         return None
-    return _in_tmp() if base == of_session else of_session
+    return _tmp_base() if base == session_base else session_base
 
 
-def _is_ours(directory: Path) -> bool:
-    """Whether it is there, and of this user and for no other, as `_own` makes it."""
+def _is_private(directory: Path) -> bool:
+    """Return whether `directory` exists, belongs to this user, and is closed to other users."""
     try:
         found = directory.lstat()
     except OSError:
@@ -149,61 +150,61 @@ def _is_ours(directory: Path) -> bool:
 
 
 def _is_safe(directory: Path) -> bool:
-    """Whether it is this user's, no other may rename what is in it, and ours can be there."""
+    """Return whether this user owns and can use `directory`, and others cannot rename in it."""
     try:
         found = directory.stat()
-        # After `su` it may be another user's: that one is no place for us.
+        # After `su`, the directory may belong to another user.
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
             return False
-        if _others_rename(found.st_mode):
+        if _others_can_rename(found.st_mode):
             return False
         return os.access(directory, os.W_OK | os.X_OK) or Path(directory, _NAME).exists()
     except OSError:
         return False
 
 
-def _others_rename(mode: int) -> bool:
-    """Whether others may rename what is in a directory of that mode."""
+def _others_can_rename(mode: int) -> bool:
+    """Return whether other users may rename the entries of a directory with this mode."""
     return bool(mode & (stat.S_IWGRP | stat.S_IWOTH)) and not mode & stat.S_ISVTX
 
 
 def _check_parent(parent: Path) -> None:
-    """Where anybody may rename our directory away, checking it is worth nothing."""
+    """Reject a parent in which other users could replace the directory after it was checked."""
     try:
         found = parent.stat()
     except OSError as error:
-        raise ConfigError(_complaint(parent, error.strerror or str(error))) from error
-    if _others_rename(found.st_mode):
+        raise ConfigError(_error_text(parent, error.strerror or str(error))) from error
+    if _others_can_rename(found.st_mode):
         raise ConfigError(
-            _complaint(parent, "other users may rename its files (it has no sticky bit)")
+            _error_text(parent, "other users may rename its files (it has no sticky bit)")
         )
     if found.st_uid not in (0, os.geteuid()):
-        raise ConfigError(_complaint(parent, f"it belongs to user {found.st_uid}"))
+        raise ConfigError(_error_text(parent, f"it belongs to user {found.st_uid}"))
 
 
-def _own(directory: Path) -> None:
-    """Make it, or see that it is a directory, no link to one, of this user and for no other."""
+def _ensure_private(directory: Path) -> None:
+    """Create `directory` if needed, and check that it is private and not a symbolic link."""
     try:
         with contextlib.suppress(FileExistsError):
             directory.mkdir(mode=0o700)
         found = directory.lstat()
     except OSError as error:
-        raise ConfigError(_complaint(directory, error.strerror or str(error))) from error
+        raise ConfigError(_error_text(directory, error.strerror or str(error))) from error
     if stat.S_ISLNK(found.st_mode):
-        raise ConfigError(_complaint(directory, "it is a symbolic link"))
+        raise ConfigError(_error_text(directory, "it is a symbolic link"))
     if not stat.S_ISDIR(found.st_mode):
-        raise ConfigError(_complaint(directory, "it is not a directory"))
+        raise ConfigError(_error_text(directory, "it is not a directory"))
     if found.st_uid != os.geteuid():
         raise ConfigError(
-            _complaint(directory, f"it belongs to user {found.st_uid}, not to {os.geteuid()}")
+            _error_text(directory, f"it belongs to user {found.st_uid}, not to {os.geteuid()}")
         )
     if found.st_mode & 0o077:
         raise ConfigError(
-            _complaint(directory, f"other users have access; run `chmod 700 {directory}`")
+            _error_text(directory, f"other users have access; run `chmod 700 {directory}`")
         )
 
 
-def _complaint(path: Path, why: str) -> str:
+def _error_text(path: Path, why: str) -> str:
     return (
         f"Node() without bind finds the other nodes of this user through {path}, which cannot be "
         f"used: {why}; set XDG_RUNTIME_DIR to a directory that only you may write to, the same for "
@@ -211,59 +212,61 @@ def _complaint(path: Path, why: str) -> str:
     )
 
 
-def _living(directory: Path, but: Path | None = None) -> list[Path]:
-    """The sockets of nodes that live, sorted. Files of those that are gone are removed."""
+def _live_sockets(directory: Path, exclude: Path | None = None) -> list[Path]:
+    """Return the sorted socket paths of running nodes, and remove the files of dead ones."""
     found = []
     try:
         names = sorted(path.name for path in directory.iterdir())
     except OSError:
         return []
-    there = set(names)
+    existing = set(names)
     for name in names:
         path = directory / name
-        if name.endswith(".sock") and path != but:
-            if _node_ids(path):
+        if name.endswith(".sock") and path != exclude:
+            if _check_alive(path):
                 found.append(path)
-        elif name.endswith(LOCK_SUFFIX) and name.removesuffix(LOCK_SUFFIX) not in there:
+        elif name.endswith(LOCK_SUFFIX) and name.removesuffix(LOCK_SUFFIX) not in existing:
             _remove_orphan(path)
     return found
 
 
-def _node_ids(path: Path) -> bool:
-    """Whether the node that listens there lives; if not, nothing of it is left behind."""
+def _check_alive(path: Path) -> bool:
+    """Return whether the node at `path` is running. If it is not, remove its files."""
     lock = Path(f"{path}{LOCK_SUFFIX}")
     try:
         fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-    except FileNotFoundError:  # removed by somebody who cleans up: the socket knows
-        if _answers(path):
+    except FileNotFoundError:  # a cleaner of /tmp may have removed the lock: try the socket
+        if _is_listening(path):
             return True
         _unlink(path)
         return False
-    except OSError:  # no open files left, say: no reason to take anybody for dead
+    except OSError:  # out of file descriptors, for example; no evidence that the node is dead
         return True
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         found = os.fstat(fd)
-        if os.path.samestat(found, lock.stat()):  # else it was made anew meanwhile
-            if not found.st_size and _answers(path):  # who lives is about to hold it, again
+        if os.path.samestat(found, lock.stat()):  # otherwise the file was just recreated
+            if not found.st_size and _is_listening(
+                path
+            ):  # a running node is about to lock it again
                 return True
             _unlink(path)
             _unlink(Path(f"{path}{KEPT_SUFFIX}"))
             _unlink(lock)
             return False
-    except OSError:  # held
+    except OSError:  # the node holds the lock
         pass
     finally:
         os.close(fd)
     return True
 
 
-def _answers(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.setblocking(False)
             return probe.connect_ex(str(path)) not in (errno.ECONNREFUSED, errno.ENOENT)
-    except OSError:  # no open files left, say: no reason to take anybody for dead
+    except OSError:  # out of file descriptors, for example; no evidence that the node is dead
         return True
 
 

@@ -1,8 +1,8 @@
-"""Names of hosts and their addresses, looked up again and again, where nobody has to wait for it.
+"""Periodic resolution of host names in the background.
 
-`getaddrinfo` may block for half a minute and cannot be called off. So each look-up has a short
-thread of its own; a name that is slow delays no other name, and no link. ZeroMQ would resolve in
-its I/O thread, on which all links hang.
+`getaddrinfo` can block for half a minute and cannot be cancelled. Each look-up therefore runs in
+its own short-lived thread, so a slow name delays no other name and no link. ZeroMQ would resolve
+names in its I/O thread, which all links share.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from crdtpubsub.native import socket, thread
 __all__ = ["HUNG_AFTER_S", "Names", "resolve"]
 
 LOOKUPS_MAX: Final = 16
-"""At a time, those that hang not counted: the other names wait."""
+"""The most concurrent look-ups, not counting hung ones. Further names wait."""
 
 THREADS_MAX: Final = 64
-"""At a time, those that hang included: then no look-up begins before one of them ends."""
+"""The most concurrent look-ups, including hung ones."""
 
 HUNG_AFTER_S: Final = 5.0
-"""One resolver's time-out, as resolv.conf(5) has it: who takes longer makes no other name wait."""
+"""A look-up counts as hung after this time: one resolver's timeout in resolv.conf(5)."""
 
 BACK_OFF_MAX: Final = 8
-"""A name that cannot be resolved is looked up less and less often: up to so many intervals."""
+"""The longest back-off for a name that fails to resolve, in intervals."""
 
 
 def resolve(host: str) -> tuple[str, ...]:
-    """Every address of `host`, as the system finds them, IPv6 in brackets. Blocks.
+    """Return all addresses of `host`, with IPv6 addresses in brackets. Blocks.
 
     Raises:
-        OSError: there is none, or nobody who knows.
+        OSError: the name has no address, or no name server answers.
     """
     # As bytes: a str goes through the codec "idna", which raises UnicodeError for an empty label,
     # and LookupError where it cannot be imported (a frozen program, or one that has changed root).
@@ -43,7 +43,7 @@ def resolve(host: str) -> tuple[str, ...]:
 
 
 class Names:
-    """What is known of some names. For one thread; it is woken when there is news."""
+    """A cache of resolved host names. For one thread, which is woken when a look-up ends."""
 
     def __init__(
         self,
@@ -53,59 +53,59 @@ class Names:
         *,
         on_demand: bool = False,
     ) -> None:
-        """Of `hosts`, and what is asked for. `on_demand`: what was found is not looked up again."""
-        self.addresses: dict[str, tuple[str, ...]] = {}  # the last that were found
-        self.failed: dict[str, str] = {}  # why the last look-up found none
+        """Resolve `hosts` and names passed to `ask`. With `on_demand`, refresh only on `ask`."""
+        self.addresses: dict[str, tuple[str, ...]] = {}  # the last successful result
+        self.failed: dict[str, str] = {}  # the error of the last look-up, if it failed
         self.hung = 0  # look-ups that took longer than `HUNG_AFTER_S`, so far
         self._interval_s = interval_s
         self._wake = wake
         self._on_demand = on_demand
         self._due = dict.fromkeys(hosts, float("-inf"))
         self._tries: dict[str, int] = {}
-        self._running: dict[str, float] = {}  # since when
-        self._hanging: set[str] = set()  # of those that run
+        self._running: dict[str, float] = {}  # host -> start time
+        self._hanging: set[str] = set()  # a subset of `_running`
         self._found: deque[tuple[str, tuple[str, ...], str]] = deque()
 
     @property
     def busy(self) -> bool:
-        """Whether a name is looked up that has no address yet."""
+        """Whether a look-up is running for a name that has no address yet."""
         return any(host not in self.addresses for host in self._running)
 
     @property
     def news(self) -> bool:
-        """Whether a look-up has ended that `look` has not seen."""
+        """Whether results are waiting for `look`."""
         return bool(self._found)
 
     def ask(self, host: str) -> None:
-        """Look `host` up at the next `look`; one that failed, when it is its turn again."""
+        """Schedule a look-up of `host` for the next `look`. A failed name keeps its back-off."""
         if self._due.get(host, float("inf")) == float("inf"):
             self._due[host] = float("-inf")
 
     def forget(self, host: str) -> None:
-        """It is of no interest any more. A look-up that hangs keeps its thread."""
+        """Stop resolving `host`. A hung look-up keeps its thread."""
         self._due.pop(host, None)
         self._tries.pop(host, None)
         self.addresses.pop(host, None)
         self.failed.pop(host, None)
 
     def look(self, now: float) -> list[str]:
-        """Take in what was found; begin the look-ups that are due. Never waits.
+        """Collect the results and start the look-ups that are due. Never blocks.
 
-        A failure changes no address: that nobody answers says nothing of who is there.
+        A failure keeps the old addresses: a DNS outage does not mean that the hosts are gone.
 
         Returns:
-            Those of which something is known that was not before, or that they hang.
+            The hosts whose look-up has ended or has just been declared hung.
         """
-        told = []
+        updated = []
         while self._found:
-            host, addresses, why = self._found.popleft()
+            host, addresses, reason = self._found.popleft()
             self._running.pop(host, None)
             self._hanging.discard(host)
             if host not in self._due:
                 continue
-            told.append(host)
-            if why:
-                self._fail(host, why, now)
+            updated.append(host)
+            if reason:
+                self._fail(host, reason, now)
             else:
                 self._tries.pop(host, None)
                 self.failed.pop(host, None)
@@ -116,33 +116,33 @@ class Names:
                 self._hanging.add(host)
                 self.hung += 1
                 if host in self._due:
-                    told.append(host)
+                    updated.append(host)
                     self._fail(host, f"no answer within {HUNG_AFTER_S:g} s", now)
         for host, due in self._due.items():
-            if due <= now and host not in self._running and self._has_room():
-                self._begin(host, now)
-        return told
+            if due <= now and host not in self._running and self._can_start_lookup():
+                self._start_lookup(host, now)
+        return updated
 
-    def _fail(self, host: str, why: str, now: float) -> None:
+    def _fail(self, host: str, reason: str, now: float) -> None:
         tries = self._tries[host] = self._tries.get(host, 0) + 1
         self._due[host] = now + min(2 ** min(tries, 8), BACK_OFF_MAX) * self._interval_s
-        self.failed[host] = why
+        self.failed[host] = reason
 
-    def _has_room(self) -> bool:
+    def _can_start_lookup(self) -> bool:
         running = len(self._running)
         return running - len(self._hanging) < LOOKUPS_MAX and running < THREADS_MAX
 
-    def _begin(self, host: str, now: float) -> None:
+    def _start_lookup(self, host: str, now: float) -> None:
         try:
             thread(partial(self._look_up, host), f"lookup-{host:.40}").start()
-        except RuntimeError:  # no thread to be had: the next look tries again
+        except RuntimeError:  # cannot start a thread: the next `look` retries
             return
         self._running[host] = now
 
     def _look_up(self, host: str) -> None:
         try:
-            addresses, why = resolve(host), ""
+            addresses, reason = resolve(host), ""
         except Exception as error:  # noqa: BLE001  (without an answer the name would count as hung)
-            addresses, why = (), str(error) or type(error).__name__
-        self._found.append((host, addresses, why))
+            addresses, reason = (), str(error) or type(error).__name__
+        self._found.append((host, addresses, reason))
         self._wake()

@@ -1,4 +1,4 @@
-"""What the seeds of a node are now: numbers, where names lead, who is in its directory."""
+"""The current seeds of a node: fixed addresses, resolved names, and other nodes on this host."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _NAMED: Final = re.compile(r"(?:dns|tcp)://([0-9A-Za-z._-]+):([0-9]{1,5})", re.A
 
 
 def is_dns(text: object) -> bool:
-    """Whether `text` is `dns://name:port`. Nothing is resolved."""
+    """Return whether `text` is `dns://name:port`. Nothing is resolved."""
     if not isinstance(text, str) or not text.startswith("dns://"):
         return False
     match = _NAMED.fullmatch(text)
@@ -25,7 +25,7 @@ def is_dns(text: object) -> bool:
 
 
 class Seeds:
-    """Endpoints to dial, which come and go. For one thread, that of the node."""
+    """The changing set of seed endpoints. Not thread-safe: for the node's I/O thread."""
 
     def __init__(self, given: Sequence[str]) -> None:
         self._given = tuple(given)
@@ -35,13 +35,13 @@ class Seeds:
         self.said: tuple[str, ...] = ()
 
     def resolve(self, interval_s: float, wake: Callable[[], None]) -> None:
-        """From now on names are looked up, and again every `interval_s`."""
+        """Start resolving the host names of the seeds every `interval_s`."""
         if self._named:
             hosts = sorted({host for host, _ in self._named.values()})
             self.names = Names(hosts, interval_s, wake)
 
     def look(self, now: float) -> tuple[str, ...]:
-        """All seeds there are now, each once. Never waits for the network."""
+        """Return the current endpoints, without duplicates. Never waits for the network."""
         if self.names is not None:
             self.names.look(now)
         found: list[str] = []
@@ -57,13 +57,13 @@ class Seeds:
         return self.said
 
     def unresolved(self) -> dict[str, str]:
-        """Seed -> why its name leads nowhere."""
+        """Return the error for each seed whose name failed to resolve."""
         failed = {} if self.names is None else self.names.failed
         return {seed: failed[host] for seed, (host, _) in self._named.items() if host in failed}
 
 
 def _named(seed: str) -> tuple[str, str] | None:
-    """The host and port of a seed whose host is a name and not a number."""
+    """Return the host and port of a seed that needs resolving, else None."""
     match = _NAMED.fullmatch(seed)
     if match is None:
         return None
