@@ -1,4 +1,4 @@
-"""Who waits, in whatever thread or event loop, and how all of them are told."""
+"""A notification that wakes waiters in any thread or event loop."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ __all__ = ["Bell"]
 
 
 class Bell:
-    """Wakers that are called once, at the next ring. Safe from any thread, without a lock.
+    """A set of callbacks that each run once, at the next `ring`. Thread-safe without a lock.
 
-    The table is never replaced: a waiter that subscribes while another thread rings is either
-    rung or is in time to look for itself. (With a list that was swapped for a new one it could
-    end up in the old one, which nobody rings any more, and wait for ever.)
+    The table is never replaced, so a waiter that subscribes during a ring is either woken or sees
+    the change when it checks its condition. If the table were swapped, a waiter could land in the
+    old one and wait forever.
     """
 
     __slots__ = ("wakers",)
@@ -24,23 +24,23 @@ class Bell:
         return len(self.wakers)
 
     def subscribe(self, waker: Callable[[], None]) -> None:
-        """Call `waker` at the next ring. Look whether to wait only after this."""
+        """Call `waker` at the next ring. Subscribe first, then check the awaited condition."""
         self.wakers[waker] = True
 
     def unsubscribe(self, waker: Callable[[], None]) -> None:
-        """Do not call it. Idempotent."""
+        """Remove `waker` if it is subscribed."""
         self.wakers.pop(waker, None)
 
     def ring(self) -> None:
-        """Call every waker that was subscribed before; raise what one raised after the others."""
+        """Call every subscribed waker. If one fails, call the rest and then raise its error."""
         if not self.wakers:
             return
         failed: Exception | None = None
-        for waker in [*self.wakers]:  # in one step: others subscribe meanwhile
+        for waker in [*self.wakers]:  # atomic copy: other threads may subscribe
             try:
                 if self.wakers.pop(waker, False):
                     waker()
-            except BaseException as error:  # it waits still, and the next ring is for it
+            except BaseException as error:  # keep the waker for the next ring
                 self.wakers[waker] = True
                 if not isinstance(error, Exception):  # an interrupt
                     raise

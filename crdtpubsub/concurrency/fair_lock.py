@@ -11,24 +11,24 @@ __all__ = ["FairLock"]
 
 
 class FairLock:
-    """A fair enough mutex, from two plain ones. Safe against a KeyboardInterrupt at any moment.
+    """A roughly fair mutex that is safe against a KeyboardInterrupt at any moment.
 
-    With a plain `Lock` a thread that works in slices takes it again before the one it woke
-    has run: a second thread waited 133 ms at the median and 4.4 s at worst. Here the next in
-    line holds the turnstile while it waits, so the slicer stops there until it has had its turn.
+    With a plain `Lock`, a thread that works in slices reacquires the lock before the woken thread
+    runs: a second thread waited 133 ms at the median and 4.4 s at worst. Here the next waiter holds
+    a second lock, the turnstile, so the releasing thread cannot overtake it.
 
-    Code that runs in the middle of a call of the same thread (a signal handler, a finalizer) finds
-    the lock held by its own thread. It enters at once, and must only read; it puts what changes
-    something into `postponed`, which the next one to take the lock runs first.
+    A signal handler or finalizer may find the lock held by its own thread. Such reentrant code
+    enters at once and must only read. It queues changes in `postponed`, which the next thread to
+    acquire the lock runs first.
     """
 
     __slots__ = ("__exit__", "_lock", "_turnstile", "held_here", "postponed", "run_postponed")
 
     __exit__: Callable[..., None]
-    """C, looked up in the slot: a Python `__exit__` can be interrupted before its first line."""
+    """A C function: a Python `__exit__` can be interrupted before its first line."""
 
     held_here: Callable[[], bool]
-    """Whether the calling thread holds it."""
+    """Return whether the calling thread holds the lock."""
 
     def __init__(self) -> None:
         self._turnstile = RLock()  # a handler may interrupt a thread that waits in it
@@ -39,11 +39,11 @@ class FairLock:
         self.run_postponed: Callable[[], object] = self.postponed.clear  # until there is a core
 
     def __enter__(self) -> bool:
-        """Take it; whether the calling thread held it already."""
+        """Acquire the lock; return whether the calling thread already held it."""
         if self.held_here():
             try:
                 self._lock.acquire()
-            except BaseException:  # an interrupt, right after it
+            except BaseException:  # interrupted right after acquiring
                 self._lock.release()
                 raise
             return True
@@ -52,9 +52,9 @@ class FairLock:
                 self._lock.acquire()
             if self.postponed:
                 self.run_postponed()
-            return False  # noqa: TRY300  (with `else` there were a place where nobody would release)
+            return False  # noqa: TRY300  (an interrupt in `else` would leak the lock)
         except BaseException:
-            # An interrupt came while it waited, or right after it had got it.
+            # Interrupted while waiting, or right after acquiring.
             try:  # noqa: SIM105 - a context manager would be more code to be interrupted in
                 self._lock.release()
             except RuntimeError:

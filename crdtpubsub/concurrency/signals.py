@@ -1,4 +1,4 @@
-"""How tasks wait for a bell that any thread rings: a thousand are woken in one callback."""
+"""Lightweight futures for tasks that wait on a `Bell`. One loop callback wakes them all."""
 
 from __future__ import annotations
 
@@ -27,108 +27,107 @@ Call = Callable[["Signal"], object]
 def ring(
     bell: Bell, ready: Callable[[], bool], *, asleep: bool = False
 ) -> Generator[Any, None, None]:
-    """Wait for one ring, unless `ready` already. It may also return for nothing: look again.
+    """Wait for one ring unless `ready()` is true. Wake-ups may be spurious: check again.
 
-    Whoever waits no longer is forgotten: polling a silent bell costs no memory.
+    A waiter unsubscribes when it stops waiting, so polling a silent bell costs no memory.
 
-    With `asleep` the task is not woken by each ring: the loop asks `ready` for it, in its context,
-    until that is true, or raises something, which is raised here.
+    With `asleep`, the loop calls `ready` in the task's context at each ring, and resumes the task
+    only when `ready` returns true or raises. The exception is raised here.
     """
-    waking = _here.awake or _of_this_loop()
-    spare, wakers = waking.spare, bell.wakers
-    signal = spare.pop() if spare else Signal(waking)
+    signals = _here.awake or _of_this_loop()
+    spare, wakers = signals.spare, bell.wakers
+    signal = spare.pop() if spare else Signal(signals)
     wakers[signal] = True
     try:
-        if not ready():  # it may have come between the caller's look and now
+        if not ready():  # the state may have changed since the caller checked
             if asleep:
-                signal.look, signal.wakers = ready, wakers
-            signal._asyncio_future_blocking = True  # noqa: SLF001  (what a task asks of a future)
+                signal.condition, signal.wakers = ready, wakers
+            signal._asyncio_future_blocking = True  # noqa: SLF001  (asyncio's future protocol)
             yield signal
     finally:
-        signal.look = None
+        signal.condition = None
         wakers.pop(signal, None)
     if len(spare) < SPARE_MAX:
-        spare.append(signal)  # as good as new: nobody waits for it, and it was not cancelled
+        spare.append(signal)  # reusable: neither awaited nor cancelled
 
 
 class Signal:
-    """What a waiting task awaits. Whoever calls it wakes that: any thread, any number of times.
+    """A reusable future. Calling it wakes its task, from any thread and any number of times.
 
-    It carries nothing, so nothing is lost with it, nor with a loop that was closed meanwhile.
-    Futures would do for few. Of a thousand done at once each calls its loop back, in an object of
-    its own and one turn later; these wake their tasks in one callback for all, and are used again.
-    A task takes it for a future: it asks for the loop, says what to call, and may cancel.
+    A signal carries no value, so no data is lost if it is dropped or its loop closes. Each
+    `asyncio.Future` schedules a callback of its own for the next loop iteration, whereas all due
+    signals share one. The class implements only what a task needs of a future.
     """
 
     __slots__ = (
         "_asyncio_future_blocking",
-        "_waking",
+        "_signals",
         "call",
+        "condition",
         "context",
         "get_loop",
-        "look",
         "result",
         "wakers",
     )
 
-    def __init__(self, waking: _Waking) -> None:
+    def __init__(self, signals: _LoopSignals) -> None:
         self._asyncio_future_blocking = False
-        self._waking = waking
-        self.call: Call | None = None  # what to call, in which context
+        self._signals = signals
+        self.call: Call | None = None  # the done callback, run in `context`
         self.context: Context | None = None
-        self.look: Callable[[], bool] | None = None  # what to ask before; see `ring`
-        self.wakers: dict[Callable[[], None], bool] = {}  # where it waits for the next ring
-        self.get_loop = waking.loop
-        """Whose tasks may await it."""
+        self.condition: Callable[[], bool] | None = None  # checked before waking; see `ring`
+        self.wakers: dict[Callable[[], None], bool] = {}  # the subscribers of the awaited bell
+        self.get_loop = signals.loop
+        """Return the loop whose tasks may await this signal."""
         self.result: Callable[[], None] = _nothing
-        """Raises if it was cancelled."""
+        """Raise if the signal was cancelled or its condition raised."""
 
     def __call__(self) -> None:
         """Wake the task."""
-        waking = self._waking
-        waking.due.append(self)
-        if not waking.asked:
-            waking.ask()
+        signals = self._signals
+        signals.due.append(self)
+        if not signals.scheduled:
+            signals.schedule()
 
     def wake(self) -> None:
-        """The same, in the loop's own thread: the task runs before this returns."""
+        """Resume the task synchronously. Call only in the loop's thread."""
         if (call := self.call) is not None:
             self.call = None
             (self.context or copy_context()).run(call, self)
 
-    def looked(self, look: Callable[[], bool], context: Context) -> bool:
-        """Whether the task is to be woken; if not, it waits for the next ring."""
-        self.wakers[self] = True  # first: what comes from now on rings
+    def should_wake(self, condition: Callable[[], bool], context: Context) -> bool:
+        """Subscribe to the next ring, and return whether the task should resume."""
+        self.wakers[self] = True  # before the check, so that no ring is missed
         try:
-            return context.run(look)
+            return context.run(condition)
         except BaseException as error:  # noqa: BLE001  (it is raised in the task)
-            self.result = partial(_raised, error)
+            self.result = partial(_raise, error)
             return True
 
     def add_done_callback(self, call: Call, *, context: Context | None = None) -> None:
-        """Call that once, when it is called; and what it was told before, first."""
-        self.call = call if self.call is None else _Both(self.call, self.context, call)
+        """Run `call` once when the signal fires, after any callbacks added earlier."""
+        self.call = call if self.call is None else _CallbackChain(self.call, self.context, call)
         self.context = context
 
     def cancel(self, msg: object = None) -> bool:
-        """The task was cancelled: it is woken in the next turn of the loop."""
+        """Raise `CancelledError` in the task in the next loop iteration."""
 
         def cancelled() -> None:
             raise asyncio.CancelledError if msg is None else asyncio.CancelledError(msg)
 
-        self.look, self.result = None, cancelled
-        loop = self.get_loop()  # not the running one: `asyncio.run` cancels when none runs any more
-        assert loop is not None  # its task holds it
+        self.condition, self.result = None, cancelled
+        loop = self.get_loop()  # `asyncio.run` cancels tasks while no loop is running
+        assert loop is not None  # the task keeps its loop alive
         loop.call_soon(self.wake)
         return True
 
 
-def _raised(error: BaseException) -> None:
+def _raise(error: BaseException) -> None:
     raise error
 
 
-class _Both:
-    """A task is not the only one that was to be told."""
+class _CallbackChain:
+    """Two done callbacks of one signal, called in order."""
 
     def __init__(self, first: Call, context: Context | None, then: Call) -> None:
         self._first, self._context, self._then = first, context, then
@@ -138,27 +137,27 @@ class _Both:
         self._then(signal)
 
 
-class _Waking:
-    """The signals of one event loop: those that were called, and those that nobody uses."""
+class _LoopSignals:
+    """The signals of one event loop: those that are due, and a pool of unused ones."""
 
-    __slots__ = ("asked", "due", "loop", "spare")
+    __slots__ = ("due", "loop", "scheduled", "spare")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = ref(loop)
         self.due: deque[Signal] = deque()
-        self.asked = False  # the loop will call back
+        self.scheduled = False  # the loop will call back
         self.spare: list[Signal] = []
 
-    def ask(self) -> None:
-        """Have the loop call back. From any thread."""
-        self.asked = True
+    def schedule(self) -> None:
+        """Schedule the callback that wakes the due signals. Thread-safe."""
+        self.scheduled = True
         try:
-            self._ask()
+            self._schedule()
         except BaseException:  # an interrupt, perhaps half-way
-            self._ask()
+            self._schedule()
             raise
 
-    def _ask(self) -> None:
+    def _schedule(self) -> None:
         loop = self.loop()
         try:
             if loop is None:
@@ -167,54 +166,56 @@ class _Waking:
                 loop.call_soon(self._wake)
             else:
                 loop.call_soon_threadsafe(self._wake)
-        except RuntimeError:  # a closed loop: what its tasks want stays where it is
+        except RuntimeError:  # the loop is closed, so its tasks never resume
             self.due.clear()
 
     def _wake(self) -> None:
-        self.asked = False  # first: who calls one from now on has the loop call back once more
+        self.scheduled = False  # first, so that a later signal schedules a new callback
         due = self.due
         _here.awake = self
         try:
-            for _ in range(len(due)):  # with those that come meanwhile it might never end
+            for _ in range(len(due)):  # bounded: new signals may keep arriving
                 if not due:  # a task ran this loop again (nest_asyncio), which woke the others
                     break
                 signal = due[0]
-                del due[0]  # no signal of the system is looked for between these two
+                del due[0]  # CPython runs no signal handler between these two lines
                 context = signal.context or copy_context()
-                if (look := signal.look) is not None and not signal.looked(look, context):
+                if (condition := signal.condition) is not None and not signal.should_wake(
+                    condition, context
+                ):
                     continue
                 if (call := signal.call) is None:  # no `if` at the end: see `Mailbox.take_many`
                     continue
                 signal.call = None
                 context.run(call, signal)
-        except BaseException:  # a task let an interrupt pass: the others are woken, too
+        except BaseException:  # an interrupt escaped from a task: still wake the others
             _here.awake = None
-            self.ask()
+            self.schedule()
             raise
         _here.awake = None
 
 
-def at_once(act: Callable[..., object], then: Callable[[], object], *arguments: object) -> None:
-    """`act` on these in a callback of an event loop; whom it wakes there runs; and `then` that."""
-    waking = _of_this_loop()
+def at_once(action: Callable[..., object], then: Callable[[], object], *arguments: object) -> None:
+    """In a loop callback: call `action`, resume the tasks that it woke, then call `then`."""
+    signals = _of_this_loop()
     try:
-        waking.asked = True  # or each would wait for the next turn of the loop
-        act(*arguments)
+        signals.scheduled = True  # or the tasks would wait for the next loop iteration
+        action(*arguments)
     finally:
-        waking._wake()  # noqa: SLF001
+        signals._wake()  # noqa: SLF001
     then()
 
 
-class _Here(threading.local):
-    """Of the loop that runs in this thread, or ran last."""
+class _ThreadState(threading.local):
+    """The signals of the loop that runs, or last ran, in this thread."""
 
-    waking: _Waking | None = None
-    awake: _Waking | None = None
-    """While it wakes tasks: these need not ask which loop is theirs, a system call in 3.11."""
+    signals: _LoopSignals | None = None
+    awake: _LoopSignals | None = None
+    """Set while tasks are resumed. It saves looking up the loop, a system call in Python 3.11."""
 
 
 def loop_of_task() -> asyncio.AbstractEventLoop:
-    """The event loop whose task calls.
+    """Return the running asyncio event loop.
 
     Raises:
         WouldBlockError: there is none, but trio, say.
@@ -227,19 +228,19 @@ def loop_of_task() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _of_this_loop() -> _Waking:
+def _of_this_loop() -> _LoopSignals:
     loop = loop_of_task()
-    waking = _here.waking
-    if waking is None or waking.loop() is not loop:
-        waking = _here.waking = _Waking(loop)
-    return waking
+    signals = _here.signals
+    if signals is None or signals.loop() is not loop:
+        signals = _here.signals = _LoopSignals(loop)
+    return signals
 
 
 def _forget_in_child() -> None:
-    _here.awake = None  # whoever forks may have been woken just now; the loop is the parent's
+    _here.awake = None  # a resumed task may fork, and the loop belongs to the parent
 
 
-_here: Final = _Here()
+_here: Final = _ThreadState()
 os.register_at_fork(after_in_child=_forget_in_child)
 _nothing: Final = type(None)  # in C, as is `ref`: two calls that a task makes for each wake-up
 _running_loop: Final = asyncio._get_running_loop  # noqa: SLF001  (public in all but name)

@@ -1,9 +1,8 @@
-"""How a thread without an event loop waits: it runs our coroutines, and their waits block.
+"""Runs this package's coroutines in a thread without an event loop.
 
-The blocking doors are not written a second time. They run the coroutines of the asyncio doors to
-their end in the calling thread, with one `send(None)`. Whatever these wait for goes through
-`waits`, which asks `here`, and then blocks the thread in place of suspending. No event loop, no
-second thread and no hop; a call costs the price of one coroutine object.
+The blocking API runs the coroutines of the asyncio API to completion with one `send(None)`. Every
+wait goes through `waits`, which checks `here()` and blocks the thread instead of suspending. A call
+needs no event loop or second thread, and costs one coroutine object.
 """
 
 from __future__ import annotations
@@ -24,33 +23,32 @@ __all__ = ["Rung", "here", "next_ring", "run"]
 T = TypeVar("T")
 
 
-class _Here(threading.local):
-    """Whether this thread runs one of our coroutines to its end, and within which loop."""
+class _BlockingState(threading.local):
+    """Whether this thread is inside `run`, and which loop was running when it entered."""
 
     blocking = False
     loop: asyncio.AbstractEventLoop | None = None
 
 
-_of_thread: Final = _Here()
+_of_thread: Final = _BlockingState()
 
 
 @cache
-def _of_greenlet() -> _Here:
-    """The same of each greenlet."""
+def _of_greenlet() -> _BlockingState:
+    """Return the greenlet-local state."""
     local: type = import_module("gevent.local").local
-    made: _Here = type("_Here", (local,), {"blocking": False, "loop": None})()
-    return made
+    state: _BlockingState = type("_BlockingState", (local,), {"blocking": False, "loop": None})()
+    return state
 
 
-def _here() -> _Here:
+def _here() -> _BlockingState:
     return _of_greenlet() if has_greenlets() else _of_thread
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine of this package to its end, blocking the calling thread when it waits.
+    """Run a coroutine of this package to completion, blocking the thread at each wait.
 
-    An interrupt is raised inside it, where it waits, as a cancellation would be: what it promises
-    for that, it does.
+    An interrupt is raised where the coroutine waits, so its cancellation guarantees apply.
     """
     state = _here()
     before = state.blocking, state.loop
@@ -69,9 +67,9 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def here() -> bool:
-    """Whether who asks shall block: it was called by `run`, in this thread.
+    """Return whether the caller is inside `run`, and so must block instead of suspending.
 
-    Not within a loop that was started since, by a signal handler that interrupted the wait.
+    Return False inside an event loop that a signal handler started during the wait.
     """
     state = _here()
     return state.blocking and state.loop is _running_loop()
@@ -85,28 +83,30 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class Rung(Protocol):
-    """One thread, or greenlet, waits, once, until any other calls `set`."""
+    """A one-shot event for one waiting thread or greenlet."""
 
     def set(self) -> None:
-        """Let it go. Any number of times, from any thread and any signal handler."""
+        """Wake the waiter. Idempotent, and safe in any thread or signal handler."""
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for `set`; False if `timeout_s` seconds passed."""
 
     def close(self) -> None:
-        """Nobody waits any more."""
+        """Release the event's resources after the wait."""
 
 
-class _ThreadRung:
-    """A bare lock, and no `threading.Event`: that holds a lock of its own while it is set, and a
-    handler that interrupts the waiter there and sets it would wait for itself.
+class _ThreadEvent:
+    """An event made of a bare lock.
+
+    `threading.Event` has an internal lock. A signal handler that set the event while its own thread
+    held that lock would deadlock.
     """
 
     __slots__ = ("_lock",)
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._lock.acquire()  # taken once more by `wait`, when `set` has given it back
+        self._lock.acquire()  # `wait` blocks until `set` releases the lock
 
     def set(self) -> None:
         try:
@@ -123,15 +123,15 @@ class _ThreadRung:
         pass
 
 
-class _GreenletRung:
-    """After gevent's `monkey.patch_all()`: the other greenlets of the thread go on meanwhile."""
+class _GreenletEvent:
+    """An event for gevent's `monkey.patch_all()`: other greenlets run during the wait."""
 
     __slots__ = ("_closing", "_event", "_watcher")
 
     def __init__(self) -> None:
         gevent = import_module("gevent")
         self._event = import_module("gevent.event").Event()
-        self._closing = RLock()  # to call a watcher that is closed ends the process
+        self._closing = RLock()  # calling a closed watcher crashes the process
         self._watcher: Any = gevent.get_hub().loop.async_()
         self._watcher.start(self._event.set)
 
@@ -151,12 +151,12 @@ class _GreenletRung:
 
 
 def next_ring(bell: Bell, ready: Callable[[], bool], timeout_s: float | None) -> bool:
-    """As `waiting.next_signal`, in this thread."""
-    rung: Rung = _GreenletRung() if has_greenlets() else _ThreadRung()
-    waker = rung.set
+    """Block until the next ring unless `ready()` is true; return False on timeout."""
+    event: Rung = _GreenletEvent() if has_greenlets() else _ThreadEvent()
+    waker = event.set
     bell.subscribe(waker)
     try:
-        return ready() or rung.wait(timeout_s)
+        return ready() or event.wait(timeout_s)
     finally:
         bell.unsubscribe(waker)
-        rung.close()
+        event.close()

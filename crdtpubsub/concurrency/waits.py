@@ -1,6 +1,6 @@
-"""How a coroutine waits for something that another thread brings about.
+"""Waits for conditions that other threads make true.
 
-Every wait of the doors is one of these, so that `blocking.run` can have them block a thread.
+The API waits only through these functions, so that `threads.run` can make them block a thread.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ __all__ = [
     "wait_until",
 ]
 
-_NO_TIME_S: Final = 1e-6
-_BUSY: Final = 5
+_MIN_SLEEP_S: Final = 1e-6
+_BUSY_FACTOR: Final = 5
 
 
 async def next_signal(
@@ -34,10 +34,10 @@ async def next_signal(
     *,
     asleep: bool = False,
 ) -> bool:
-    """Wait for one ring, unless `ready` already; False if `timeout_s` seconds passed.
+    """Wait for one ring unless `ready()` is true; return False on timeout.
 
-    Nothing comes with a ring, so nothing is lost with it: who is woken looks for itself. With
-    `asleep` a task is woken only when `ready`.
+    A ring carries no value: the caller must check its condition again. With `asleep` and a timeout,
+    a ring resumes a task only if `ready()` is true.
     """
     if blocking.here():
         return blocking.next_ring(bell, ready, timeout_s)
@@ -53,24 +53,24 @@ async def next_signal(
 
 
 def loop_here() -> asyncio.AbstractEventLoop | None:
-    """The event loop whose task calls; None where it is a thread, which shall block."""
+    """Return the running event loop, or None in a blocking call."""
     return None if blocking.here() else loop_of_task()
 
 
 async def pause() -> None:
-    """Let others on this event loop have their turn."""
+    """Yield to the other tasks of this event loop."""
     if not blocking.here():
         await asyncio.sleep(0)
 
 
 async def give_way() -> None:
-    """The same, and let the I/O thread have its turn too: for work of many short steps.
+    """Yield to other tasks and to the I/O thread, between the short steps of a long job.
 
-    Who lets go of the GIL (at a lock, in a selector) and takes it again at once keeps it from a
-    thread that waits for it: CPython makes him give way only if he has held it for 5 ms on end.
-    The I/O thread sent nothing for as long as the work took. To sleep for no time takes 60 us.
+    A thread that releases the GIL (at a lock, in a selector) and retakes it at once starves the I/O
+    thread, because CPython forces a switch only after 5 ms of continuous holding. The shortest
+    sleep prevents that, and takes 60 us.
     """
-    time.sleep(_NO_TIME_S)  # noqa: ASYNC251  (that is what it is for)
+    time.sleep(_MIN_SLEEP_S)  # noqa: ASYNC251  (blocks on purpose)
     await pause()
 
 
@@ -83,9 +83,9 @@ async def wait_until(
     again_s: float | None = None,
     again: Callable[[], object] = lambda: None,
 ) -> None:
-    """Wait for rings until `holds()`; do `again()` after `again_s` seconds without one.
+    """Wait until `holds()` is true; call `again()` after `again_s` seconds without a ring.
 
-    Where something changes all the time there is no such pause: then after `_BUSY` times as long.
+    If the bell keeps ringing, call `again()` every `_BUSY_FACTOR * again_s` seconds.
 
     Raises:
         TimeoutError: `timeout_s` seconds passed; with `complaint()` as its text.
@@ -97,6 +97,6 @@ async def wait_until(
             raise TimeoutError(complaint())
         pauses = [pause_s for pause_s in (left_s, again_s) if pause_s is not None]
         rung = await next_signal(bell, holds, min(pauses, default=None))
-        if not rung or (again_s is not None and monotonic() - done_at >= _BUSY * again_s):
+        if not rung or (again_s is not None and monotonic() - done_at >= _BUSY_FACTOR * again_s):
             again()
             done_at = monotonic()

@@ -1,4 +1,4 @@
-"""Publications on the last step of their way to clients of this node: many to each at a time."""
+"""Batched delivery of publications to the clients of this node."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ class Host(Protocol):
 
 
 class FanOut(Pending):
-    """What was published to some clients of mine, and is not in their queues yet.
+    """Messages for local clients that are not in their mailboxes yet.
 
-    To put one message into a thousand queues takes as long as to put ten into each. So what is
-    published here in a row to the same clients is kept in one list, until somebody looks at any
-    queue, anything else is to be queued, or it is much: everybody sees what he would see if it
-    had been queued at once. Under the lock, but for `look`.
+    Putting ten messages into each of a thousand queues takes as long as putting one. So consecutive
+    publications to the same clients collect in one list until a queue is read, another item must be
+    queued, or the batch is full. Readers cannot observe the delay. All methods except `look` and
+    `offer` require the lock.
     """
 
     __slots__ = (
+        "_batching",
         "_clients",
         "_core",
         "_exclude",
-        "_gathers",
         "_mailboxes",
         "_run",
         "_size_bytes",
@@ -64,38 +64,40 @@ class FanOut(Pending):
         super().__init__(on_drop)
         self.messages: list[Message] = []
         self._core = core
-        self._gathers = fast.enabled
+        self._batching = fast.enabled
         self._size_bytes = 0
         self._clients: tuple[str, ...] = ()
         self._exclude: tuple[NodeId, str] | None = None
         self._mailboxes: list[Mailbox] = []
-        self._run: Run | None = None  # the messages, once some mailboxes may have had them
+        self._run: Run | None = None  # the sealed batch; may be partly delivered
 
     def add(
         self, clients: tuple[str, ...], exclude: tuple[NodeId, str] | None, message: Message
     ) -> None:
-        """For each of these clients, but for that one. `clients` is the one object of a route."""
-        if not self._gathers:
-            but = exclude[1] if exclude is not None and exclude[0] == self._core.engine.me else None
-            self.put(tuple([client for client in clients if client != but]), message)
+        """Batch `message` for `clients` except `exclude`. `clients` is compared by identity."""
+        if not self._batching:
+            excluded = (
+                exclude[1] if exclude is not None and exclude[0] == self._core.engine.me else None
+            )
+            self.put(tuple([client for client in clients if client != excluded]), message)
             return
         if clients is not self._clients or exclude != self._exclude:
             self.settle()
-            self._aim(clients, exclude)
+            self._select_mailboxes(clients, exclude)
         elif self._run or len(self.messages) >= MESSAGES_MAX or self._size_bytes >= BYTES_MAX:
             self.settle()
         if not self.messages:
             for mailbox in self._mailboxes:
-                mailbox.due = True  # first: who looks now waits for the lock
+                mailbox.due = True  # first, so that a concurrent reader waits for the lock
             self._wake()
         self._size_bytes += message.size_bytes
         self.messages.append(message)
 
     def put(self, clients: tuple[str, ...], message: Message) -> None:
-        """Into the queue of each of these clients, now."""
+        """Queue `message` for each client immediately."""
         self.settle()
         if clients is not self._clients or self._exclude is not None:
-            self._aim(clients, None)
+            self._select_mailboxes(clients, None)
         for mailbox in self._mailboxes:
             if mailbox.queue(message):
                 self.took += 1
@@ -105,36 +107,40 @@ class FanOut(Pending):
         self._count()
 
     def put_run(self, clients: tuple[str, ...], run: Run) -> None:
-        """The same for many."""
+        """Queue the messages of `run` for each client immediately."""
         self.settle()
         if clients is not self._clients or self._exclude is not None:
-            self._aim(clients, None)
-        self._hand(run, self._mailboxes)
+            self._select_mailboxes(clients, None)
+        self._deliver_run(run, self._mailboxes)
         self._wake()
         self._count()
 
-    def _aim(self, clients: tuple[str, ...], exclude: tuple[NodeId, str] | None) -> None:
+    def _select_mailboxes(
+        self, clients: tuple[str, ...], exclude: tuple[NodeId, str] | None
+    ) -> None:
         core = self._core
-        but = exclude[1] if exclude is not None and exclude[0] == core.engine.me else None
-        there = core.mailboxes.get
-        mailboxes = [box for c in clients if c != but and isinstance(box := there(c), Mailbox)]
+        excluded = exclude[1] if exclude is not None and exclude[0] == core.engine.me else None
+        get_mailbox = core.mailboxes.get
+        mailboxes = [
+            box for c in clients if c != excluded and isinstance(box := get_mailbox(c), Mailbox)
+        ]
         self._mailboxes, self._clients, self._exclude = mailboxes, clients, exclude
 
     def _wake(self) -> None:
-        """Who waits. Who begins to wait from now on sees that something is there."""
+        """Schedule wake-ups for waiting readers. Later readers find the messages themselves."""
         for mailbox in self._mailboxes:
             if mailbox.bell.wakers:
                 self._core.to_wake.add(mailbox.bell)
 
     def settle(self) -> None:
-        """Put it into the queues. If an interrupt breaks in, the next one goes on from there."""
+        """Move the batch into the mailboxes. After an interrupt, the next call resumes."""
         if not self.messages:
             return
         run = self._seal()
-        self.run = None  # from now on nobody takes it from here
-        self._hand(run, [mailbox for mailbox in self._mailboxes if mailbox.due])
-        nothing: list[Message] = []
-        self.messages = nothing
+        self.run = None  # readers may no longer take the batch directly
+        self._deliver_run(run, [mailbox for mailbox in self._mailboxes if mailbox.due])
+        empty: list[Message] = []
+        self.messages = empty
         self._size_bytes = 0
         self._run = None
         self._count()
@@ -144,10 +150,10 @@ class FanOut(Pending):
             self._run = Run.of(self.messages)
         return self._run
 
-    def _hand(self, run: Run, mailboxes: list[Mailbox]) -> None:
+    def _deliver_run(self, run: Run, mailboxes: list[Mailbox]) -> None:
         for mailbox in mailboxes:
             if mailbox.put_run(run):
-                self.took += run.count  # between these two no signal is looked for
+                self.took += run.count  # no signal handler runs between these two lines
             else:
                 try:
                     mailbox.put_singly(run)
@@ -160,10 +166,10 @@ class FanOut(Pending):
         self._core.counters["delivered"] += took
 
     def look(self) -> None:
-        """The same for whoever looks at a queue. Not under the lock."""
+        """Take the lock and deliver the batch, before a reader inspects its queue."""
         core = self._core
         if core.lock.held_here():
-            return  # the call that was interrupted may be about to do it
+            return  # reentrant call: the interrupted call may be delivering the batch
         with core.lock:
             self.settle()
             wake = core.must_wake()
@@ -171,7 +177,7 @@ class FanOut(Pending):
             core.run_deferred(wake=wake)
 
     def offer(self) -> None:
-        """Let each reader take it from here, which spares it the way through his queue."""
+        """Let readers take the batch directly, bypassing their queues."""
         if self._core.lock.held_here():
             return
         with self._core.lock:
@@ -179,7 +185,7 @@ class FanOut(Pending):
                 self.run = self._seal()
 
     def forget(self) -> None:
-        """Something broke into the lock: what is there is put, and all else found out anew."""
+        """Recover from an interrupt: deliver the batch and drop the cached mailboxes."""
         self.settle()
         for mailbox in self._mailboxes:
             mailbox.due = False

@@ -1,4 +1,4 @@
-"""Memory that was freed is kept for what comes next, and what came is looked at while it is new."""
+"""Tuning of the allocator and the garbage collector."""
 
 from __future__ import annotations
 
@@ -12,29 +12,28 @@ KEPT_BYTES: Final = 4 * 1024 * 1024
 
 
 _GENERATIONS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
-"""Without the GIL each collection is one of everything."""
+"""Without the GIL, every collection is a full collection."""
 
 
 def collect_new() -> None:
-    """Have the garbage collector look at what has just been made: memberships by the hundred.
+    """Collect the young generation after hundreds of memberships were created.
 
-    By itself it waits for 700 objects, which may be pages of names, and stops the process for 6 to
-    10 ms to go through them. Now they are in the cache of the processor, and it takes a tenth of
-    one. Every tenth time it also looks at those of the times before: else they would gather, and
-    the next ordinary collection go through a million at once. Who has turned the collector off is
-    obeyed.
+    By default the collector waits for 700 objects, which may be pages of names, and then pauses the
+    process for 6 to 10 ms. While the objects are in the CPU cache, a collection takes 0.1 ms. Every
+    tenth call includes the middle generation, or an ordinary collection would later scan a million
+    at once. Do nothing if the collector is disabled.
     """
     if _GENERATIONS and gc.isenabled():
         gc.collect(int(gc.get_count()[1] >= gc.get_threshold()[1]))
 
 
 def keep_freed_memory() -> None:
-    """Have glibc keep `KEPT_BYTES` of what is freed, instead of 128 KiB, in each of its arenas.
+    """Make glibc keep `KEPT_BYTES` of freed memory in each arena, instead of 128 KiB.
 
-    A stream of long messages takes and frees a megabyte in turn. What glibc gives back to the
-    kernel comes again page by page, each of them zeroed: more than half of what a message of 4 KiB
-    cost its publisher. It keeps twice the longest block that it has mapped and unmapped
-    (mallopt(3), M_MMAP_THRESHOLD: it is dynamic), so one is; none of its pages is ever touched.
-    Elsewhere it changes nothing. Who has set `MALLOC_TRIM_THRESHOLD_` is obeyed.
+    A stream of long messages repeatedly allocates and frees a megabyte. Memory returned to the
+    kernel comes back as zeroed pages, which was over half the cost of publishing 4 KiB. glibc keeps
+    twice the largest block that it has mapped and unmapped (mallopt(3), dynamic M_MMAP_THRESHOLD),
+    so allocate and free one block without touching its pages. This has no effect with other
+    allocators or if `MALLOC_TRIM_THRESHOLD_` is set.
     """
     bytes(KEPT_BYTES // 2)  # `bytearray` would write zeros to all of it, which takes milliseconds

@@ -1,4 +1,4 @@
-"""Publications in a row to one channel: gathered as they come, and encoded together."""
+"""Fast path that batches consecutive publications to one channel and encodes them together."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ from crdtpubsub.runtime.receipts import Receipt, receipt_of
 __all__ = ["STREAMS_MAX", "Streams"]
 
 STREAMS_MAX: Final = 4096
-"""Channels whose streams are kept; of one more all are made anew."""
+"""Maximum number of cached streams. The cache is cleared when it is full."""
 
 ALONE_BYTES_MAX: Final = 4096
 
 
 class Streams:
-    """The streams of a node, and the short way of a publication.
+    """The publish batches of a node, one for each channel.
 
-    At most one of them is open: `Sender.open`. Whatever else is put into an outbox closes it
-    first (`Sender.seal`), so the order is that of the calls.
+    At most one is open: `Sender.open`. Any other write to an outbox first closes that batch
+    (`Sender.seal`), which preserves the order of the calls.
     """
 
     def __init__(self) -> None:
-        self.stopped = not fast.enabled  # ask `Runtime.publish`
+        self.stopped = not fast.enabled  # if true, callers fall back to `Runtime.publish`
         self._core: Core | None = None
         self._known: dict[tuple[str, str], Stream] = {}
 
     def serve(self, core: Core) -> None:
-        """The node starts."""
+        """Attach to `core` when the node starts."""
         self._core = core
 
     def of(self, core: Core, scope: str, channel: str, route: Route) -> Stream:
-        """The stream along `route`, which is the one of that channel now. Under the lock."""
+        """Return the stream for `route`, the channel's current route. Requires the lock."""
         stream = self._known.get((scope, channel))
         if stream is None or stream.route is not route:
             if len(self._known) >= STREAMS_MAX:
@@ -48,8 +48,9 @@ class Streams:
         return stream
 
     def publish(self, scope: str, channel: str, payload: bytes) -> Receipt | None:
-        """Publish on the stream that is open, to which nothing happened since: all that is left
-        of `Runtime.publish` then. None: it is not, nothing was done, and that has to.
+        """Append `payload` to the open stream if its route is still current.
+
+        Return None if the fast path does not apply; the caller must then use `Runtime.publish`.
         """
         core = self._core
         if core is None or self.stopped:
@@ -58,8 +59,9 @@ class Streams:
             return self._publish_alone(core, scope, channel, payload) if core.sleeping else None
         if stream.channel != channel or stream.scope != scope or not stream.remote_only:
             return None
-        # The lock would cost a sixth of a publication. A list takes one at a time, and loses none
-        # if it is looked at again afterwards; room that two threads take at once is given once.
+        # The lock would cost a sixth of a publication. `list.append` is atomic, and checking
+        # `closed` afterwards prevents loss. Of two racing threads, only one may be charged to
+        # `room_bytes`.
         room_bytes = stream.room_bytes - len(payload) - PLACE_BYTES
         if room_bytes < 0 or stream.unpushed or stream.routes.get(channel) is not stream.route:
             return None
@@ -69,14 +71,14 @@ class Streams:
             stream.payloads.append(payload)
             if not stream.closed and not core.sleeping:
                 return stream.receipt
-            with core.lock:  # it was closed meanwhile: this one was still seen, or is taken back
-                late = stream.closed and _take_out(stream.payloads, payload)
+            with core.lock:  # if the stream closed without this payload, take the payload back
+                late = stream.closed and _remove_last(stream.payloads, payload)
             if core.sleeping:
                 core.run_deferred(wake=True)
-        except BaseException:  # an interrupt: left there, it would go out with the next, whenever
+        except BaseException:  # an interrupt: a leftover payload would go out with a later batch
             with core.lock:
                 if not late and stream.closed:
-                    _take_out(stream.payloads, payload)
+                    _remove_last(stream.payloads, payload)
             core.wake_all()
             raise
         return None if late else stream.receipt
@@ -84,13 +86,13 @@ class Streams:
     def _publish_alone(
         self, core: Core, scope: str, channel: str, payload: bytes
     ) -> Receipt | None:
-        """The same where nothing waits to go out: it leaves from this thread, and at once."""
-        if channel.__class__ is not str:  # a list, say, is in no table: who checks it is asked
+        """Send one publication from the calling thread if nothing else is queued."""
+        if channel.__class__ is not str:  # may be unhashable; the normal path validates it
             return None
         stream = self._known.get((scope, channel))
         if stream is None or not stream.remote_only or len(payload) > ALONE_BYTES_MAX:
             return None
-        if core.lock.held_here():  # in the middle of another call: `Runtime.publish` knows how
+        if core.lock.held_here():  # `Runtime.publish` handles reentrant calls
             return None
         return core.transaction(_send_alone, _nothing, core, stream, payload)
 
@@ -105,13 +107,13 @@ def _send_alone(core: Core, stream: Stream, payload: bytes) -> Receipt | None:
 
 
 def _nothing(*_: object) -> None:
-    """Never asked for."""
+    """Stand in for the reentrant case, which `_publish_alone` has ruled out."""
 
 
-def _take_out(payloads: list[bytes], payload: bytes) -> bool:
-    """The last of them that is this object; whether there was one."""
-    for at in reversed(range(len(payloads))):
-        if payloads[at] is payload:
-            del payloads[at]
+def _remove_last(payloads: list[bytes], payload: bytes) -> bool:
+    """Remove the last item that is `payload`; return whether there was one."""
+    for index in reversed(range(len(payloads))):
+        if payloads[index] is payload:
+            del payloads[index]
             return True
     return False

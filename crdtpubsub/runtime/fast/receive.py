@@ -1,9 +1,9 @@
-"""Who receives: the I/O thread, or the event loop whose tasks wait for what comes.
+"""Fast path in which the application's event loop reads the socket instead of the I/O thread.
 
-Leader/followers (Schmidt et al., 2000): of the threads that want the next event one waits for it,
-and deals with it itself. Where messages come one at a time, a third of the way from one application
-to the other is the switch from our thread to the loop. So the loop is lent the descriptor of what
-comes in, for as long as that goes on and it looks at it in time: docs/dev/design.md.
+Leader/followers (Schmidt et al., 2000): the thread that waits for an event also handles it. For
+single messages, the switch from the I/O thread to the loop is a third of the end-to-end latency. So
+the loop borrows the inbound descriptor while messages arrive singly and the loop stays responsive.
+See docs/dev/design.md.
 """
 
 from __future__ import annotations
@@ -24,40 +24,43 @@ if TYPE_CHECKING:
 __all__ = ["EventLoop", "LoopReceiver"]
 
 ALONE: Final = 4
-"""After so many single frames in a row, each of which somebody waited for, the loop receives."""
+"""The loop takes over after this many consecutive single frames that each woke a waiter."""
 
 BYTES_MAX: Final = 4096
-"""More at a time is for the I/O thread: to merge it would hold up the loop."""
+"""Larger reads go to the I/O thread, because merging them would stall the loop."""
 
 LOOK_EVERY_S: Final = 0.025
-"""So often the I/O thread looks whether the loop does: what comes to one that is blocked waits no
-longer than two of these, a quarter of what a peer gives the answer to a probe."""
+"""How often the I/O thread checks the loop. A blocked loop delays a frame by at most two intervals,
+a quarter of the probe timeout.
+"""
 
 PATIENCE_S: Final = 0.005
-"""So long a loop waits for its turn, once: what the I/O thread does in one mostly takes less."""
+"""How long the loop waits for `_turn`. An iteration of the I/O thread usually takes less."""
 
 QUIET_LOOKS_MAX: Final = 40
-"""A second in which nobody waited for anything: back to a thread that may sleep longer."""
+"""After this many idle checks (one second) the I/O thread takes over, and can sleep longer."""
 
 
 BUSY_MIN_S: Final = 0.5
 BUSY_MAX_S: Final = 60.0
-"""A loop that was blocked is not asked again for the first of these, then for twice as long each
-time, up to the second: one that computes a lot holds up an answer of its node once a minute. One
-that then serves for as long as it was not asked begins anew: it may be the machine that paused."""
+"""Bounds of the exponential backoff before a loop that was blocked may receive again.
+
+A CPU-bound loop thus delays an answer once a minute. The backoff resets when the loop stays
+responsive for one backoff period, since the whole machine may have paused.
+"""
 
 
 class EventLoop(Protocol):
-    """What is asked of an event loop: asyncio's have it, but for some on Windows."""
+    """The required methods of an event loop. Some asyncio loops on Windows lack them."""
 
     def call_soon_threadsafe(self, callback: Callable[..., object], *args: object) -> object:
-        """Call it in the loop's thread."""
+        """Run `callback` in the loop's thread."""
 
     def add_reader(self, fd: int, callback: Callable[..., object], *args: object) -> object:
-        """Call it there whenever `fd` is readable."""
+        """Run `callback` whenever `fd` is readable."""
 
     def remove_reader(self, fd: int) -> object:
-        """Call it no more when `fd` is readable."""
+        """Stop watching `fd`."""
 
     def is_closed(self) -> bool:
         """Return whether the loop is closed."""
@@ -76,50 +79,51 @@ class _LoopReader:
 
 
 class LoopReceiver:
-    """Lends what comes in to the event loop of the application, and takes it back.
+    """Lends the inbound socket to the application's event loop, and takes it back.
 
-    Who has `_turn` deals with it. While it is lent, the I/O thread holds that but when it sleeps.
-    No loop waits long for it: the I/O thread also logs, and a handler of logs may wait for a loop.
+    The thread that holds `_turn` handles frames. While the socket is lent, the I/O thread releases
+    `_turn` only to sleep. The loop waits for `_turn` only briefly, because the I/O thread may be in
+    a log handler that waits for the loop.
     """
 
     def __init__(self, core: Core, take: Callable[[Happening], None]) -> None:
-        """`take`: deals with a frame."""
+        """Create a receiver that passes each frame to `take`."""
         self._core = core
         self._take = take
         self._loop: Callable[[], EventLoop | None] = lambda: None
         self._at_once: Callable[..., None] = lambda *_: None
-        self._turn = RLock()  # not to be taken twice: it knows who holds it
+        self._turn = RLock()  # never taken twice; an RLock knows its owner
         self.held_here: Callable[[], bool] = self._turn._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
-        """Whether the calling thread is dealing with what came."""
+        """Return whether the calling thread is handling received frames."""
         self._loop_reader: _LoopReader | None = None
-        self._received: list[Happening] = []  # by the loop; what it leaves is the I/O thread's
+        self._received: list[Happening] = []  # read by the loop; leftovers go to the I/O thread
         self._alone = 0
-        self._served = self._served_before = 0  # since it was lent
+        self._served = self._served_before = 0  # reads that woke a waiter during this loan
         self._quiet_looks = 0
         self._look_at = 0.0
         self._busy_s = BUSY_MIN_S
-        self._lend_at = 0.0 if fast.enabled else inf  # not before
+        self._lend_at = 0.0 if fast.enabled else inf  # earliest time of the next loan
         self._lent_at = 0.0
-        self._declined = False  # by the loop: too much comes, or its turn does not
+        self._declined = False  # the loop gave up: too much data, a lock timeout or an error
 
     def serve(self, loop: EventLoop, at_once: Callable[..., None]) -> None:
-        """That loop runs the application. It may end at any time.
+        """Register the application's event loop, which may close at any time.
 
-        `at_once` calls what it is given, in a callback of that loop, lets run whom that woke, and
-        calls the second thing it is given.
+        `at_once(action, then, *args)` runs in a loop callback. It calls `action`, resumes the woken
+        tasks, and calls `then`.
         """
         self._loop, self._at_once = ref(loop), at_once
 
     @property
     def has_loop(self) -> bool:
-        """Whether a loop runs the application, as far as is known."""
+        """Whether an open event loop is registered."""
         loop = self._loop()
         return loop is not None and not loop.is_closed()
 
     # ---------------------------------------------------------------- the I/O thread
 
     def poll(self, timeout_s: float) -> list[Happening]:
-        """What happened; it waits for so long at most."""
+        """Wait up to `timeout_s` for transport events, and return them."""
         poll = self._core.transport.poll
         if self._loop_reader is None:
             return poll(timeout_s)
@@ -132,7 +136,7 @@ class LoopReceiver:
         return left + happened
 
     def look(self, now: float, *, happened: int, woke: bool) -> None:
-        """After each turn, in which so much happened: who shall receive from now on?"""
+        """Decide which thread receives next, after an iteration with `happened` events."""
         if self._loop_reader is None:
             if happened:
                 self._alone = self._alone + 1 if woke and happened == 1 else 0
@@ -150,10 +154,10 @@ class LoopReceiver:
                 return
             self._quiet_looks += 1
             if self._quiet_looks > QUIET_LOOKS_MAX:
-                if self._served:  # else it may be one that does not run any more
+                if self._served:  # otherwise the loop may have stopped
                     self._busy_s = BUSY_MIN_S
                 self.take_back()
-            elif self._quiet_looks > 1 and self._core.transport.has_frames():  # it is blocked
+            elif self._quiet_looks > 1 and self._core.transport.has_frames():  # blocked loop
                 self._lend_at = now + self._busy_s
                 self._busy_s = min(2 * self._busy_s, BUSY_MAX_S)
                 self.take_back()
@@ -165,7 +169,7 @@ class LoopReceiver:
         transport = self._core.transport
         try:
             self._loop_reader = _LoopReader(os.dup(transport.lend()))
-        except OSError:  # no descriptor is left: it goes on without
+        except OSError:  # out of descriptors: the I/O thread keeps receiving
             transport.take_back()
             return
         self._turn.acquire()
@@ -174,7 +178,7 @@ class LoopReceiver:
         self._tell(self._watch, loop, self._loop_reader)
 
     def take_back(self) -> None:
-        """The I/O thread receives again."""
+        """Return the socket to the I/O thread."""
         if self._loop_reader is not None:
             reader, self._loop_reader = self._loop_reader, None
             self._core.transport.take_back()
@@ -183,14 +187,14 @@ class LoopReceiver:
 
     def _tell(
         self,
-        what: Callable[[EventLoop, _LoopReader], None],
+        callback: Callable[[EventLoop, _LoopReader], None],
         loop: EventLoop | None,
         reader: _LoopReader,
     ) -> None:
         if loop is not None:
             try:
-                loop.call_soon_threadsafe(what, loop, reader)
-            except RuntimeError:  # closed, though somebody keeps it
+                loop.call_soon_threadsafe(callback, loop, reader)
+            except RuntimeError:  # the loop is closed but still referenced
                 self._loop = lambda: None
                 self.take_back()
 
@@ -203,22 +207,22 @@ class LoopReceiver:
                     reader.fd, self._at_once, self._readable, self._settle, loop, reader
                 )
             except NotImplementedError:
-                self._loop = lambda: None  # one that cannot: it is taken back when a frame waits
+                self._loop = lambda: None  # the I/O thread takes over once a frame waits
 
     def _unwatch(self, loop: EventLoop, reader: _LoopReader) -> None:
         loop.remove_reader(reader.fd)
 
     def _readable(self, loop: EventLoop, reader: _LoopReader) -> None:
         try:
-            mine = self._turn.acquire(timeout=PATIENCE_S)
-            if mine and reader is not self._loop_reader:
-                return  # it was taken back
-            if mine and self._core.transport.receive(self._received, BYTES_MAX):
+            acquired = self._turn.acquire(timeout=PATIENCE_S)
+            if acquired and reader is not self._loop_reader:
+                return  # the I/O thread took the socket back
+            if acquired and self._core.transport.receive(self._received, BYTES_MAX):
                 self._deal(self._received)
-            else:  # too much; or the I/O thread is long at work: it logs to a slow disk, say
+            else:  # too much data, or the I/O thread is busy (logging to a slow disk, say)
                 loop.remove_reader(reader.fd)
                 self._declined = True
-        except Exception:  # what it was about is left to the I/O thread, which tells of it
+        except Exception:  # the I/O thread retries the frame and reports the failure
             loop.remove_reader(reader.fd)
             self._declined = True
             raise
@@ -230,7 +234,7 @@ class LoopReceiver:
         self._core.run_deferred(wake=self._declined)
 
     def _deal(self, frames: list[Happening]) -> None:
-        """As `IOThread.turn` does."""
+        """Handle `frames` as `IOThread.turn` does."""
         try:
             while True:  # the condition is within, as in `Mailbox.take_many`
                 if not frames:
@@ -246,9 +250,9 @@ class LoopReceiver:
             raise
 
     def _settle(self) -> None:
-        """What is to be said of it, once those who waited have it: they are first.
+        """Send acknowledgements and queued frames, after the woken tasks have run.
 
-        If one of them computes for long, the I/O thread comes to it when it looks after the loop.
+        If a task computes for long, the I/O thread sends them at its next check of the loop.
         """
         core = self._core
         try:
@@ -261,7 +265,7 @@ class LoopReceiver:
         core.run_deferred(wake=wake)
 
     def _mend(self) -> None:
-        """An interrupt broke in, in the application's own thread."""
+        """Recover from an interrupt in the application's thread."""
         with self._core.lock:
             self._core.recover()
         self._core.wake_all()

@@ -1,4 +1,4 @@
-"""Publications in a row along one route."""
+"""A batch of consecutive publications along one route."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Stream"]
 
 
 class Stream(PublishBatch):
-    """Publications along one route of a channel. It is good as long as the route is that object."""
+    """A publish batch that is valid while `route` is the current route of its channel."""
 
     __slots__ = ("receipt", "remote_only", "route", "routes", "unpushed")
 
@@ -26,12 +26,12 @@ class Stream(PublishBatch):
         unpushed: Mapping[NodeId, object],
         receipt: Receipt,
     ) -> None:
-        """Along `route`, while `routes` has it and nothing is `unpushed`: both are live."""
+        """Create the batch. `routes` and `unpushed` are live views of the engine's state."""
         super().__init__(scope, channel, route.links)
         self.route = route
         self.routes = routes
         self.unpushed = unpushed
-        self.receipt = receipt  # of each of them, if every link has room
+        self.receipt = receipt  # shared by all publications while every link has room
         self.remote_only = bool(route.links) and not (
             route.unlinked or route.clients or route.groups
         )
