@@ -1,1 +1,1 @@
-"""The engine: events and `now` in, effects out. The only place that decides. Pure."""
+"""The sans-I/O protocol engine: events and the time go in, effects come out."""

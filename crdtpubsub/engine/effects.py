@@ -78,10 +78,10 @@ class Disconnect:
 
 @light
 class Greet:
-    """Say `message` on the link to `endpoint` to `to`, in a frame of its own, ahead of the queue.
+    """Send `message` on the link to `endpoint` to `to`, in a frame of its own, ahead of the queue.
 
-    The only way to speak on a link that is not bound: HELLO goes to ANYBODY, WELCOME and ECHO
-    to the life they answer.
+    The only way to send on a link that is not bound: HELLO goes to ANYBODY, WELCOME and ECHO
+    to the node they answer.
     """
 
     endpoint: str
@@ -93,7 +93,7 @@ class Greet:
 class Bind:
     """From now on frames on the link to `endpoint` are for `node_id`.
 
-    If that is another life than before, what was queued is dropped.
+    If that is another node than before, what was queued is dropped.
     """
 
     endpoint: str
@@ -111,7 +111,7 @@ class Release:
 
 @light
 class Send:
-    """Say `message` on each of these links, best effort, in the order of the effects.
+    """Send `message` on each of these links, best effort, in the order of the effects.
 
     Encoded once for all. A link without a connection is skipped: anti-entropy catches its
     peer up, and a publication is at most once by contract.
@@ -126,7 +126,7 @@ class Send:
 
 @light
 class Deliver:
-    """Put a publication into the queues of these clients of mine.
+    """Put a publication into the queues of these local clients.
 
     One that has a counter evicts nothing, and its sender gets an answer: hand what became of it
     to `Engine.answered` before anything else.
@@ -140,8 +140,7 @@ class Deliver:
 
 @light
 class Replied:
-    """A client of `sender` answers a request of mine. Hand what became of it to `Engine.answered`:
-    one took it, or nobody waits for it any more."""
+    """A reply to a local request. Report to `Engine.answered` whether a caller took it."""
 
     sender: NodeId
     reply: Reply
@@ -149,19 +148,19 @@ class Replied:
 
 @light
 class DeliverRun:
-    """Put all of these into the queues of the same clients of mine, in this order."""
+    """Put all of these into the queues of the same local clients, in this order."""
 
     sender: NodeId
     channel: str
     payloads: Sequence[bytes]
     clients: tuple[str, ...]  # sorted
-    headers: Sequence[dict[str, str]] = ()  # of each, or none: then nobody has any
+    headers: Sequence[dict[str, str]] = ()  # one per payload, or empty if none has headers
     age: Age | None = None
 
 
 @light
 class Exited:
-    """A membership of my client was ended by somebody else: it gets one `Exit`."""
+    """A local client was removed from a channel and gets one `Exit`."""
 
     scope: str
     channel: str
@@ -171,7 +170,7 @@ class Exited:
 
 @light
 class Changed:
-    """What users see of a channel differs now: these members of `owner` came, left, changed."""
+    """Visible members of `owner` joined, left or were updated."""
 
     scope: str
     owner: NodeId
@@ -179,13 +178,13 @@ class Changed:
     left: tuple[MemberRow, ...] | Listing
     updated: tuple[MemberRow, ...]
     cause: Cause
-    whole: bool = False  # all of that owner at once; nobody is named while nobody watches
-    channels: tuple[str, ...] = ()  # where more joined, who are not named: nobody watches
+    whole: bool = False  # all members of the owner; listed only if there are watchers
+    channels: tuple[str, ...] = ()  # unwatched channels with joins that `joined` omits
 
 
 @light
 class Agreed:
-    """A peer that was asked has shown rows equal to mine; see `Engine.unequal`."""
+    """A peer answered with a digest equal to this node's; see `Engine.unequal`."""
 
     scope: str
     node: NodeId
@@ -193,7 +192,7 @@ class Agreed:
 
 @light
 class PeerChanged:
-    """What this node holds of a life differs now. `state` is a `PeerState` value."""
+    """The state of a peer changed. `state` is a `PeerState` value."""
 
     node: NodeId
     name: str
@@ -203,7 +202,7 @@ class PeerChanged:
 
 @light
 class Settled:
-    """What became of a confirmed publication of mine at one owner. Each owner is settled once."""
+    """The outcome of a confirmed publication at one owner, emitted once per owner."""
 
     counter: int  # what `Engine.ask` returned
     node: NodeId
@@ -213,7 +212,7 @@ class Settled:
 
 @light
 class Gap:
-    """So many publications of `node`, sent to me, are lost on the way. Exact; each told once."""
+    """Publications from `node` were lost. The count is exact, and each loss is reported once."""
 
     node: NodeId
     publications: int
@@ -221,10 +220,10 @@ class Gap:
 
 @light
 class Limited:
-    """Something reached its limit, and what came beyond was not taken. Counted under `what`."""
+    """A limit was reached and the excess was rejected. Counted under `what`."""
 
     what: str  # a counter
-    whom: str  # a life, or an endpoint
+    whom: str  # a node id or an endpoint
 
 
 @light
@@ -233,7 +232,7 @@ class Noted:
 
     what: str  # a fixed word: "claimed", "foreign_claim", "unanswered"
     about: str
-    whom: str  # a life, or an endpoint
+    whom: str  # a node id or an endpoint
 
 
 Effect = (

@@ -1,4 +1,4 @@
-"""The engine: introduces its parts to each other, and is the one place where events branch.
+"""The engine: wires its components together and dispatches events to them.
 
 Reading order: `handle` (everything that can happen), then the section of what interests you.
 It does no I/O, reads no clock and draws no random numbers; remote input never raises here.
@@ -39,7 +39,7 @@ __all__ = ["Engine", "MemberKey"]
 
 IDLE_TICK_S = 0.5
 LEAVING_TICK_S = 0.05
-"""A node that ends looks this often whether its peers still take what it published."""
+"""How often a closing node checks that its peers still accept its publications."""
 
 
 MemberKey = tuple[NodeId, str, int]
@@ -47,7 +47,7 @@ MemberKey = tuple[NodeId, str, int]
 
 
 class Engine:
-    """One life's part in the cluster. Not thread-safe: the driver holds one lock around it."""
+    """The protocol state of one node. Not thread-safe: the driver holds a lock around it."""
 
     def __init__(
         self,
@@ -60,14 +60,14 @@ class Engine:
         rng: Rng,
         now: float,
     ) -> None:
-        """A life that begins at `now` with the default scope open.
+        """Create an engine with the default scope open.
 
         Args:
-            node: this life. Drawn anew at each start.
+            node: the id of this node, new at each start.
             name: its human label.
             endpoint: where others can dial it.
             seeds: endpoints to dial for ever.
-            config: the knobs.
+            config: the settings.
             rng: the source of random numbers, for example a `random.Random`.
             now: monotonic seconds; never a wall clock.
         """
@@ -100,14 +100,14 @@ class Engine:
         return self._cluster.counters
 
     def take(self) -> list[Effect]:
-        """The effects since the last time, in order."""
+        """Return and clear the pending effects, in order."""
         taken, self._cluster.out = self._cluster.out, []
         return taken
 
     def handle(self, event: ev.Event, now: float) -> int:
-        """Let something happen. For local writes: how many memberships it began or ended.
+        """Process an event. For a local write, return how many memberships began or ended.
 
-        For `LinkFailed`: whether a link to a peer that is down gave way.
+        For `LinkFailed`, return whether a link was dropped to free file descriptors.
         """
         if self._gone:
             return 0
@@ -170,24 +170,21 @@ class Engine:
     def add(
         self, scope: str, channel: str, client: str, group: str, meta: bytes, now: float
     ) -> int:
-        """As `handle(Join)` of one that is no member; `Changed` is left to who calls.
-
-        See `Writing.add` for what is returned.
-        """
+        """Add a local member without emitting `Changed`; return as `Replication.add` does."""
         if self._gone:
             return 0
         self._wake_up(now)
         return self._replication.add(scope, channel, client, group, meta, now)
 
     def end(self, scope: str, channel: str, client: str, now: float) -> int:
-        """As `handle(Leave)` of a client of mine that asks for it itself; else as `add`."""
+        """Let a local client leave without emitting `Changed`; see `Replication.end`."""
         if self._gone:
             return 0
         self._wake_up(now)
         return self._replication.end(scope, channel, client, now)
 
     def next_deadline(self) -> float:
-        """When to hand in `Tick`, on the clock of `now`."""
+        """Return when the next `Tick` is due."""
         if self._gone:
             return float("inf")
         if self.busy:
@@ -217,13 +214,13 @@ class Engine:
         return self._answering.due
 
     def answer(self) -> None:
-        """Tell them, as the next `Tick` would."""
+        """Send the pending answers without waiting for the next `Tick`."""
         self._answering.tick()
 
     def ask(
         self, message: msg.Counted, owners: Iterable[NodeId], deadline: float, now: float
     ) -> int:
-        """Have each of these owners deliver it, and say so, until `deadline`; its counter.
+        """Send a confirmed message to `owners`, retrying until `deadline`; return its counter.
 
         `Settled` comes once for each owner.
 
@@ -234,19 +231,19 @@ class Engine:
         return self._asking.ask(message, owners, deadline, now)
 
     def terms(self, node_id: NodeId) -> msg.Terms | None:
-        """What every frame to `node_id` with questions in it begins with; None: ask nothing now."""
+        """Return the `Terms` that must precede confirmed messages; None if none may be sent."""
         return self._asking.terms(node_id)
 
     def knows_age(self, node_id: NodeId) -> bool:
-        """Whether that life understands `Age`."""
+        """Return whether a node supports `Age` records."""
         return bool(self._introduction.capabilities(node_id) & msg.KNOWS_AGE)
 
     def unanswered(self) -> dict[NodeId, int]:
-        """How many confirmed messages and replies each owner has not answered."""
+        """Count the unanswered confirmed messages and replies by owner."""
         return self._asking.unanswered()
 
     def answered(self, sender: NodeId, counter: int, *, took: int, full: int) -> None:
-        """What became of a `Deliver` with a counter: `took` clients have it, `full` had no room."""
+        """Record the result of a confirmed delivery: `took` clients accepted, `full` were full."""
         if sender == self.me:
             self.picking.answered(counter, took=took, full=full)
         else:
@@ -254,42 +251,42 @@ class Engine:
 
     @property
     def replacing(self) -> set[str]:
-        """Ids of my clients that take the place of others of their id. The driver fills it."""
+        """Ids of local clients that replace other clients with the same id. Set by the driver."""
         return self._replication.replacing
 
     # ---------------------------------------------------------------- deadlines
 
     def pending(self, scope: str) -> Mapping[NodeId, object]:
-        """Writes of mine in that scope that wait to be pushed. Live."""
+        """Return a live view of the unpushed local writes in `scope`."""
         return self._replication.scopes[scope].gossip.unpushed
 
     def next_flush(self) -> float:
-        """The same for pushes and questions: all that a local call can bring forward."""
+        """Return the next push or confirmation deadline; local calls affect no other."""
         return min(self._replication.next_flush(), self._asking.next_deadline())
 
     def _wake_up(self, now: float) -> None:
-        """A process that slept longer than a suspicion must not list what it has not verified."""
+        """Advance the clock; after a pause beyond the suspicion timeout, mark all peers down."""
         asleep_s = now - self._now
-        if asleep_s > self._nap_max_s:  # hardly ever: this is asked at every event
+        if asleep_s > self._nap_max_s:  # a cheap test first: this runs for every event
             nodes = len(self._cluster.peers) + 1
             if asleep_s > self.config.suspicion_min_s(nodes) + IDLE_TICK_S:
                 self.counters["slept"] += 1
                 self._liveness.slept(now)
-        self._now = now  # last: what breaks into the above has it done again
+        self._now = now  # last, so that the steps above are repeated after an interrupt
 
     def recover(self) -> None:
-        """An exception broke into `handle`, or into what the driver did with its effects.
+        """Repair derived state after an exception interrupted `handle` or its effects.
 
-        Caches are dropped, and peers are told where this node stands: what was not pushed, or
-        not said, is repaired by rows. The driver performs the effects of this too.
+        Drop caches and send digests, so that anti-entropy repairs unsent changes. The driver must
+        perform the resulting effects.
         """
         self._replication.recover()
         self.picking.recover(self._now)
 
-    # ---------------------------------------------------------------- knowing
+    # ---------------------------------------------------------------- consistency
 
     def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
-        """Live linked peers that have shown no equal rows since `AskRows` gave `since_stamp`."""
+        """Return the reachable peers without a matching digest since that `AskRows` stamp."""
         return self._knowing.unequal(scope, since_stamp)
 
     @property
@@ -298,8 +295,9 @@ class Engine:
         return self._knowing
 
     def watch(self, watched: bool, read: Container[str] = ()) -> None:
-        """Say whom `Changed` must name: members of the channels `read`, and with `watched` all
-        members of a node that comes or goes. By default everybody is named.
+        """Limit the members that `Changed` lists; by default it lists all.
+
+        List those of the channels in `read` and, if `watched`, all of a node that comes or goes.
         """
         self._replication.tell(read, whole=watched)
 
@@ -362,10 +360,10 @@ class Engine:
             self._replication.gap(sender, now)
 
     def _account(self, frame: Frame, size_bytes: int, now: float, *, gap: bool) -> None:
-        """What of the sender's was taken, and what is missing."""
+        """Account for the publications of a frame, report losses, and acknowledge the frame."""
         header, cluster = frame.header, self._cluster
         sender, inbound = header.sender, cluster.inbound
-        held = sender in cluster.peers or sender in cluster.left  # it may have ended this frame
+        held = sender in cluster.peers or sender in cluster.left  # this frame may be its last
         here = unconfirmed(frame.messages)
         probed = msg.Probe in map(type, frame.messages)
         lost = inbound.account(sender, header.published, here, frame.part)
@@ -376,7 +374,7 @@ class Engine:
         if lost:
             self.counters["publications_lost"] += lost
             cluster.out.append(Gap(sender, lost))
-        # Behind a probe nothing more is to come: its sender waits for this, see `Flush`.
+        # A probe ends a flush, whose sender waits for the acknowledgement; see `Flush`.
         at_once = gap or (probed and (here > 0 or inbound.owes(sender)))
         if inbound.must_tell(sender, size_bytes, at_once=at_once):
             cluster.send([sender], msg.Taken(header.link, header.seq))
@@ -384,7 +382,7 @@ class Engine:
             inbound.owe(sender, now)
 
     def _acknowledge(self, now: float) -> None:
-        """Tell senders how much of their frames was taken."""
+        """Send the acknowledgements that are due."""
         for sender in self._cluster.inbound.due(now):
             if (taken := self._cluster.inbound.taken(sender)) is not None:
                 self._cluster.send([sender], msg.Taken(*taken))
@@ -445,7 +443,7 @@ class Engine:
             case msg.Facts():
                 self._infos(message, sender, now)
             case msg.Chunk():
-                self.counters["chunk_alone"] += 1  # the driver hands in what they make up
+                self.counters["chunk_alone"] += 1  # the driver reassembles chunks
             case msg.Publication():
                 self._replication.deliver(message, sender, now, late=late)
             case msg.Addressed() | msg.Reply() | msg.Invite():
@@ -457,7 +455,7 @@ class Engine:
             case msg.Answers():
                 self._asking.answers(message, sender, now, late=late)
             case msg.Hello() | msg.Publications():
-                pass  # taken before
+                pass  # handled in `_received`
             case _:
                 assert_never(message)
 
@@ -484,10 +482,10 @@ class Engine:
             else:
                 self._cluster.learn_indirectly(info, info.node, sender, now)
 
-    # ---------------------------------------------------------------- links and life
+    # ---------------------------------------------------------------- shutdown, timers, queries
 
     def _say_goodbye(self, to: tuple[NodeId, ...] | None, now: float) -> None:
-        """A goodbye ends all that is open between two nodes, so what is owed goes before it."""
+        """Flush acknowledgements, answers and changes, then send the final goodbye."""
         self._leaving = True
         self._acknowledge(inf)
         self._answering.tick()
@@ -514,11 +512,11 @@ class Engine:
 
     @property
     def info(self) -> NodeInfo:
-        """What this life says of itself."""
+        """The node info that this node advertises."""
         return self._cluster.me
 
     def set_of(self, scope: str) -> MemberSet:
-        """The set itself. KeyError if the scope is not open."""
+        """Return the member set of `scope`. Raise KeyError if the scope is not open."""
         return self._replication.scopes[scope].members
 
     def depart(self) -> list[tuple[str, Listing]]:
@@ -537,16 +535,16 @@ class Engine:
         return tuple([scope for scope in named if scope not in second]) if second else named
 
     def followed(self, scope: str, channel: str) -> bool | None:
-        """Whether all owners have told of their members there; None: it is not followed."""
+        """Return whether all owners have sent the channel's members; None if not followed."""
         return self._replication.followed(scope, channel)
 
     def not_removed(self, scope: str, seqs: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
-        """Those of these owners of whom one of these memberships is still listed here."""
+        """Return the owners that still have one of the given memberships."""
         members = self.set_of(scope)
         return [owner for owner, some in seqs if members.has_some(owner, some)]
 
     def serve_readers(self, wanted: Callable[[str, str], bool]) -> None:
-        """`wanted` tells whether somebody still reads the members of that scope and channel."""
+        """Set the callback that reports whether a scope and channel still has readers."""
         self._replication.wanted = wanted
 
     def sharded(self, scope: str) -> bool:
@@ -554,11 +552,11 @@ class Engine:
         return any(state.scope == scope for state in self._replication.sharded.values())
 
     def link_of(self, node_id: NodeId) -> str | None:
-        """The endpoint of my working link to that life, if there is one."""
+        """Return the endpoint of the working link to `node_id`, or None."""
         return self._cluster.link_of(node_id)
 
     def listed(self, node_id: NodeId) -> bool:
-        """Whether the members of that life are shown."""
+        """Return whether the members of `node_id` are visible."""
         return self._cluster.listed(node_id)
 
     def awaited(self) -> frozenset[str]:
@@ -572,7 +570,7 @@ class Engine:
         return tuple([c.info for c in silent if c.info is not None])
 
     def peers(self) -> tuple[Peer, ...]:
-        """Every other life held, sorted by id. Live objects: copy what you keep."""
+        """Return all known peers, sorted by id. The objects are live: copy what you keep."""
         return tuple(peer for _, peer in sorted(self._cluster.peers.items()))
 
     def members(
@@ -593,7 +591,7 @@ class Engine:
         return tuple(sorted(found))
 
     def count(self, scope: str, channel: str) -> int:
-        """How many they are. O(owners)."""
+        """Count the visible members of a channel, in O(owners)."""
         members, listed = self._replication.scopes[scope].members, self._cluster.listed
         return sum(
             [
@@ -604,20 +602,20 @@ class Engine:
         )
 
     def channels(self, scope: str) -> tuple[str, ...]:
-        """Every channel that has a listed member or was declared by a listed life, sorted."""
+        """Return the channels with a visible member or declaration, sorted."""
         return tuple(sorted(self.names(scope)))
 
     def names(self, scope: str) -> set[str]:
-        """The same in no order: a table each, and no look at a channel."""
+        """Return the names of `channels` unsorted, without inspecting each channel."""
         state = self._replication.scopes.get(scope)
         return set() if state is None else state.members.names(self._shown())
 
     def census(self, scope: str) -> tuple[int, int]:
-        """How many channels and members that makes in all: 0.1 us a channel."""
+        """Count the visible channels and members, at 0.1 us per channel."""
         return self.set_of(scope).census(self._shown())
 
     def _shown(self) -> tuple[NodeId, ...]:
-        """Every life that is listed."""
+        """Return the nodes whose members are visible."""
         return self._cluster.me.node, *self._cluster.up()
 
     def route(self, scope: str, channel: str) -> Route:
@@ -625,5 +623,5 @@ class Engine:
         return self._replication.scopes[scope].router.route(channel)
 
     def routes(self, scope: str) -> Mapping[str, Route]:
-        """Those that hold. Live: whoever keeps one looks whether it is still there."""
+        """Return the live route cache. A route is valid only while it is in the cache."""
         return self._replication.scopes[scope].router.routes

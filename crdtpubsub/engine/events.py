@@ -44,7 +44,7 @@ __all__ = [
 
 @light
 class Join:
-    """My client becomes a member, or its membership gets new metadata."""
+    """A local client becomes a member, or its membership gets new metadata."""
 
     scope: str
     channel: str
@@ -55,7 +55,7 @@ class Join:
 
 @light
 class JoinMany:
-    """`Join` of each of these, at one time."""
+    """A batch of `Join` events."""
 
     scope: str
     rows: Sequence[tuple[str, str]]  # channel, client
@@ -65,9 +65,9 @@ class JoinMany:
 
 @light
 class Update:
-    """My member gets new metadata. Who is none stays none: a removal has won.
+    """A local member gets new metadata. A client that was removed stays removed.
 
-    With `old` only a member that has those metadata: what was made of them replaces nothing newer.
+    With `old`, this is a compare-and-swap: the current metadata must equal `old`.
     """
 
     scope: str
@@ -111,12 +111,12 @@ class DeleteChannel:
 
     scope: str
     channel: str
-    seqs: Sequence[tuple[NodeId, Ranges]] | None = None  # of a long one, a part by owner; None: all
+    seqs: Sequence[tuple[NodeId, Ranges]] | None = None  # one batch, by owner; None: all
 
 
 @light
 class OpenScope:
-    """Take part in an overlay; `sharded` None: as it is open, else in full."""
+    """Open a scope. `sharded=None` keeps the current mode, or opens it fully replicated."""
 
     scope: str
     sharded: bool | None = None
@@ -124,7 +124,7 @@ class OpenScope:
 
 @light
 class CloseScope:
-    """Leave an overlay: a goodbye there; its memberships end."""
+    """Leave a scope: a goodbye there; its memberships end."""
 
     scope: str
 
@@ -154,9 +154,9 @@ class Flush:
 
 @light
 class AskRows:
-    """Ask every live linked peer of the scope for its rows; see `Engine.unequal`.
+    """Ask every reachable peer of the scope for its digest; see `Engine.unequal`.
 
-    `since`: the stamp of an earlier question; who has answered it with equal rows is spared.
+    `since` is the stamp of an earlier request; peers whose digest has matched since are skipped.
     """
 
     scope: str
@@ -167,7 +167,7 @@ class AskRows:
 class AskSeen:
     """Ask every live linked peer that has not said yes whether it has seen `token`.
 
-    `number` 0: a new question. See `Engine.answers`.
+    `number` 0: a new question. See `SeenTokens.answers`.
     """
 
     token: Token
@@ -176,7 +176,7 @@ class AskSeen:
 
 @light
 class SayGoodbye:
-    """This node ends. The peers in `to` are told now, and get nothing more.
+    """This node shuts down. The peers in `to` get a goodbye now, and nothing afterwards.
 
     With `to` None every peer that is left is told, and the engine answers nothing more. Until then
     it suspects nobody: a peer that heard the goodbye answers no probe.
@@ -220,7 +220,7 @@ class LinkFailed:
 
 @light
 class LinkRefused:
-    """Nobody listens at `endpoint`: told right after a break, and at the first dial of a link."""
+    """`endpoint` refused a connection. Reported on the first dial and right after a break."""
 
     endpoint: str
 
@@ -248,7 +248,7 @@ class EndpointChanged:
 
 @light
 class SeedsChanged:
-    """The endpoints to dial for ever are these now: a name may lead elsewhere."""
+    """The list of seeds changed, for example because a host name resolves differently."""
 
     seeds: tuple[str, ...]
 

@@ -1,4 +1,4 @@
-"""Where each sender's links to this node stand: what is late, what is missing, what is owed."""
+"""Per-sender tracking of incoming frames: order, losses and pending acknowledgements."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from crdtpubsub.wire.messages import Age, Header
 __all__ = ["ACK_LATEST_S", "STRANGERS_MAX", "Inbound"]
 
 STRANGERS_MAX: Final = 1024
-"""Places kept of senders that may never be held; of too many the oldest are forgotten."""
+"""Maximum number of unadmitted senders tracked; the oldest are evicted."""
 
 PUBLISHED_JUMP_MAX: Final = 2**32
-"""More publications than that are not lost between two frames."""
+"""The largest plausible number of publications lost between two frames."""
 
 OVERRULED_S: Final = 2.0
-"""What a broken connection still had in it has arrived by then."""
+"""Frames buffered in a broken connection arrive within this time."""
 
 TELL_BYTES: Final = 16 * 1024
-"""A peer is told what was taken after so many bytes: half of what any link may have under way."""
+"""Acknowledge after this many bytes: half of the minimum link credit."""
 
 ACK_LATEST_S: Final = 0.1
-"""And at the latest so long after a publication: what breaks with a link is then little."""
+"""Maximum delay of a publication's acknowledgement, so that a broken link leaves few in doubt."""
 
 
 class Inbound:
-    """Where each sender's links stand: gaps and late frames are seen here.
+    """The position of each sender in its frame sequence; detects gaps and late frames.
 
-    Publications are accounted for one by one: every frame says how many were sent to this life
-    before it, over all links, so that what is missing is known exactly as soon as any later frame
-    comes. That account outlives a purge: what both sides count must not begin anew on one.
+    Every frame carries the number of publications sent to this node before it, over all links, so
+    any later frame reveals the exact loss. The count survives a purge: one side must not reset it
+    alone.
     """
 
     __slots__ = (
@@ -49,12 +49,13 @@ class Inbound:
     def __init__(self) -> None:
         self.ages: dict[NodeId, Age] = {}  # of the next publications in the frame of that sender
         self._accounted: dict[NodeId, int] = {}  # publications taken, or known to be lost
-        self._owed: dict[NodeId, float] = {}  # a sender of publications -> when to tell it
-        self._due: deque[tuple[float, NodeId]] = deque()  # the same, rising, with some done
+        self._owed: dict[NodeId, float] = {}  # sender -> acknowledgement deadline
+        self._due: deque[tuple[float, NodeId]] = deque()  # by deadline; some are stale
         self._untold: dict[NodeId, int] = {}  # bytes since the last Taken
         self._last: dict[NodeId, tuple[int, int, bool]] = {}
         self._greeted: dict[NodeId, tuple[int, int]] = {}  # a link not yet in use: link, next seq
-        self._overruled: dict[NodeId, tuple[int, float]] = {}  # a late link that has proofs: since
+        # late link with valid acks, and since when
+        self._overruled: dict[NodeId, tuple[int, float]] = {}
 
     def __len__(self) -> int:
         known = self._last.keys() | self._greeted.keys() | self._untold.keys()
@@ -66,17 +67,17 @@ class Inbound:
         return (link, expected - 1) if expected else None
 
     def forget_strangers(self, held: Container[NodeId]) -> None:
-        """Keep the tables small, whatever claims to be a sender."""
+        """Evict the oldest senders not in `held`, beyond `STRANGERS_MAX`."""
         for table in (self._last, self._greeted, self._untold, self._accounted, self._owed):
             strangers = [node_id for node_id in table if node_id not in held]
             for node_id in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
                 del table[node_id]
 
     def greeted(self, sender: NodeId, link: int, seq: int) -> bool:
-        """A HELLO, to whoever listens; whether something was lost before it.
+        """Record a HELLO frame; return whether frames before it were lost.
 
-        A link that carried nothing else does not end an older one: it may be a second dial, of
-        a seed's other name, which is dropped as soon as it is known to be me.
+        A link that carried only HELLOs does not supersede an older one: it may be a second dial
+        through a seed alias, which the sender will drop.
         """
         current, _, _ = self._last.get(sender, (-1, 0, False))
         if link <= current:
@@ -86,7 +87,7 @@ class Inbound:
         return False
 
     def forget(self, sender: NodeId) -> None:
-        """The life is gone; it may return, and counts on from where it was."""
+        """Forget a purged sender, but keep its publication count in case it returns."""
         self.ages.pop(sender, None)
         self._owed.pop(sender, None)
         self._last.pop(sender, None)
@@ -95,12 +96,11 @@ class Inbound:
         self._overruled.pop(sender, None)
 
     def proved(self, sender: NodeId, link: int, seq: int, now: float, *, late: bool) -> bool:
-        """A frame at that place brought an answer to a question of mine.
+        """Record a frame that echoed a nonce; return True if the sender's position was reset.
 
-        A place can be forged: one frame in a peer's name, from its highest link or far ahead,
-        would make all of its own frames late, for ever. Answers cannot. Where they go on to come
-        in late frames for longer than a dead connection can last, is where the peer stands:
-        True, once. It has been told nothing meanwhile, and may be out of credit.
+        One forged frame far ahead would make all genuine frames late for ever. Echoes cannot be
+        forged, so if they arrive in late frames for `OVERRULED_S`, adopt their position. The caller
+        must then acknowledge, because the peer may be out of credit.
         """
         if not late:
             if self._overruled:
@@ -117,10 +117,9 @@ class Inbound:
         return False
 
     def must_tell(self, sender: NodeId, size_bytes: int, *, at_once: bool = False) -> bool:
-        """Whether so much was taken from `sender` that it is to be told.
+        """Count received bytes; return whether to acknowledge now.
 
-        `at_once`: it is, however little. After a gap, for instance: what was lost counts as under
-        way there until something is told.
+        `at_once` forces that, for example after a gap: lost frames hold credit until acknowledged.
         """
         untold = self._untold.get(sender, 0) + size_bytes
         told = at_once or untold >= TELL_BYTES
@@ -130,35 +129,35 @@ class Inbound:
         return told
 
     def account(self, sender: NodeId, published: int, here: int, part: int) -> int:
-        """How many publications of `sender` are lost for certain, by a frame that is not late.
+        """Return how many publications were lost before a frame that is not late.
 
         `published` is what its header says, `here` how many are in it (in this slice of it).
         """
         before = self._accounted.get(sender, 0)
         if published - before > PUBLISHED_JUMP_MAX:
-            published = before  # nobody loses so many: it is a lie, and shall not stick
+            published = before  # implausible, so do not store it
         if part:
             self._accounted[sender] = before + here
             return 0
         if published != before or here:
             self._accounted[sender] = published + here
-        # Less than I know of: it has forgotten me meanwhile, and counts anew.
+        # A lower count means that the sender forgot this node and restarted at zero.
         return published - before if published >= before else published
 
     def owes(self, sender: NodeId) -> bool:
-        """Whether it waits to be told what was taken of its publications."""
+        """Return whether an acknowledgement to `sender` is pending."""
         return sender in self._owed
 
     def owe(self, sender: NodeId, now: float) -> None:
-        """A publication came: tell its sender soon what was taken."""
+        """Schedule an acknowledgement to `sender`."""
         if sender not in self._owed:
             self._owed[sender] = now + ACK_LATEST_S
             self._due.append((now + ACK_LATEST_S, sender))
 
     def passes(self, header: Header, publications: int, size_bytes: int, now: float) -> bool:
-        """What `place`, `account`, `must_tell` and `owe` come to for publications in their turn.
+        """Do `place`, `account`, `must_tell` and `owe` in one step for an in-order frame.
 
-        False: they are not, or their sender is to be told at once; nothing was done.
+        Return False, changing nothing, if the frame is out of order or must be acknowledged now.
         """
         sender, link, seq = header.sender, header.link, header.seq
         untold = self._untold.get(sender, 0) + size_bytes
@@ -174,7 +173,7 @@ class Inbound:
         return True
 
     def due(self, now: float) -> Iterator[NodeId]:
-        """Who must be told by now; each is told once."""
+        """Yield, once each, the senders whose acknowledgement is due."""
         while self._due and self._due[0][0] <= now:
             at, sender = self._due.popleft()
             if self._owed.get(sender) == at:
@@ -183,13 +182,13 @@ class Inbound:
                 yield sender
 
     def next_due(self) -> float:
-        """When somebody must be told."""
+        """Return when the next acknowledgement is due."""
         while self._due and self._owed.get(self._due[0][1]) != self._due[0][0]:
             self._due.popleft()
         return self._due[0][0] if self._due else float("inf")
 
     def place(self, sender: NodeId, link: int, seq: int, part: int) -> tuple[bool, bool]:
-        """`(late, gap)` for a frame: from an older link or a past place; after something lost."""
+        """Record a frame; return `(late, gap)`: whether it is outdated, or follows a loss."""
         current, expected, was_late = self._last.get(sender, (-1, 0, False))
         if part:
             return was_late, False

@@ -1,9 +1,8 @@
-"""Confirmed publications, at the owner: each is delivered once, and its answer kept.
+"""The receiver of confirmed publications: delivers each once and stores the answer.
 
-For each life that is held there is a table of answers with a random id. What is asked under another
-id was asked of a table that is forgotten: nobody knows any more what of it was delivered, so it is
-not delivered, and the id that is valid now is said. In a table an answer, a refusal too, is kept
-until its asker says that it needs it no more: there is no time window.
+Each peer has an answer table with a random id. A message under another id refers to a forgotten
+table and may be a duplicate, so the receiver drops it and sends the current id. Answers, refusals
+included, are kept until the sender releases them: there is no time window.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ __all__ = ["ConfirmedReceiver"]
 NOBODY = REFUSALS
 FULL = REFUSALS + 1
 UNDECIDED = -1
-"""Taken in, and not known yet what became of it: never told, never delivered again."""
+"""Accepted, with no result yet: neither reported nor delivered again."""
 
 
 @dataclass(slots=True)
@@ -36,23 +35,23 @@ class _Table:
     lowest: int = 0
     answers: dict[int, int] = field(default_factory=dict)
     order: deque[int] = field(default_factory=deque)  # as they came; nearly rising
-    fresh: list[int] = field(default_factory=list)  # not told yet
+    fresh: list[int] = field(default_factory=list)  # not sent yet
     stamp: int = 0  # of the last `Terms` that wants a reply
     reply: bool = False
 
 
 class ConfirmedReceiver:
-    """The answer tables of this life. Answers are gathered, and told after each batch of frames."""
+    """The answer tables of this node. Answers are sent after each batch of frames."""
 
     def __init__(self, cluster: Cluster, rng: Rng) -> None:
         self._cluster = cluster
         self._rng = rng
         self._tables: dict[NodeId, _Table] = {}
         self._due: dict[NodeId, None] = {}
-        self._under: _Table | None = None  # whose terms the frame at hand has
+        self._under: _Table | None = None  # the table that the current frame refers to
 
     def frame(self) -> None:
-        """Another frame begins: it brings its own terms, or none."""
+        """Reset the terms at the start of a frame."""
         self._under = None
 
     def _table(self, asker: NodeId) -> _Table:
@@ -64,10 +63,7 @@ class ConfirmedReceiver:
     # ---------------------------------------------------------------- questions
 
     def terms(self, terms: Terms, sender: NodeId, now: float) -> None:
-        """On which terms the rest of this frame is said.
-
-        To tell all answers again is one of the questions that cost more than they weigh.
-        """
+        """Apply `terms` to the rest of the frame. A poll is charged to the peer's allowance."""
         table = self._table(sender)
         if terms.table != table.id:
             self._cluster.count("terms_of_no_table")
@@ -86,7 +82,7 @@ class ConfirmedReceiver:
             self._due[sender] = None
 
     def take(self, question: Counted, sender: NodeId) -> bool:
-        """Whether it is to be delivered now, and answered by `answered`."""
+        """Return whether to deliver the message; if so, the caller must call `answered`."""
         table, counter = self._under, question.counter
         if table is None:
             self._cluster.count("confirmed_without_terms")
@@ -119,11 +115,11 @@ class ConfirmedReceiver:
 
     @property
     def due(self) -> bool:
-        """Whether answers wait to be told."""
+        """Whether answers wait to be sent."""
         return bool(self._due)
 
     def tick(self) -> None:
-        """Tell what was gathered."""
+        """Send the pending answers."""
         due, self._due = self._due, {}
         for asker in due:
             if (table := self._tables.get(asker)) is not None:
@@ -135,10 +131,10 @@ class ConfirmedReceiver:
         table.fresh, table.reply = [], False
         self._cluster.send([asker], Answers(table.id, stamp, _ranges(counters, table.answers)))
 
-    # ---------------------------------------------------------------- the cluster tells
+    # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """What I told it on my old link may be lost: all of it again, and the id of my table."""
+        """Resend the table id and all answers, which may be lost with the old link."""
         del now
         if peer.linked:
             table = self._table(peer.node)
@@ -146,17 +142,17 @@ class ConfirmedReceiver:
             self._tell(peer.node, table)
 
     def replaced(self, node_id: NodeId) -> None:
-        """Another life answers where it was; it may be back."""
+        """Keep the table, because the replaced node may return."""
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
-        """It is forgotten, and what it asked with it."""
+        """Drop the table of a purged peer."""
         del cause
         self._tables.pop(node_id, None)
         self._due.pop(node_id, None)
 
 
 def _ranges(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:
-    """The same as runs of counters with one answer."""
+    """Encode the decided answers as `(first counter, count, answer)` ranges."""
     told = [(c, answers[c]) for c in counters if answers.get(c, UNDECIDED) != UNDECIDED]
     ranges: list[tuple[int, int, int]] = []
     for (_, answer), group in groupby(enumerate(told), lambda x: (x[1][0] - x[0], x[1][1])):

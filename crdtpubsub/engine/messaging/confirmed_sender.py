@@ -1,13 +1,11 @@
-"""Confirmed publications, at the publisher: asked until answered, and never answered twice.
+"""The sender of confirmed publications: retries until answered, and settles each once.
 
-ask             one counter for each, over all owners; to each owner it is said at once, or when
-                there is a link and its answer table is known
-Answers         settle what they name
-no answer       after `POLL_S`, or on a new link: Terms with a stamp. They stand behind what was
-                asked before, so the reply tells what of that is lost: only this is said again
-another table   it has forgotten what it answered: what was said to it is unknown
-life ended      said to it: unknown. Never said: refused
-deadline        the same
+A message has one counter for all owners. It is sent once the owner has a link and its answer table
+is known. After `POLL_S` without an answer, or on a new link, the sender polls with stamped `Terms`.
+The poll follows the earlier messages, so its reply shows which were lost; only those are resent.
+
+If the owner's table changes, sent messages are settled as unknown. If the owner ends or the
+deadline passes, sent messages are unknown and unsent ones are refused.
 """
 
 from __future__ import annotations
@@ -28,12 +26,11 @@ from crdtpubsub.wire.messages import REFUSALS, Answers, Counted, Invite, Request
 __all__ = ["OPEN_MAX", "ConfirmedSender"]
 
 OPEN_MAX: Final = 4096
-"""Publications asked of one owner since the oldest it has not answered."""
+"""Window per owner, in messages, counted from the oldest unanswered one."""
 
 POLL_S: Final = 1.0
 POLL_MAX_S: Final = 8.0
-"""An owner that answers nothing is asked again after the one, twice as long each time, up to
-the other. A link that breaks is noticed by itself: this is for what gets lost otherwise."""
+"""Bounds of the exponential backoff for polls, which detect losses on an unbroken link."""
 
 REASONS: Final = {0: Outcome.REFUSED_NOBODY, 1: Outcome.REFUSED_FULL}
 _COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
@@ -43,17 +40,17 @@ UNSAID: Final = -1
 
 @dataclass(slots=True)
 class _Open:
-    """What one owner has not answered."""
+    """A message that one owner has not answered."""
 
     message: Counted
     deadline: float
     said_at: float = NEVER
-    stamp: int = UNSAID  # of the last poll before it was said
+    stamp: int = UNSAID  # of the last poll before the message was sent
 
 
 @dataclass(slots=True)
 class _Owner:
-    """What was asked of one life."""
+    """The send window of one owner."""
 
     table: int = 0  # 0: not known yet
     stamp: int = 0
@@ -65,7 +62,7 @@ class _Owner:
 
 
 class ConfirmedSender:
-    """What this life has asked and was not answered. Its counters are never used again."""
+    """The unanswered confirmed messages of this node. Counters are never reused."""
 
     def __init__(self, cluster: Cluster, bytes_max: int, all_bytes_max: int) -> None:
         """At most `bytes_max` of payloads are open at one owner, `all_bytes_max` in all."""
@@ -78,12 +75,13 @@ class ConfirmedSender:
         self._next = 1
         self._deadline = NEVER  # not later than any that is open
         self._poll_at = NEVER
-        self.on_settled: Callable[[Settled], bool] = lambda _settled: False  # True: tell nobody
+        # True suppresses the effect
+        self.on_settled: Callable[[Settled], bool] = lambda _settled: False
 
     # ---------------------------------------------------------------- asking
 
     def mint(self) -> int:
-        """A counter that nobody else gets."""
+        """Allocate a unique counter."""
         self._next += 1
         return self._next - 1
 
@@ -105,7 +103,7 @@ class ConfirmedSender:
                 )
 
     def ask(self, message: Counted, owners: Iterable[NodeId], deadline: float, now: float) -> int:
-        """Ask each of them; the counter, under which each is settled once.
+        """Send `message` to `owners`; return the counter under which each is settled once.
 
         Raises:
             QueueFullError: one of them has too much open; nobody was asked.
@@ -139,7 +137,7 @@ class ConfirmedSender:
         return counter
 
     def terms(self, node_id: NodeId) -> Terms | None:
-        """What a frame with questions to that life begins with; None if there are none."""
+        """Return the `Terms` for frames to `node_id`, or None if its table is unknown."""
         owner = self._owners.get(node_id)
         if owner is None or not owner.table:
             return None
@@ -169,14 +167,14 @@ class ConfirmedSender:
     # ---------------------------------------------------------------- answers
 
     def answers(self, answers: Answers, sender: NodeId, now: float, *, late: bool) -> None:
-        """What became of what was asked."""
+        """Settle the answered messages and resend the lost ones."""
         owner = self._owners.get(sender)
         if owner is None:
             owner = self._owners[sender] = _Owner()
         changed = answers.table != owner.table
         if changed:
             if late or not answers.table:
-                return  # from before it forgot; what it says now comes, or has come, by itself
+                return  # stale; the owner sends its current table unprompted
             if owner.table:
                 self._cluster.count("answers_forgotten")
             for counter in [c for c, question in owner.open.items() if question.stamp != UNSAID]:
@@ -192,7 +190,7 @@ class ConfirmedSender:
                         why = REASONS.get(answer - REFUSALS, Outcome.REFUSED_NOBODY)
                         self._settle(sender, owner, counter, why)
         if owner.open and (changed or answers.stamp):  # else each new link would have to be polled
-            again = [q for q in owner.open.values() if q.stamp < answers.stamp]  # the unsaid too
+            again = [q for q in owner.open.values() if q.stamp < answers.stamp]  # unsent ones too
             lost = sum(question.stamp != UNSAID for question in again)
             self._cluster.counters["confirmed_said_again"] += lost
             self._say(sender, owner, again, now)
@@ -226,7 +224,7 @@ class ConfirmedSender:
         return min(self._deadline, self._poll_at)
 
     def tick(self, now: float) -> None:
-        """Give up what nobody answered in time; ask again what nobody answers."""
+        """Expire overdue messages and poll silent owners."""
         if now >= self._deadline:
             self._deadline = NEVER
             for node_id, owner in sorted(self._owners.items()):
@@ -237,7 +235,7 @@ class ConfirmedSender:
                 self._poll_if_due(node_id, owner, now)
 
     def _expire(self, node_id: NodeId, owner: _Owner, now: float) -> None:
-        # A new link to one that is stopped, say: it is not said before its answer table is known.
+        # A linked owner may be paused, and nothing is sent until its answer table is known.
         linked = self._cluster.link_of(node_id) is not None
         unsaid = Outcome.REFUSED_SILENT if linked else Outcome.REFUSED_NO_LINK
         for counter, question in list(owner.open.items()):
@@ -261,14 +259,15 @@ class ConfirmedSender:
                 owner.poll_at = now + owner.poll_s
         self._poll_at = min(self._poll_at, owner.poll_at)
 
-    # ---------------------------------------------------------------- when it was broken into
+    # ---------------------------------------------------------------- interrupt recovery
 
     def is_open(self, counter: int) -> bool:
-        """Whether somebody has not answered it."""
+        """Return whether any owner has yet to answer `counter`."""
         return counter in self._asked
 
     def unanswered(self) -> dict[NodeId, int]:
-        """How many messages and replies each owner has not answered; questions promise nothing."""
+        """Count unanswered messages by owner, except requests and invites, which promise
+        nothing."""
         said = {
             node_id: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
             for node_id, owner in self._owners.items()
@@ -276,10 +275,7 @@ class ConfirmedSender:
         return {node_id: count for node_id, count in said.items() if count}
 
     def recover(self, now: float) -> None:
-        """Something broke into `ask`: what it has noted is open, whatever it had still to do.
-
-        All that is derived from it is made anew, and each owner is asked what it has got.
-        """
+        """Rebuild derived state from the open messages after an interrupt, and poll the owners."""
         self._bytes, self._asked, self._deadline = 0, {}, NEVER
         for node_id, owner in sorted(self._owners.items()):
             owner.bytes = 0
@@ -298,10 +294,10 @@ class ConfirmedSender:
                 self._poll_in(owner, now)
             self._poll_at = min(self._poll_at, owner.poll_at)
 
-    # ---------------------------------------------------------------- the cluster tells
+    # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """On a new link: ask what of the old one has arrived, and say what never was said."""
+        """On a new link, poll for the messages sent earlier and send the unsent ones."""
         owner = self._owners.get(peer.node)
         if owner is None or not owner.open or not peer.linked:
             return
@@ -312,16 +308,16 @@ class ConfirmedSender:
         self._poll_in(owner, now)
 
     def replaced(self, node_id: NodeId) -> None:
-        """Another life answers where it was: its clients are gone with it.
+        """Settle the messages of a node whose endpoint another process took over.
 
-        What it was told it may have delivered just before (chaos seed 21: delivered, and the
-        goodbye overtook the answer), so only what was never said is refused.
+        Only unsent messages are refused. A sent one may have been delivered (chaos seed 21: the
+        goodbye overtook the answer).
         """
         if node_id in self._owners:
             self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_RESTARTED)
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
-        """It is forgotten. Cause OP: it said goodbye."""
+        """Settle the messages of a purged peer. `Cause.OP` means that the peer sent a goodbye."""
         if node_id in self._owners:
             if cause is Cause.OP:
                 self._settle_all(node_id, Outcome.UNKNOWN, Outcome.REFUSED_LEFT)

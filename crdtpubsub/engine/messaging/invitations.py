@@ -1,4 +1,4 @@
-"""Clients of mine that others have join a channel."""
+"""Joins that peers request for local clients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from crdtpubsub.wire.messages import Invite
 __all__ = ["Invitations"]
 
 INVITE_COST: Final = 20
-"""Units of a peer's allowance: it may have my clients join 5,000 times a second."""
+"""Allowance units per invite, which limits a peer to 5,000 joins a second."""
 
 
 def _nobody(scope: str, client: str) -> bool:
@@ -22,15 +22,15 @@ def _nobody(scope: str, client: str) -> bool:
 
 
 class Invitations:
-    """Does what the client could have done itself, and nothing for clients that are not there."""
+    """Joins existing local clients to channels on a peer's request."""
 
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
-        self.takes_messages: Callable[[str], bool] = lambda _client: True  # the same
-        self.has_client: Callable[[str, str], bool] = _nobody  # of a scope; the driver knows
+        self.takes_messages: Callable[[str], bool] = lambda _client: True  # set by the driver
+        self.has_client: Callable[[str, str], bool] = _nobody  # by scope and id; set by the driver
 
     def accept(self, invite: Invite, sender: NodeId, now: float) -> tuple[int, int]:
-        """How many clients joined, and how many had no room: (1, 0), (0, 1), or (0, 0): none."""
+        """Handle an invite; return (1, 0) if joined, (0, 1) at a limit, (0, 0) without a client."""
         replication, cluster = self._replication, self._replication.cluster
         state = replication.scopes.get(invite.scope)
         there = self.has_client(invite.scope, invite.client)

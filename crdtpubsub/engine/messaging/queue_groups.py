@@ -1,7 +1,7 @@
-"""Queue groups: of each, one member gets a publication, and all get as many. So of requests.
+"""Round-robin selection for queue groups and requests.
 
-The publisher picks, in turn, over all members of the group wherever they live, and names the one it
-has picked. The owner gives it to that one, or if it is gone to another of its own in the group.
+The publisher picks one member among all nodes. If that member is gone, its owner delivers to
+another local member of the group.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ class Grade(IntEnum):
 
     GOOD = 0
     DOUBTFUL = 1  # suspect, or slow: only if there is no better one
-    UNLINKED = 2  # no link of mine reaches its owner
+    UNLINKED = 2  # this node has no link to the owner
 
 
 class Turns:
-    """Whose turn it is, by channel and group, in one scope. A publisher knows its own picks only.
+    """This publisher's round-robin positions in one scope, by channel and group.
 
-    The first turn is drawn: else all publishers would begin with the same member, and those that
-    publish once never get beyond it. From then on the next one is the next in order after the one
-    picked last, whoever came or went meanwhile; one that is passed over waits a round.
+    The start is random, or all one-shot publishers would pick the same member. Each later pick
+    follows the previous one in sort order, despite joins and leaves; a skipped member waits a
+    round.
     """
 
     TURNS_MAX = 65_536
@@ -87,13 +87,13 @@ class Turns:
             yield from worse[1]
 
     def took(self, channel: str, group: str, member: InGroup) -> None:
-        """It was its turn; the next one's is next."""
+        """Advance the round-robin position past `member`."""
         if len(self._last) >= self.TURNS_MAX and (channel, group) not in self._last:
             self._last.clear()
         self._last[channel, group] = member
 
 
 def in_turn(mine: tuple[str, ...], client: str) -> tuple[str, ...]:
-    """My members of a group, sorted, as they come: the picked one, or who follows, first."""
+    """Rotate the sorted local members of a group to start at `client` or its successor."""
     at = bisect_left(mine, client)
     return (*mine[at:], *mine[:at])

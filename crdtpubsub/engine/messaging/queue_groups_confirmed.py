@@ -1,7 +1,7 @@
-"""Confirmed publications to queue groups, at the publisher: who refuses has it not, so ask another.
+"""Confirmed publications to queue groups, at the publisher.
 
-Only what certainly was not delivered is given to another member: what was said to a life that did
-not answer is *unknown*, and stays so, since it may have arrived.
+Only a refused message goes to another member. An unanswered one may have arrived, so its outcome
+stays unknown.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _Pick:
 
 
 class ConfirmedGroups:
-    """Confirmed publications to groups: who refuses certainly has it not, so another is asked."""
+    """Sends confirmed publications to queue groups, trying another owner after a refusal."""
 
     def __init__(
         self,
@@ -53,11 +53,11 @@ class ConfirmedGroups:
         self._scopes = scopes
         self._clock = clock
         self._asked: dict[int, _Pick] = {}  # by the counter under which an owner was asked
-        self._mine: dict[int, _Pick] = {}  # by their number: handed to a client of mine
+        self._mine: dict[int, _Pick] = {}  # by number: handed to a local client
         asking.on_settled = self._settled
 
     def turns(self, scope: str) -> Turns:
-        """Whose turn it is in that scope: in its groups, and to be asked in its channels."""
+        """Return the round-robin positions of `scope`."""
         return self._scopes[scope].router.turns
 
     def everybody(self, scope: str, channel: str) -> tuple[InGroup, ...]:
@@ -65,7 +65,7 @@ class ConfirmedGroups:
         return self._scopes[scope].router.everybody(channel)
 
     def ask(self, message: Addressed, deadline: float, now: float) -> int:
-        """Have one member of `message.group` get it; the number under which that is settled.
+        """Send to one member of `message.group`; return the number that `Settled` will carry.
 
         Raises:
             QueueFullError: all that can be asked have too much open; nobody was asked.
@@ -77,7 +77,7 @@ class ConfirmedGroups:
         return pick.number
 
     def _try(self, pick: _Pick, now: float) -> QueueFullError | None:
-        """Ask the next one; why nobody could be asked, if there was anybody."""
+        """Try the next owner; return the error if the windows of all remaining owners are full."""
         message, full = pick.message, None
         state = self._scopes.get(message.scope)
         route = None if state is None else state.router.route(message.channel)
@@ -113,14 +113,14 @@ class ConfirmedGroups:
         self._cluster.out.append(Settled(pick.number, owner, outcome, clients))
 
     def _settled(self, settled: Settled) -> bool:
-        """Whether that was a pick, and not for others to hear."""
+        """Handle the outcome of a pick; return False if `settled` belongs to no pick."""
         pick = self._asked.pop(settled.counter, None)
         if pick is not None:
             self._answer(pick, settled.node, settled.outcome, settled.clients)
         return pick is not None
 
     def answered(self, number: int, *, took: int, full: int) -> None:
-        """What became of one that I handed to a client of mine."""
+        """Record the result of a delivery to a local client."""
         pick = self._mine.pop(number, None)
         if pick is not None:
             none = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
@@ -152,25 +152,22 @@ class ConfirmedGroups:
         return min([pick.deadline for pick in self._mine.values()])
 
     def tick(self, now: float) -> None:
-        """An interrupt may have come between handing over and answering: it is not for ever."""
+        """Expire local deliveries whose answer was lost to an interrupt."""
         for number, pick in list(self._mine.items()):
             if pick.deadline <= now:
                 del self._mine[number]
                 self._say(pick, self._cluster.me.node, Outcome.UNKNOWN)
 
-    # ---------------------------------------------------------------- when it was broken into
+    # ---------------------------------------------------------------- interrupt recovery
 
     def is_open(self, number: int) -> bool:
-        """Whether something that was asked under that number, of groups or not, is not settled."""
+        """Return whether a confirmed message, to a group or not, is still unsettled."""
         if number in self._mine or self._asking.is_open(number):
             return True
         return any(pick.number == number for pick in self._asked.values())
 
     def recover(self, now: float) -> None:
-        """Something broke into asking, or into what was to follow: see `ConfirmedSender.recover`.
-
-        What was on its way to a client of mine may have come to it, and nobody will answer.
-        """
+        """Settle interrupted local deliveries as unknown, then recover the `ConfirmedSender`."""
         for number in list(self._mine):
             self._say(self._mine.pop(number), self._cluster.me.node, Outcome.UNKNOWN)
         self._asking.recover(now)

@@ -1,4 +1,4 @@
-"""Which links a publication takes, and who of mine gets it."""
+"""Routes: the links and local clients that receive a channel's publications."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class Route:
     """Where a publication to one channel goes. Cached until something about it changes."""
 
     links: tuple[tuple[NodeId, str], ...]  # owners that are up and their links, sorted
-    unlinked: tuple[NodeId, ...]  # owners that are up and that no link of mine reaches
-    clients: tuple[str, ...]  # my own members, sorted
+    unlinked: tuple[NodeId, ...]  # owners that are up but have no link
+    clients: tuple[str, ...]  # local members, sorted
     counts: tuple[tuple[NodeId, int], ...]  # members by owner that is up, sorted
-    # All of the above but for those in queue groups, who are here: all of a group, and mine.
+    # The fields above exclude queue groups. These hold all members, and the local ones, by group.
     groups: tuple[tuple[str, tuple[InGroup, ...]], ...] = ()
     mine: tuple[tuple[str, tuple[str, ...]], ...] = ()
     # In a sharded scope: owners of whom it is not known whether, and how many, members they have.
@@ -31,7 +31,7 @@ class Route:
 
     @property
     def members(self) -> int:
-        """All of them, everywhere."""
+        """The number of members on all nodes."""
         return sum([n for _, n in self.counts]) + sum([len(group) for _, group in self.groups])
 
     @property
@@ -59,11 +59,11 @@ class Router:
         self.turns = turns
         self._routes: dict[str, Route] = {}
         self._everybody: dict[str, tuple[Route, tuple[InGroup, ...]]] = {}
-        members.patterns.changed = self._routes.clear  # any may go by it
+        members.patterns.changed = self._routes.clear  # a pattern may affect any route
 
     @property
     def routes(self) -> Mapping[str, Route]:
-        """Those that were built and hold. Live."""
+        """A live view of the cached routes."""
         return self._routes
 
     def route(self, channel: str) -> Route:
@@ -76,17 +76,14 @@ class Router:
         return route
 
     def local(self, channel: str, exclude: str | None) -> tuple[str, ...]:
-        """My members of `channel`, but for `exclude`."""
+        """Return the local members of `channel`, except `exclude`."""
         clients = self.route(channel).clients
         if exclude is None:
             return clients
         return tuple(client for client in clients if client != exclude)
 
     def everybody(self, channel: str) -> tuple[InGroup, ...]:
-        """Every listed member, in queue groups or not, sorted: who can be asked there.
-
-        O(1) as `route` is, with which it goes by.
-        """
+        """Return all visible members, grouped or not, sorted. Cached as long as the route."""
         route = self.route(channel)
         known = self._everybody.get(channel)
         if known is not None and known[0] is route:
@@ -106,11 +103,11 @@ class Router:
         return everybody
 
     def forget(self, channel: str) -> None:
-        """Its members are others now."""
+        """Invalidate the route of `channel`."""
         self._routes.pop(channel, None)
 
     def changed(self, change: Change) -> None:
-        """Of members that came or went routes go by; of updated ones, if a queue group did."""
+        """Invalidate routes after joins and leaves, and after updates that involve queue groups."""
         for rows in (change.joined, change.removed):
             for row in rows:
                 self._routes.pop(row[0], None)

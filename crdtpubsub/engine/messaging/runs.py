@@ -10,7 +10,7 @@ __all__ = ["runs", "unconfirmed"]
 
 
 def runs(messages: Sequence[Message]) -> list[Message | list[Publication]]:
-    """The same in order, with what goes to the same members gathered: publications in a row."""
+    """Group consecutive publications to the same members into lists, keeping the order."""
     gathered: list[Message | list[Publication]] = []
     run: list[Publication] = []
     channel = scope = ""
@@ -28,8 +28,8 @@ def runs(messages: Sequence[Message]) -> list[Message | list[Publication]]:
 
 
 def unconfirmed(messages: Sequence[Message]) -> int:
-    """How many publications count for the account of their sender."""
-    if len(messages) == 1 and type(messages[0]) is Publications:  # said alone, or all in a row
+    """Count the unconfirmed publications, which loss accounting tracks."""
+    if len(messages) == 1 and type(messages[0]) is Publications:  # the common case
         return len(messages[0].payloads)
     kinds = list(map(type, messages))
     count = kinds.count(Publication)
