@@ -1,7 +1,7 @@
-"""Members of single channels on other nodes, where a node does not hold all members.
+"""Remote members of the channels that a sharded node follows.
 
-The owner of a followed channel tells which of its joins are live *in that channel*. So what was
-seen is kept for each channel by itself, and not for the owner as a whole.
+An owner reports which of its sequence numbers are live *in one channel*. The seen ranges are
+therefore kept per channel and owner, not per owner.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _U64 = (1 << 64) - 1
 
 
 def tally_of(held: Owner, channel: str, below: int | None = None) -> tuple[int, int]:
-    """Return how many members an owner has in a channel, and a checksum of their versions.
+    """Return the count and the checksum of an owner's members in a channel.
 
-    Of those who joined before `below`, or all. Squares: with plain numbers 1 and 4 would have the
-    sum of 2 and 3. A millisecond for 20,000.
+    If `below` is given, only lower sequence numbers count. The checksum adds squares, because a
+    plain sum confuses {1, 4} with {2, 3}. 20,000 members take a millisecond.
     """
     seqs: Collection[int] = held.channels.get(channel, NO_CLIENTS).values()
     if below is not None:
@@ -40,10 +40,10 @@ def tally_of(held: Owner, channel: str, below: int | None = None) -> tuple[int, 
 def parts_of(
     held: Owner, channel: str, first: int, beyond: int, size: int
 ) -> Iterator[tuple[Delta, bool]]:
-    """Yield the members who joined from `first` to `beyond`, as they are now; at least one part.
+    """Yield `(delta, more)` for the channel's members in `[first, beyond)`, at least once.
 
-    Each has at most `size` of them, and tells whether more follow. The owner may change in between:
-    what it tells of that holds, whichever comes first.
+    Each delta has at most `size` members of one snapshot. Changes that the owner sends between the
+    parts win over the snapshot in any order of arrival.
     """
     clients = held.channels.get(channel, NO_CLIENTS)
     members = sorted([(seq, client) for client, seq in clients.items() if seq >= first])
@@ -54,15 +54,18 @@ def parts_of(
         left -= len(part)
         end = part[-1][0] + 1 if left else beyond
         entries = {channel: {client: seq for seq, client in part}} if part else {}
-        some = {seq: extras[seq] for seq, _ in part if seq in extras}
-        yield Delta(held.node, (first, end) if first < end else EMPTY, entries, some), left > 0
+        part_extras = {seq: extras[seq] for seq, _ in part if seq in extras}
+        yield (
+            Delta(held.node, (first, end) if first < end else EMPTY, entries, part_extras),
+            left > 0,
+        )
         if not left:
             return
         first = end
 
 
 def narrowed(delta: Delta, channel: str, ranges: Ranges) -> Delta:
-    """Return what `delta` says of one channel, for more births of which none is live there."""
+    """Restrict `delta` to one channel and widen it to `ranges`, which add no member there."""
     clients = delta.entries.get(channel)
     if not clients:
         return Delta(delta.owner, ranges, {})
@@ -71,27 +74,27 @@ def narrowed(delta: Delta, channel: str, ranges: Ranges) -> Delta:
 
 
 class Followed(MemberSet):
-    """The members of followed channels, by their owners. Only owners tell of their members."""
+    """The members of followed channels by owner. Only an owner reports its members."""
 
     def __init__(self, me: NodeId) -> None:
         super().__init__(me)
         self._known: dict[str, dict[NodeId, Ranges]] = {}
         self._ended: list[tuple[Owner, str, list[int]]] = []  # to be swept
-        self._midway = False
+        self._mutating = False
 
     def recover(self) -> bool:
-        """Begin anew if an exception broke into the end of a channel; return whether it did."""
-        if self._midway:
+        """Reset the set if an exception interrupted a removal; return whether it was reset."""
+        if self._mutating:
             self.__init__(self.me)  # type: ignore[misc]
             return True
         return False
 
     def known(self, channel: str, owner: NodeId) -> Ranges:
-        """Return the births of which it is known whether they are live in that channel."""
+        """Return the owner's sequence numbers whose state in the channel is known."""
         return self._known.get(channel, {}).get(owner, EMPTY)
 
     def merge_in(self, channel: str, delta: Delta) -> Change:
-        """Take in which births of `delta.ranges` are live in that channel; return what changed."""
+        """Merge a delta that describes only this channel; return the change."""
         held, owner = self.hold(delta.owner), delta.owner
         known = self.known(channel, owner)
         ranges = admissible(known, delta.ranges)
@@ -130,14 +133,14 @@ class Followed(MemberSet):
                 self._reversion(held, channel, client, seq, extra, change)
             return
         if contains(known, seq) or (current is not None and current > seq):
-            return  # it has left since
+            return  # the member has already left
         if current is not None:
             self._drop(held, current, change)
         self._insert(held, channel, client, seq, extra, change)
 
     def end_channel(self, channel: str) -> None:
-        """Follow a channel no longer. Its members are gone at once, their memory is swept later."""
-        self._midway = True
+        """Remove the channel's members at once; `sweep_ended` frees their index entries later."""
+        self._mutating = True
         self._known.pop(channel, None)
         self._by_channel.pop(channel, None)
         for held in self._owners.values():
@@ -146,14 +149,14 @@ class Followed(MemberSet):
                 if held.unlisted.pop(channel, None):
                     held.patterns.touch(channel)
                 self._ended.append((held, channel, [*clients.values()]))
-        self._midway = False
+        self._mutating = False
 
     def sweep_ended(self, seqs_max: int | None = None) -> bool:
-        """Sweep up to so many births, or all; return whether some are left.
+        """Sweep up to `seqs_max` index entries of ended channels; return whether any remain.
 
-        They must be gone before the same channel is followed again.
+        None sweeps all. The sweep must finish before the same channel is followed again.
         """
-        self._midway = bool(self._ended)
+        self._mutating = bool(self._ended)
         while self._ended:
             held, _, seqs = self._ended[-1]
             for seq in seqs[-(seqs_max or len(seqs)) :]:
@@ -163,30 +166,30 @@ class Followed(MemberSet):
                 self._ended.pop()
             if seqs_max is not None:
                 break
-        self._midway = False
+        self._mutating = False
         return bool(self._ended)
 
     def _rebuild(self, held: Owner) -> None:
-        """As `MemberSet._rebuild`; what was to be swept is not in the new tables."""
+        """Extend `MemberSet._rebuild`: the rebuilt index has nothing left to sweep."""
         super()._rebuild(held)
         self._ended = [row for row in self._ended if row[0] is not held]
 
     def drop(self, owner: NodeId) -> None:
         """Forget an owner."""
-        self._midway = True
+        self._mutating = True
         for known in self._known.values():
             known.pop(owner, None)
         self._ended = [row for row in self._ended if row[0].node != owner]
         if (gone := self.detach(owner)) is not None:
             self.sweep(gone, len(gone.channels))
-        self._midway = False
+        self._mutating = False
 
 
 class ShardedMembers(MemberSet):
-    """A set of members that shows those of followed channels, too.
+    """A member set whose queries also include the members of followed channels.
 
-    It holds this node and the full nodes: all of their members, as any set. What changes it, and
-    what compares it with others, knows only these.
+    The set itself holds all members of this node and of the full nodes. Merges and digests cover
+    only those members.
     """
 
     def __init__(self, me: NodeId, *, first_seq: int = 1) -> None:

@@ -1,8 +1,8 @@
-"""Interest marks: in which channels other nodes have members, in 4 bytes for each.
+"""Interest marks: 4 bytes for each channel in which a node has members.
 
-A mark is a hash of a channel's name. Two channels may share one: then a publication goes to a node
-that has nobody there, and is dropped. `OwnMarks` is what a node tells, `MarkTable` what all others
-have told it.
+A mark is a hash of the channel name. After a collision, a publication goes to a node without
+members in the channel, which drops it. `OwnMarks` holds the marks of this node, `MarkTable` those
+of its peers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NUMBERS_MAX: Final = 1 << _NUMBER_BITS
 """How many owners a table can tell apart."""
 
 LOG_MAX: Final = 4096
-"""Changes that an owner remembers. Who lacks more gets all marks."""
+"""Changes that an owner remembers. A peer that is further behind gets the whole list."""
 
 _GROUPED: Final = b"queue group"
 
@@ -51,7 +51,7 @@ def mark_of(channel: str, *, grouped: bool = False) -> int:
 
 
 PATTERNS: Final = mark_of("")
-"""The mark of who subscribes to a pattern, and so may get a message of any channel."""
+"""The mark of a node with pattern subscriptions, which may match any channel."""
 
 
 class MarkTable:
@@ -85,11 +85,11 @@ class MarkTable:
 
     def add(self, mark: int, number: int) -> bool:
         """Note that this owner has the mark; return whether that is new."""
-        place = mark >> _REST_BITS
+        index = mark >> _REST_BITS
         entry = (mark & _REST) << _NUMBER_BITS | number
-        entries = self._arrays[place]
+        entries = self._arrays[index]
         if entries is None:
-            self._arrays[place] = array("I", (entry,))
+            self._arrays[index] = array("I", (entry,))
         else:
             at = bisect_left(entries, entry)
             if at < len(entries) and entries[at] == entry:
@@ -99,9 +99,9 @@ class MarkTable:
         return True
 
     def add_all(self, marks: Iterable[int], number: int) -> int:
-        """Note that an owner has these marks, which rise; it has had none of them. Return how many.
+        """Add ascending marks that are all new for this owner; return how many were added.
 
-        Half the price of `add`: a node that starts takes in those of all others.
+        This costs half as much as `add`, which matters when a starting node loads all marks.
         """
         arrays, last, count = self._arrays, -1, 0
         for mark in marks:
@@ -117,10 +117,10 @@ class MarkTable:
         return count
 
     def discard(self, mark: int, number: int) -> bool:
-        """Note that this owner no longer has the mark; return whether it had."""
-        place = mark >> _REST_BITS
+        """Remove the owner's mark; return whether it was present."""
+        index = mark >> _REST_BITS
         entry = (mark & _REST) << _NUMBER_BITS | number
-        entries = self._arrays[place]
+        entries = self._arrays[index]
         if entries is None:
             return False
         at = bisect_left(entries, entry)
@@ -129,25 +129,25 @@ class MarkTable:
         del entries[at]
         self._size -= 1
         if not entries:
-            self._arrays[place] = None
+            self._arrays[index] = None
         return True
 
     def sweep(self, numbers: frozenset[int], first: int, entries_max: int) -> int:
-        """Drop entries of these owners, from array `first` on; return where to go on.
+        """Drop the entries of these owners, starting at array `first`.
 
-        It looks at `entries_max` entries and a few more, or at all: then it returns `ARRAYS`.
+        Stop after about `entries_max` entries. Return the array to resume at, or `ARRAYS` if done.
         """
-        looked_at = 0
-        for place in range(first, ARRAYS):
-            if (entries := self._arrays[place]) is None:
+        scanned = 0
+        for index in range(first, ARRAYS):
+            if (entries := self._arrays[index]) is None:
                 continue
-            if looked_at >= entries_max:
-                return place
-            looked_at += len(entries)
+            if scanned >= entries_max:
+                return index
+            scanned += len(entries)
             kept = array("I", [entry for entry in entries if entry & _NUMBER not in numbers])
             if len(kept) < len(entries):
                 self._size -= len(entries) - len(kept)
-                self._arrays[place] = kept or None
+                self._arrays[index] = kept or None
         return ARRAYS
 
 
@@ -161,11 +161,11 @@ class OwnMarks:
     __slots__ = ("_channels", "_counts", "_log", "_log_from", "sum", "version")
 
     def __init__(self, version: int = 1) -> None:
-        """Without marks, at that version."""
+        """Start without marks at `version`."""
         self.version = version
         self.sum = 0
         self._channels: dict[str, int] = {}  # 1: members without a queue group, 2: with, 3: both
-        self._counts: dict[int, int] = {}  # of my channels by mark: two may share one
+        self._counts: dict[int, int] = {}  # mark -> number of local channels; hashes may collide
         self._log: deque[tuple[int, int]] = deque()  # (version, mark), rising
         self._log_from = version  # changes after this version are in the log
 
@@ -181,11 +181,11 @@ class OwnMarks:
         return self._channels.keys()
 
     def rise(self, version: int) -> None:
-        """Take a higher version, with the same marks."""
+        """Raise the version without changing the marks."""
         self.version = version
 
     def put(self, channel: str, kinds: int, version: int) -> None:
-        """Mark that channel so from now on, at a version above all that were told."""
+        """Set the channel's `kinds`. `version` must exceed every announced version."""
         before = self._channels.pop(channel, 0)
         if kinds:
             self._channels[channel] = kinds
@@ -216,10 +216,10 @@ class OwnMarks:
             self._log_from = self._log.popleft()[0]
 
     def since(self, version: int) -> tuple[int, bytes, bytes]:
-        """Return `(since, present, absent)`: what became of all marks touched after `version`.
+        """Return `(since, present, absent)` for all marks touched after `version`.
 
-        Touched, and not the difference: an older frame may arrive in between. `since` is 0 if
-        `present` has all marks that there are.
+        The net difference would be wrong for a peer that has applied an intermediate version.
+        `since` is 0 if `present` is the whole list.
         """
         if version < self._log_from:
             return 0, pack_marks(self._counts), b""
@@ -234,7 +234,7 @@ class OwnMarks:
 
 
 def pack_marks(marks: Iterable[int]) -> bytes:
-    """Return marks as they travel: 4 bytes for each, big endian, rising."""
+    """Pack marks for the wire: 4 bytes each, big endian, ascending."""
     packed = array("I", sorted(marks))
     if byteorder == "little":
         packed.byteswap()

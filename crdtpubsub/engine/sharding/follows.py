@@ -1,4 +1,4 @@
-"""Following single channels: who of other nodes is in them, and who wants to know of mine."""
+"""Followed channels: `Follows` is the follower's side, `Followers` the owner's side."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from crdtpubsub.wire.messages import DigestEntry, Follow, Members
 __all__ = ["FOLLOWED_S", "REPEAT_S", "Followers", "Follows"]
 
 FOLLOWED_S: Final = 60.0
-"""A channel is followed so long after its last use, and an owner tells of it so long after it was
-last asked to."""
+"""How long a follow lasts after its last use, and at the owner after its last renewal."""
 
 REPEAT_S: Final = 20.0
-"""Owners are asked again after this, in case something was lost."""
+"""The interval at which a follow is renewed, which also repairs lost updates."""
 
 ANSWER_S: Final = 0.5
-"""And an owner that has not answered after this."""
+"""The retry interval for an owner that has not answered yet."""
 
 _NEVER: Final = float("inf")
 
@@ -50,14 +49,14 @@ class Follows:
         owners_of: Callable[[str], Iterable[NodeId]],
         send: Callable[[NodeId, Follow], None],
     ) -> None:
-        """`scope` is the second name of the scope; `owners_of` tells whom to ask of a channel."""
+        """`scope` is the second scope name; `owners_of` returns the peers to ask for a channel."""
         self._scope = scope
         self._members = members
         self._owners_of = owners_of
         self._send = send
         self._follows: dict[str, _Follow] = {}
         self._due: dict[str, float] = {}
-        self._heap: list[tuple[float, str]] = []  # the same; what differs from it is void
+        self._heap: list[tuple[float, str]] = []  # an item that differs from `_due` is stale
 
     def __bool__(self) -> bool:
         return bool(self._follows)
@@ -69,7 +68,7 @@ class Follows:
         return iter([*self._follows])
 
     def follow(self, channel: str, now: float) -> None:
-        """Follow that channel from now on, or for longer."""
+        """Start following the channel, or extend the follow."""
         if (follow := self._follows.get(channel)) is not None:
             follow.until = now + FOLLOWED_S
             return
@@ -78,9 +77,9 @@ class Follows:
         self._ask(channel, now)
 
     def complete(self, channel: str) -> bool:
-        """Return whether it is followed, and all of its owners had answered at one moment.
+        """Return whether the channel is followed, and all its owners had answered at some point.
 
-        Owners whose first client joins later tell of it as they tell of any change.
+        The result stays true when a new owner appears: its members arrive as ordinary changes.
         """
         if (follow := self._follows.get(channel)) is None:
             return False
@@ -89,7 +88,7 @@ class Follows:
         return follow.complete
 
     def recover(self, *, anew: bool) -> None:
-        """Something broke in: ask all owners again; `anew`: for all of their members."""
+        """Ask all owners again after an interrupt; `anew` also discards their earlier answers."""
         self._due = dict.fromkeys(self._follows, 0.0)
         self._heap = [(0.0, channel) for channel in self._due]
         for follow in self._follows.values():
@@ -98,30 +97,30 @@ class Follows:
                 follow.answered.clear()
 
     def look_again(self, channels: Iterable[str], owner: NodeId | None = None) -> None:
-        """Their owners may be others now; that one is asked again in any case."""
+        """Schedule a check for new owners of the channels, and force a request to `owner`."""
         for channel in channels:
             if (follow := self._follows.get(channel)) is not None:
                 if owner is not None:
                     follow.ask_at.pop(owner, None)
-                self._put(channel, 0.0)
+                self._schedule(channel, 0.0)
 
     def forget(self, owner: NodeId) -> None:
-        """That node has no members any more."""
+        """Drop the request state of an owner that left the scope."""
         for follow in self._follows.values():
             follow.ask_at.pop(owner, None)
             follow.answered.discard(owner)
 
-    def take(self, told: Members, sender: NodeId, now: float) -> Change | None:
-        """Take in what an owner tells of its members."""
-        follow, delta = self._follows.get(told.channel), told.delta
+    def take(self, message: Members, sender: NodeId, now: float) -> Change | None:
+        """Merge an owner's members and return the change, or None if the record is ignored."""
+        follow, delta = self._follows.get(message.channel), message.delta
         if follow is None or delta.owner != sender:
             return None
-        known = self._members.known(told.channel, sender)
+        known = self._members.known(message.channel, sender)
         complete = not delta.ranges or delta.ranges[0] <= top(known)
-        change = self._members.merge_in(told.channel, delta)
-        if not complete:  # something before it was lost
-            self.look_again((told.channel,), sender)
-        elif not told.more:
+        change = self._members.merge_in(message.channel, delta)
+        if not complete:  # an earlier record was lost
+            self.look_again((message.channel,), sender)
+        elif not message.more:
             follow.answered.add(sender)
             follow.ask_at[sender] = now + REPEAT_S
         return change
@@ -136,7 +135,7 @@ class Follows:
         return heap[0][0] if heap else _NEVER
 
     def tick(self, now: float, wanted: Callable[[str], bool]) -> list[str]:
-        """Ask whom to ask; return the channels that are followed no longer."""
+        """Send the requests that are due; return the channels whose follow expired."""
         ended: list[str] = []
         while self.next_deadline() <= now:
             _, channel = heappop(self._heap)
@@ -158,21 +157,21 @@ class Follows:
         for owner in sorted(self._owners_of(channel)):
             ask_at = follow.ask_at.get(owner, 0.0)
             if now >= ask_at:
-                self._send(owner, Follow(self._scope, channel, self._row(channel, owner)))
+                self._send(owner, Follow(self._scope, channel, self._digest_entry(channel, owner)))
                 pause_s = REPEAT_S if owner in follow.answered else ANSWER_S
                 ask_at = follow.ask_at[owner] = now + pause_s
             due = min(due, ask_at)
-        self._put(channel, due)
+        self._schedule(channel, due)
 
-    def _row(self, channel: str, owner: NodeId) -> DigestEntry:
-        """Return what is known without a gap: the owner goes on from there."""
+    def _digest_entry(self, channel: str, owner: NodeId) -> DigestEntry:
+        """Return a digest entry of the gap-free prefix, after which the owner resumes."""
         known = self._members.known(channel, owner)
         ranges = known[:2] if known[:1] == (1,) else EMPTY
         return DigestEntry(
             owner, ranges, *tally_of(self._members.hold(owner), channel, top(ranges))
         )
 
-    def _put(self, channel: str, at: float) -> None:
+    def _schedule(self, channel: str, at: float) -> None:
         if self._due.get(channel) != at:
             self._due[channel] = at
             heappush(self._heap, (at, channel))
@@ -182,7 +181,7 @@ class Follows:
 
 
 class Followers:
-    """Who follows channels of this node, and what they are to be told."""
+    """The peers that follow channels of this node, and the member lists queued for them."""
 
     def __init__(
         self,
@@ -191,59 +190,61 @@ class Followers:
         part: int,
         send: Callable[[Iterable[NodeId], Members], None],
     ) -> None:
-        """`scope` is the second name of the scope; a message has `part` members at most."""
+        """`scope` is the second scope name; `part` is the maximum number of members per record."""
         self._scope = scope
         self._members = members
         self._part = part
         self._send = send
         self._until: dict[str, dict[NodeId, float]] = {}
-        self._told: dict[str, int] = {}  # followers know what became of all joins below this one
-        self._lists: deque[tuple[NodeId, str, Iterator[tuple[Delta, bool]]]] = deque()
+        self._told: dict[str, int] = {}  # channel -> first sequence number not yet sent
+        self._transfers: deque[tuple[NodeId, str, Iterator[tuple[Delta, bool]]]] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._until)
 
-    def take(self, asked: Follow, sender: NodeId, now: float) -> None:
-        """Somebody follows a channel: tell it what it lacks."""
-        channel, members, row = asked.channel, self._members, asked.row
+    def take(self, request: Follow, sender: NodeId, now: float) -> None:
+        """Register or renew a follower, and start sending the members that it lacks."""
+        channel, members, row = request.channel, self._members, request.row
         if channel not in self._until:
             self._told[channel] = members.next_seq
         self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
         held = members.hold(members.me)
         first = row.ranges[1] if len(row.ranges) == 2 and row.ranges[0] == 1 else 1
         if first > members.next_seq or tally_of(held, channel, first) != (row.count, row.sum):
-            first = 1  # something that it knows is not so
-        self._lists = deque([one for one in self._lists if one[:2] != (sender, channel)])
+            first = 1  # the follower's copy is stale: send the whole list
+        self._transfers = deque(
+            [transfer for transfer in self._transfers if transfer[:2] != (sender, channel)]
+        )
         parts = parts_of(held, channel, first, members.next_seq, self._part)
-        self._lists.appendleft((sender, channel, parts))
+        self._transfers.appendleft((sender, channel, parts))
         self.work()
 
     def recover(self) -> None:
-        """Something broke in: tell all followers everything once more."""
-        members, self._lists = self._members, deque()
+        """Queue whole member lists for all followers after an interrupt."""
+        members, self._transfers = self._members, deque()
         held = members.hold(members.me)
         for channel, followers in self._until.items():
             self._told[channel] = members.next_seq
             for node_id in followers:
                 parts = parts_of(held, channel, 1, members.next_seq, self._part)
-                self._lists.append((node_id, channel, parts))
+                self._transfers.append((node_id, channel, parts))
 
     @property
     def busy(self) -> bool:
         """Whether `work` has something to do."""
-        return bool(self._lists)
+        return bool(self._transfers)
 
     def work(self) -> None:
-        """Tell one part of a list."""
-        peer, channel, parts = self._lists.popleft()
+        """Send the next part of one queued member list."""
+        peer, channel, parts = self._transfers.popleft()
         delta, more = next(parts)
         self._send([peer], Members(self._scope, channel, delta, more))
         if more:
-            self._lists.append((peer, channel, parts))
+            self._transfers.append((peer, channel, parts))
 
     def tell(self, touched: Container[str], changed: Ranges, now: float) -> None:
-        """Members in these channels came and went, by these births: tell who follows them."""
-        beyond, news = self._members.next_seq, None
+        """Send the `changed` sequence numbers to the followers of the `touched` channels."""
+        beyond, delta = self._members.next_seq, None
         for channel in [channel for channel in self._until if channel in touched]:
             followers = self._until[channel]
             for node_id in [node_id for node_id, until in followers.items() if now >= until]:
@@ -251,16 +252,16 @@ class Followers:
             if not followers:
                 self._drop(channel)
                 continue
-            if news is None:
-                news = self._members.delta(self._members.me, changed)
-            # What joined since the last time and is not in `changed` is in other channels.
+            if delta is None:
+                delta = self._members.delta(self._members.me, changed)
+            # Joins since the last update that are not in `changed` belong to other channels.
             first, self._told[channel] = self._told[channel], beyond
-            ranges = union(news.ranges, (first, beyond) if first < beyond else EMPTY)
-            self._send(followers, Members(self._scope, channel, narrowed(news, channel, ranges)))
+            ranges = union(delta.ranges, (first, beyond) if first < beyond else EMPTY)
+            self._send(followers, Members(self._scope, channel, narrowed(delta, channel, ranges)))
 
     def forget(self, peer: NodeId) -> None:
-        """That node follows nothing any more."""
-        self._lists = deque([one for one in self._lists if one[0] != peer])
+        """Remove the peer as a follower of all channels."""
+        self._transfers = deque([transfer for transfer in self._transfers if transfer[0] != peer])
         for channel, followers in [*self._until.items()]:
             followers.pop(peer, None)
             if not followers:

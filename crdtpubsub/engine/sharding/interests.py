@@ -1,4 +1,4 @@
-"""In which channels each peer of a sharded scope has members, as far as it has told."""
+"""The interest marks that the peers of a sharded scope have announced."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from crdtpubsub.wire.messages import Marks
 __all__ = ["Interests", "Told"]
 
 SLICE_MARKS: Final = 1000
-"""Marks that are taken in at one time: a millisecond."""
+"""Marks loaded per slice: about a millisecond."""
 
 SLICE_SWEPT: Final = 20_000
-"""Entries of the table that are looked at in one sweep: the same."""
+"""Table entries swept per slice: about a millisecond."""
 
 WAITING_MAX: Final = 64
-"""Changes that wait for the end of a whole list. Of more, the later ones are asked for again."""
+"""Updates queued while a whole list loads. Further updates are dropped and pulled later."""
 
 
 @dataclass(slots=True)
 class _Loading:
-    """A whole list on its way into the table, under a number of its own."""
+    """A whole list of marks that is being loaded under a new peer number."""
 
     number: int
     version: int
@@ -37,23 +37,23 @@ class _Loading:
 
 @dataclass(slots=True)
 class Told:
-    """What one peer has told."""
+    """The state of one peer's marks on this node."""
 
-    number: int = -1  # in the table; -1: nothing
-    version: int = 0  # 0: nothing
+    number: int = -1  # the peer number in the table; -1 before the first list
+    version: int = 0  # 0 before the first list
     count: int = 0
     sum: int = 0
     loading: _Loading | None = None
-    too_many: bool = False  # it has more than are kept of one peer, and is sent everything
+    too_many: bool = False  # the peer exceeded a limit, so it gets every publication
 
 
 class Interests:
-    """The marks of all peers of one scope. Who has told none yet is in `untold`."""
+    """The marks of all peers of one scope. `untold` holds the peers whose marks are unknown."""
 
     def __init__(self, marks_max: int, changed: Callable[[Iterable[int] | None], None]) -> None:
-        """Keep up to `marks_max` of each peer.
+        """Keep up to `marks_max` marks per peer.
 
-        `changed` is called with the marks that came or went; None: any may have.
+        `changed` is called with the added and removed marks, or None if any mark may have changed.
         """
         self.peers: dict[NodeId, Told] = {}
         self.untold: dict[NodeId, None] = {}
@@ -64,16 +64,16 @@ class Interests:
         self._free = list(range(NUMBERS_MAX - 1, -1, -1))
         self._gone: list[int] = []  # numbers whose entries are to be swept
         self._sweeping: frozenset[int] = frozenset()
-        self._swept = 0  # where that sweep goes on
+        self._swept = 0  # the array at which the sweep resumes
         self._loading: dict[NodeId, None] = {}
-        self._midway = False  # something that must be done as a whole has begun
+        self._mutating = False  # set during a change, to detect an interrupt
 
     def recover(self) -> bool:
-        """Begin anew if an exception broke into a change here; return whether it did.
+        """Reset the table if an exception interrupted a change; return whether it was reset.
 
-        Then no peer has told anything, and each is sent everything until it has.
+        After a reset, each peer gets every publication until its marks arrive again.
         """
-        if not self._midway:
+        if not self._mutating:
             return False
         peers = [*self.peers]
         self.__init__(self._marks_max, self._changed)  # type: ignore[misc]
@@ -82,106 +82,107 @@ class Interests:
         return True
 
     def meet(self, peer: NodeId) -> None:
-        """That peer takes part, and will tell its marks."""
+        """Add a sharded peer whose marks are still unknown."""
         if peer not in self.peers:
             self.peers[peer] = Told()
             self.untold[peer] = None
 
     def forget(self, peer: NodeId) -> None:
-        """It takes part no longer."""
+        """Remove a peer and schedule its marks for sweeping."""
         if peer not in self.peers:
             return
-        self._midway = True
-        told = self.peers.pop(peer)
+        self._mutating = True
+        state = self.peers.pop(peer)
         self.untold.pop(peer, None)
         self._loading.pop(peer, None)
-        self._drop(told.number)
-        if told.loading is not None:
-            self._drop(told.loading.number)
-        self._midway = False
+        self._drop(state.number)
+        if state.loading is not None:
+            self._drop(state.loading.number)
+        self._mutating = False
 
     def owners(self, mark: int) -> list[NodeId]:
         """Return the peers that have that mark, in no particular order."""
         return [self._owners[n] for n in self.table.owners(mark) if n in self._owners]
 
-    # ---------------------------------------------------------------- taking in
+    # ---------------------------------------------------------------- receiving
 
     def take(self, peer: NodeId, marks: Marks) -> bool:
-        """Take in what a peer tells; False if something before it is missing here."""
-        self._midway = True
+        """Apply a peer's `Marks` record; return False if an earlier update is missing."""
+        self._mutating = True
         complete = self._take(peer, marks)
-        self._midway = False
+        self._mutating = False
         return complete
 
     def _take(self, peer: NodeId, marks: Marks) -> bool:
-        told = self.peers[peer]
-        if marks.version <= told.version:
-            return True  # old news
+        state = self.peers[peer]
+        if marks.version <= state.version:
+            return True  # stale or duplicate
         if not marks.since:
-            self._begin(peer, told, marks)
+            self._begin(peer, state, marks)
             return True
-        if (loading := told.loading) is not None:
+        if (loading := state.loading) is not None:
             if len(loading.waiting) < WAITING_MAX:
                 loading.waiting.append(marks)
             return True
-        if marks.since > told.version or not told.version:
+        if marks.since > state.version or not state.version:
             return False
-        if 4 * told.count + len(marks.present) > 4 * self._marks_max:
-            self._refuse(peer, told)
+        if 4 * state.count + len(marks.present) > 4 * self._marks_max:
+            self._refuse(peer, state)
             return True
         present, absent = read_marks(marks.present), read_marks(marks.absent)
-        add, discard, number = self.table.add, self.table.discard, told.number
+        add, discard, number = self.table.add, self.table.discard, state.number
         for mark in present:
             if add(mark, number):
-                told.count += 1
-                told.sum += mark
+                state.count += 1
+                state.sum += mark
         for mark in absent:
             if discard(mark, number):
-                told.count -= 1
-                told.sum -= mark
-        told.version = marks.version
+                state.count -= 1
+                state.sum -= mark
+        state.version = marks.version
         self._changed((*present, *absent))
         return True
 
-    def _begin(self, peer: NodeId, told: Told, marks: Marks) -> None:
-        """A whole list goes in under a new number, in slices, and counts when it is complete."""
-        if told.loading is not None:
-            if marks.version <= told.loading.version:
+    def _begin(self, peer: NodeId, state: Told, marks: Marks) -> None:
+        """Start loading a whole list under a new number; the list takes effect once complete."""
+        if state.loading is not None:
+            if marks.version <= state.loading.version:
                 return
-            self._drop(told.loading.number)
-            told.loading = None
+            self._drop(state.loading.number)
+            state.loading = None
         if not self._free or len(marks.present) > 4 * self._marks_max:
-            self._refuse(peer, told)
+            self._refuse(peer, state)
             return
-        told.loading = _Loading(self._free.pop(), marks.version, read_marks(marks.present))
+        state.loading = _Loading(self._free.pop(), marks.version, read_marks(marks.present))
         self._loading[peer] = None
-        if len(told.loading.marks) <= SLICE_MARKS:
+        if len(state.loading.marks) <= SLICE_MARKS:
             self._load(peer)
 
-    def _refuse(self, peer: NodeId, told: Told) -> None:
-        """It has too many: keep none, as if it had told nothing."""
-        self._drop(told.number)
+    def _refuse(self, peer: NodeId, state: Told) -> None:
+        """Drop the marks of a peer that exceeded a limit, and treat them as unknown."""
+        self._drop(state.number)
         self.peers[peer] = Told(too_many=True)
         self.untold[peer] = None
         self._changed(None)
 
     def _load(self, peer: NodeId) -> None:
-        """Do one slice."""
-        told = self.peers[peer]
-        loading = told.loading
+        """Load one slice of the peer's list, and activate the list after the last slice."""
+        state = self.peers[peer]
+        loading = state.loading
         assert loading is not None
         number = loading.number
         part = loading.marks[loading.done : loading.done + SLICE_MARKS]
-        loading.count += self.table.add(part[0], number) if part else 0  # perhaps said twice
+        # The first mark may repeat the last one of the previous slice.
+        loading.count += self.table.add(part[0], number) if part else 0
         loading.count += self.table.add_all(part[1:], number)
         loading.done += len(part)
         if loading.done < len(loading.marks):
             return
-        self._drop(told.number)
+        self._drop(state.number)
         del self._loading[peer]
-        told.loading = None
-        told.number, told.version = number, loading.version
-        told.count, told.sum = loading.count, sum(loading.marks)
+        state.loading = None
+        state.number, state.version = number, loading.version
+        state.count, state.sum = loading.count, sum(loading.marks)
         self._owners[number] = peer
         self.untold.pop(peer, None)
         self._changed(None)
@@ -196,15 +197,15 @@ class Interests:
         return bool(self._loading or self._gone or self._sweeping)
 
     def work(self) -> None:
-        """Take in a slice of a list, or sweep a part of the table."""
-        self._midway = True
+        """Load one slice of a list, or sweep one slice of the table."""
+        self._mutating = True
         if self._loading:
             peer = next(iter(self._loading))
-            self._loading[peer] = self._loading.pop(peer)  # they take turns
+            self._loading[peer] = self._loading.pop(peer)  # round robin
             self._load(peer)
         else:
             self._sweep()
-        self._midway = False
+        self._mutating = False
 
     def _sweep(self) -> None:
         if not self._sweeping:
@@ -215,7 +216,7 @@ class Interests:
             self._sweeping = frozenset()
 
     def _drop(self, number: int) -> None:
-        """Nobody has that number any more; its entries go in slices."""
+        """Retire a peer number and schedule its entries for sweeping."""
         if number >= 0:
             self._owners.pop(number, None)
             self._gone.append(number)

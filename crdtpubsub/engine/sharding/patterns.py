@@ -1,7 +1,7 @@
-"""Patterns in a sharded scope: all nodes know those that clients of others subscribe to.
+"""Pattern subscriptions in a sharded scope, which are replicated to all nodes by name.
 
-They are few, and a publication to any channel may match them. So they are followed always: as the
-members of one channel, which has the second name of the scope, and whose members are the patterns.
+Patterns are few, and any publication may match one. So every node permanently follows a
+pseudo-channel that has the second scope name and whose members are the patterns.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["SharedPatterns"]
 
 
 class SharedPatterns:
-    """The patterns of this node, and those that others have told it."""
+    """The patterns of this node and of its sharded peers."""
 
     def __init__(
         self,
@@ -45,53 +45,53 @@ class SharedPatterns:
         )
 
     def __bool__(self) -> bool:
-        """Whether a client of this node subscribes to one."""
+        """Return whether a local client subscribes to any pattern."""
         return bool(self._mine.clients(self._mine.me, self._scope))
 
-    # ---------------------------------------------------------------- mine
+    # ---------------------------------------------------------------- local patterns
 
     def put(self, pattern: str, *, subscribed: bool) -> bool:
-        """Note whether a client of this node subscribes to it; return whether that is new."""
+        """Record whether a local client subscribes to the pattern; return whether that changed."""
         if subscribed:
-            number = self._mine.add(self._scope, pattern)
+            seq = self._mine.add(self._scope, pattern)
         else:
-            number = self._mine.end(self._scope, pattern)
-        if number:
-            self._changed.append(number)
-        return bool(number)
+            seq = self._mine.end(self._scope, pattern)
+        if seq:
+            self._changed.append(seq)
+        return bool(seq)
 
     def tell(self, now: float) -> None:
-        """Tell the others what changed."""
+        """Send the changed patterns to followers."""
         if self._changed:
             changed, self._changed = from_seqs(self._changed), []
             self._followers.tell((self._scope,), changed, now)
 
-    def take_follow(self, asked: Follow, sender: NodeId, now: float) -> None:
-        """Tell a peer all patterns of this node."""
-        self._followers.take(asked, sender, now)
+    def take_follow(self, request: Follow, sender: NodeId, now: float) -> None:
+        """Register a follower and send the local patterns that it lacks."""
+        self._followers.take(request, sender, now)
 
-    # ---------------------------------------------------------------- those of others
+    # ---------------------------------------------------------------- remote patterns
 
     def owners(self, channel: str, among: Iterable[NodeId]) -> tuple[set[NodeId], set[NodeId]]:
-        """Return who of these subscribes to a pattern that matches, and who has told none yet."""
+        """Return the peers with a matching pattern, and the peers whose patterns are unknown."""
         matching = self._known.matching(channel) if self._known else ()
-        subscribed, untold = set[NodeId](), set[NodeId]()
+        subscribed, unknown = set[NodeId](), set[NodeId]()
         for node_id in among:
             patterns = self._theirs.clients(node_id, self._scope)
             if not patterns:
-                untold.add(node_id)
+                unknown.add(node_id)
             elif any(pattern in patterns for pattern in matching):
                 subscribed.add(node_id)
-        return subscribed, untold
+        return subscribed, unknown
 
     def look_again(self, now: float) -> None:
-        """Peers with patterns came or went."""
+        """Schedule a request to any new peer that has patterns."""
         self._follows.follow(self._scope, now)
         self._follows.look_again((self._scope,))
 
-    def take(self, told: Members, sender: NodeId, now: float) -> bool:
-        """Take in what a peer tells; return whether routes may differ now."""
-        change = self._follows.take(told, sender, now)
+    def take(self, message: Members, sender: NodeId, now: float) -> bool:
+        """Merge a peer's patterns; return whether routes may have changed."""
+        change = self._follows.take(message, sender, now)
         if change is None:
             return False
         for _, pattern, _, _ in change.joined:
@@ -100,7 +100,7 @@ class SharedPatterns:
         return bool(change)
 
     def forget(self, node_id: NodeId) -> None:
-        """That peer is gone."""
+        """Drop the patterns and the follow of a peer that left the scope."""
         theirs = [*self._theirs.clients(node_id, self._scope)]
         self._followers.forget(node_id)
         self._follows.forget(node_id)
@@ -117,7 +117,7 @@ class SharedPatterns:
 
     @property
     def busy(self) -> bool:
-        """Whether a long list is being told."""
+        """Whether parts of a pattern list wait to be sent."""
         return self._followers.busy
 
     def next_deadline(self) -> float:
@@ -125,7 +125,7 @@ class SharedPatterns:
         return self._follows.next_deadline()
 
     def tick(self, now: float) -> None:
-        """Ask again, now and then."""
+        """Send the next part of a pattern list, and the requests that are due."""
         if self._followers.busy:
             self._followers.work()
         if now >= self._follows.next_deadline():

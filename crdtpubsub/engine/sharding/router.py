@@ -1,4 +1,4 @@
-"""Routes of a sharded scope: by members where they are held here, else by marks."""
+"""Routes of a sharded scope, built from known members and otherwise from marks."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ["ShardedRouter"]
 
 
 class ShardedRouter(Router):
-    """As `Router`, and also notes in which channels the clients of this node came and went."""
+    """A `Router` that also uses marks, and records the channels whose local members changed."""
 
-    interests: Interests  # set right after both were made: each tells the other
+    interests: Interests  # set after construction, because the two refer to each other
     follows: Follows
     patterns: SharedPatterns
     on_marks: Callable[[Iterable[int] | None], None]
@@ -33,14 +33,14 @@ class ShardedRouter(Router):
         turns: Turns,
         unheard: Iterable[NodeId],
     ) -> None:
-        """`unheard`: full nodes that have not told their members. Live."""
+        """`unheard` is a live view of the full nodes whose members have not arrived yet."""
         super().__init__(members, listed, link_of, turns)
         self._unheard = unheard
         self._of_mark: dict[int, tuple[str, ...]] = {}  # channels with a route
         self.touched: dict[str, None] = {}
         """Channels that clients of this node joined or left: their marks may have to change."""
         self.ended: list[int] = []
-        """Joins of this node that others have ended."""
+        """Sequence numbers of local memberships that other nodes removed."""
 
     def forget(self, channel: str) -> None:
         """As `Router.forget`, of a channel that a client of this node joined or left."""
@@ -48,7 +48,7 @@ class ShardedRouter(Router):
         super().forget(channel)
 
     def forget_route(self, channel: str) -> None:
-        """Other nodes have other members there."""
+        """Drop the route of a channel whose remote members changed."""
         super().forget(channel)
 
     def changed(self, change: Change) -> None:
@@ -87,7 +87,7 @@ class ShardedRouter(Router):
                 self._of_mark[mark] = (*channels, channel)
         held = {owner for owner, _ in route.counts}
         marked = set(self.interests.owners(marks[0])) - held
-        # Who has told nothing yet may have members there: silence is no answer.
+        # A peer whose marks or members have not arrived may have members in any channel.
         untold = {*self.interests.untold, *self._unheard}
         if with_patterns := self.interests.owners(PATTERNS):
             subscribed, unknown = self.patterns.owners(channel, with_patterns)
@@ -108,7 +108,7 @@ class ShardedRouter(Router):
         maybe = sorted(filter(self._listed, [*untold, *marked]))
         for owner in maybe:
             if owner in marked:
-                counts.append((owner, 1))  # at least
+                counts.append((owner, 1))  # a lower bound
             if (endpoint := self._link_of(owner)) is not None:
                 links.append((owner, endpoint))
             elif owner in marked:

@@ -1,8 +1,8 @@
-"""A sharded scope: a node tells others in which channels it has members, and not who they are.
+"""A sharded scope: nodes announce the channels in which they have members, but not the members.
 
-Nodes that have the scope open, but not sharded, are *full* nodes. To them all is as in any other
-scope: the set of members has those of this node and theirs. What sharded nodes tell each other
-travels under a second scope name, see `marks_scope`, which is also in their node info.
+A *full* node has the scope open without sharding. This node replicates with full nodes as in any
+other scope, so its member set holds its own members and theirs. Records between sharded nodes use a
+second scope name, see `marks_scope`.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from crdtpubsub.wire.messages import DigestEntry, Follow, Marks, Members, Messag
 __all__ = ["ShardedState", "marks_scope"]
 
 FRAMES_PER_S: Final = 2000
-"""At most so many frames with changed marks leave each second."""
+"""The maximum rate of outgoing frames with changed marks."""
 
 UNMARK_S: Final = 1.0
-"""A channel keeps its mark so long after its last member left: who reconnects costs nothing."""
+"""How long a channel keeps its mark after its last member left, so that a reconnect is free."""
 
 ANSWER_S: Final = 0.5
-"""Marks that were asked for and did not come are asked for again after this."""
+"""The minimum interval between two requests for the marks of one peer."""
 
 _NEVER: Final = float("inf")
 _U64: Final = (1 << 64) - 1
@@ -49,25 +49,25 @@ _U64: Final = (1 << 64) - 1
 def marks_scope(scope: str) -> str:
     """Return the second name of a sharded scope.
 
-    It is in the node info of the nodes that have it sharded, and in what they tell each other. So a
-    node knows which peers do before they say anything, and no other ever gets such a record.
+    Sharded nodes list this name in their node info and use it in their records. A node therefore
+    knows which peers are sharded before they send marks, and full nodes never get these records.
     """
     return f"marks:{blake2b(scope.encode(), digest_size=16).hexdigest()}"
 
 
 class _FullNodes(AntiEntropy):
-    """The gossip with full nodes. It notes which of them has told all of its members.
+    """Anti-entropy with full nodes; also detects when a full node has sent all its members.
 
-    A full node also holds members of other sharded nodes, so its root is never that of this node.
-    What they both hold was compared by rows: its root of that moment, and this node's, are equal as
-    long as neither changes. The full node is told its own root, else it would remember for ever
-    what it wrote.
+    A full node also holds the members of other sharded nodes, so its root hash differs from this
+    node's. Once the digest entries of all shared owners match, the two root hashes count as equal
+    until either changes. This node then echoes the full node's root hash; otherwise the full node
+    would keep its writes in its ledger forever.
     """
 
     def __init__(
         self, state: ScopeState, cluster: Cluster, rng: Rng, heard_from: Callable[[NodeId], None]
     ) -> None:
-        """`heard_from` is called with each full node that has told all of its members."""
+        """Call `heard_from` with each full node that has sent all its members."""
         super().__init__(state.scope, state.members, cluster.config, rng, cluster.count)
         self._heard_from = heard_from
         self._equal: dict[NodeId, tuple[int, int]] = {}  # full node -> its root, and this node's
@@ -119,7 +119,7 @@ class ShardedState(ScopeState):
         self.second = marks_scope(scope)
         self._rng = rng
         self._full: set[NodeId] = set()
-        self.unheard: dict[NodeId, None] = {}  # those of them that have not told their members
+        self.unheard: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
         self.router = self._routes = ShardedRouter(
             members, cluster.listed, cluster.link_of, self.router.turns, self.unheard
         )
@@ -128,19 +128,23 @@ class ShardedState(ScopeState):
         self._routes.interests = self.interests
         self.gossip = _FullNodes(self, cluster, rng, self._heard_from)
         self.marks = OwnMarks(members.next_seq)
-        self._marking = False  # they are being changed
-        self._said = self.marks.version  # all linked peers were told the marks up to here
-        self._say_at = self._now = float("-inf")
-        self._ending: dict[str, float] = {}  # channels without members: when they lose their mark
+        self._marking = False  # set while `marks` changes, to detect an interrupt
+        self._announced_version = self.marks.version  # the last version pushed to peers
+        self._announce_at = self._now = float("-inf")
+        self._unmark_at: dict[
+            str, float
+        ] = {}  # channels without members: when they lose their mark
         self._asked_at: dict[NodeId, float] = {}
         self.wanted: Callable[[str], bool] = lambda _channel: False
-        """Whether somebody here still reads the members of that channel."""
+        """Whether a local caller still reads the members of a channel."""
         followed = members.followed
         self.follows = Follows(self.second, followed, self._owners_of, self._ask_members)
         part, send = config.transfer_births, cluster.send
         self._followers = Followers(self.second, members, part, send)
-        self._news: dict[str, None] = {}  # channels of which followers are to be told something
-        self._changed: Ranges = EMPTY  # the joins that began or ended there
+        self._changed_channels: dict[
+            str, None
+        ] = {}  # channels with changes not yet sent to followers
+        self._changed: Ranges = EMPTY  # the sequence numbers of those changes
         self._marked: dict[int, str] = {}  # the marks of followed channels
         self._patterns = self._routes.patterns = SharedPatterns(
             members.me, self.second, part, self._pattern_owners, send
@@ -148,10 +152,10 @@ class ShardedState(ScopeState):
         self._routes.on_marks = self._marks_changed
         self._routes.follows = self.follows
 
-    # ---------------------------------------------------------------- who takes part
+    # ---------------------------------------------------------------- participants
 
     def shares(self, peer: Peer) -> bool:
-        """Return whether that is a full node of the scope."""
+        """Return whether the peer is a full node of this scope."""
         return self.scope in peer.info.scopes and self.second not in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
@@ -159,17 +163,17 @@ class ShardedState(ScopeState):
         return [peer.node for peer in peers if self.shares(peer)]
 
     def others(self) -> list[NodeId]:
-        """Return the peers that have the scope sharded and can be told something, sorted."""
+        """Return the reachable sharded peers, sorted."""
         known = self.interests.peers
         return [peer.node for peer in self._cluster.reachable() if peer.node in known]
 
     def concerned(self) -> Sequence[NodeId]:
-        """Return them if members of a full node were removed here: they hold those members, too."""
+        """Return the sharded peers if this node removed a full node's members, which they hold."""
         mine = self.members.me
         return self.others() if any(node_id != mine for node_id in self.gossip.unpushed) else ()
 
     def meet(self, peer: Peer, now: float) -> None:
-        """A peer was admitted, or has opened or closed scopes."""
+        """Update the role of a peer that was admitted, or that opened or closed scopes."""
         node_id, full, sharded = peer.node, self.shares(peer), self.second in peer.info.scopes
         if sharded == (node_id in self.interests.peers) and full == (node_id in self._full):
             return
@@ -185,7 +189,7 @@ class ShardedState(ScopeState):
             self._introduce(peer)
 
     def forget(self, node_id: NodeId) -> None:
-        """That peer is gone, or has closed the scope."""
+        """Drop all state of a peer that is gone or has closed the scope."""
         self.interests.forget(node_id)
         self._asked_at.pop(node_id, None)
         self.unheard.pop(node_id, None)
@@ -198,16 +202,16 @@ class ShardedState(ScopeState):
         self._routes.clear()
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """A link came up or went."""
+        """Drop the cached routes, and resynchronize with the peer if its link came up."""
         self._routes.clear()
-        if peer.linked and peer.node in self.unheard:  # it answers with its own row
+        if peer.linked and peer.node in self.unheard:  # the reply has the peer's digest entry
             me = self.members.me
             rows = self.gossip.say([me, peer.node], reply=False)
             self._cluster.send([peer.node], rows)
         if not peer.linked or peer.node not in self.interests.peers:
             return
         self.follows.look_again(self.follows, peer.node)
-        self._look_for_patterns()
+        self._refresh_patterns()
         if peer.new or not self.interests.peers[peer.node].version:
             self._asked_at[peer.node] = now
             self._introduce(peer)
@@ -224,7 +228,7 @@ class ShardedState(ScopeState):
             self._routes.clear()
 
     def moved(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
-        """That peer is listed now, or hidden."""
+        """Show or hide the followed members of a peer that came up or went down."""
         self._routes.clear()
         if was_up:
             self._hide(peer.node, cause)
@@ -233,54 +237,54 @@ class ShardedState(ScopeState):
             self._cluster.out.append(changed)
 
     def _hide(self, node_id: NodeId, cause: Cause) -> None:
-        """Its members in followed channels are listed no longer."""
+        """Report the peer's members in followed channels as removed."""
         if rows := self.members.followed.listing(node_id):
             self._cluster.out.append(Changed(self.scope, node_id, (), rows, (), cause, whole=True))
 
     def weigh(self) -> None:
-        """As `ScopeState.weigh`: it is sharded already."""
+        """Skip the size notice of `ScopeState.weigh`: this scope is already sharded."""
 
-    # ---------------------------------------------------------------- my marks
+    # ---------------------------------------------------------------- local marks
 
     def settle(self) -> None:
-        """As `ScopeState.settle`; and note what followers are to be told."""
+        """Extend `ScopeState.settle` to record the changes that followers need."""
         super().settle()
         if self._followers:
             pending = self.gossip.unpushed.get(self.members.me, EMPTY)
             self._changed = union(self._changed, pending)
 
     def pushed(self, now: float) -> None:
-        """Members of mine have come or gone: tell the marks that changed, unless it is too soon."""
-        if now >= self._say_at:
+        """Announce local membership changes if the rate limit allows."""
+        if now >= self._announce_at:
             self.tell(now)
 
     def tell(self, now: float) -> None:
-        """Tell all peers the marks that changed, and followers who came and went."""
+        """Send changed marks to all sharded peers, and changed members to followers."""
         self.settle()
         self.update(now)
         self._patterns.tell(now)
         peers, config = self._cluster.peers, self._cluster.config
-        if self._news:
-            self._followers.tell(self._news, self._changed, now)
-            self._news, self._changed = {}, EMPTY
-            self._say_at = now + config.push_interval_s
-        if self.marks.version == self._said:
+        if self._changed_channels:
+            self._followers.tell(self._changed_channels, self._changed, now)
+            self._changed_channels, self._changed = {}, EMPTY
+            self._announce_at = now + config.push_interval_s
+        if self.marks.version == self._announced_version:
             return
-        since, self._said = self._said, self.marks.version
+        since, self._announced_version = self._announced_version, self.marks.version
         targets = [node_id for node_id in self.others() if not peers[node_id].lagging]
-        self._say_at = now + max(len(targets) / FRAMES_PER_S, config.push_interval_s)
+        self._announce_at = now + max(len(targets) / FRAMES_PER_S, config.push_interval_s)
         if targets:
             self._cluster.send(targets, self._marks_since(since))
 
     def update(self, now: float) -> None:
-        """Have the marks say where there are members."""
+        """Update the local marks from the local members."""
         self._now = now
         touched, marks = self._routes.touched, self.marks
         if ended := from_seqs(self._routes.ended):
             self._routes.ended.clear()
-            self.gossip.push(self.members.me, ended)  # who asked for it told this node alone
+            self.gossip.push(self.members.me, ended)  # the remover notified only this node
         if self._followers and touched:
-            self._news.update(touched)
+            self._changed_channels.update(touched)
             self._changed = union(self._changed, ended)
         changed: dict[str, int] = {}
         while touched:
@@ -289,14 +293,14 @@ class ShardedState(ScopeState):
             if kinds | before != before:
                 changed[channel] = kinds | before
             if before & ~kinds:
-                self._ending.setdefault(channel, now + UNMARK_S)
+                self._unmark_at.setdefault(channel, now + UNMARK_S)
             else:
-                self._ending.pop(channel, None)
-        while self._ending:
-            channel, at = next(iter(self._ending.items()))
+                self._unmark_at.pop(channel, None)
+        while self._unmark_at:
+            channel, at = next(iter(self._unmark_at.items()))
             if at > now:
                 break
-            del self._ending[channel]
+            del self._unmark_at[channel]
             changed[channel] = self._kinds(channel)
         if changed:
             version = self._next_version()
@@ -306,7 +310,7 @@ class ShardedState(ScopeState):
             self._marking = False
 
     def _kinds(self, channel: str) -> int:
-        """Return what `OwnMarks.kinds` should say; channel '' stands for all patterns."""
+        """Compute the channel's value for `OwnMarks.kinds`; '' stands for all patterns."""
         members = self.members
         if not channel:
             return int(bool(self._patterns))
@@ -320,10 +324,10 @@ class ShardedState(ScopeState):
         return (plain > 0) + 2 * (grouped > 0)
 
     def _next_version(self) -> int:
-        """Return a version beyond all so far: the number of the next join.
+        """Return a new version for the marks: the sequence number of the next join.
 
-        So a token, which names joins, tells peers with marks and full nodes alike what they must
-        know. If no client has joined since the last version, a number is passed over.
+        A token names sequence numbers, so one token then serves both sharded and full nodes. If no
+        client has joined since the last version, one sequence number is skipped.
         """
         members, version = self.members, self.marks.version + 1
         if version > members.next_seq:
@@ -335,7 +339,7 @@ class ShardedState(ScopeState):
         return Marks(self.second, since, self.marks.version, present, absent)
 
     def recover(self) -> None:
-        """Something broke in: look at all channels of this node again, and begin anew elsewhere."""
+        """Recover from an interrupt: recheck all local channels and resynchronize with peers."""
         members = self.members
         if self._marking:
             self.marks, self._marking = OwnMarks(self._next_version()), False
@@ -359,8 +363,8 @@ class ShardedState(ScopeState):
         return self.interests.busy or self._followers.busy or self._patterns.busy
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
-        if now >= self._tell_at():
+        """Send the announcements and requests that are due, and run a slice of pending work."""
+        if now >= self._next_announcement():
             self.tell(now)
         if self.interests.busy:
             self.interests.work()
@@ -374,17 +378,21 @@ class ShardedState(ScopeState):
     def next_deadline(self) -> float:
         """Return when `tick` has something to do."""
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
-        return min(self._tell_at(), asked_at)
+        return min(self._next_announcement(), asked_at)
 
-    def _tell_at(self) -> float:
-        if self._routes.touched or self._news or self.marks.version != self._said:
-            return self._say_at
-        if self._ending:
-            return max(next(iter(self._ending.values())), self._say_at)
+    def _next_announcement(self) -> float:
+        if (
+            self._routes.touched
+            or self._changed_channels
+            or self.marks.version != self._announced_version
+        ):
+            return self._announce_at
+        if self._unmark_at:
+            return max(next(iter(self._unmark_at.values())), self._announce_at)
         return _NEVER
 
     def round(self, now: float) -> None:
-        """Compare with a random peer, and ask those again that have told nothing."""
+        """Compare versions with a random peer, and request missing mark lists again."""
         self.pushed(now)
         others = [node_id for node_id in self.others() if not self._cluster.peers[node_id].lagging]
         if others:
@@ -393,41 +401,41 @@ class ShardedState(ScopeState):
         for peer in self.interests.untold:
             self._ask(peer, now)
 
-    # ---------------------------------------------------------------- comparing
+    # ---------------------------------------------------------------- anti-entropy
 
-    def _row(self) -> DigestEntry:
+    def _own_entry(self) -> DigestEntry:
         marks = self.marks
         return DigestEntry(self.members.me, (1, marks.version + 1), len(marks), marks.sum & _U64)
 
-    def _row_of(self, peer: NodeId) -> DigestEntry:
-        told = self.interests.peers.get(peer, Told())
-        ranges: Ranges = (1, told.version + 1) if told.version else EMPTY
-        return DigestEntry(peer, ranges, told.count, told.sum & _U64)
+    def _peer_entry(self, peer: NodeId) -> DigestEntry:
+        known = self.interests.peers.get(peer, Told())
+        ranges: Ranges = (1, known.version + 1) if known.version else EMPTY
+        return DigestEntry(peer, ranges, known.count, known.sum & _U64)
 
     def _root(self, peer: NodeId) -> int:
-        text = " ".join([f"{r.ranges} {r.count} {r.sum}" for r in self._both(peer)])
+        text = " ".join([f"{r.ranges} {r.count} {r.sum}" for r in self._digest_pair(peer)])
         return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
 
-    def _both(self, peer: NodeId) -> Sequence[DigestEntry]:
-        return sorted((self._row(), self._row_of(peer)), key=lambda row: row.owner)
+    def _digest_pair(self, peer: NodeId) -> Sequence[DigestEntry]:
+        return sorted((self._own_entry(), self._peer_entry(peer)), key=lambda entry: entry.owner)
 
     def say_versions(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
-        """Tell a peer which marks this node has, and which of that peer it knows."""
-        rows = tuple(self._both(peer))
+        """Send the peer digest entries for this node's marks and for the copy of the peer's."""
+        rows = tuple(self._digest_pair(peer))
         self._cluster.send([peer], Rows(self.second, self._root(peer), rows, reply, stamp))
 
     def ask_rows(self, stamp: int, since: int, now: float) -> None:
-        """Ask who has not shown equal marks since that stamp for rows."""
+        """Request digests from the peers that have not shown equal marks since stamp `since`."""
         self.tell(now)
         for peer in self.others():
             if not since or self.equal_stamp.get(peer, -1) < since:
                 self.say_versions(peer, stamp=stamp)
 
     def gossip_in(self, message: Message, sender: NodeId, now: float) -> None:
-        """A peer says something about marks."""
+        """Handle a record addressed to the second scope name."""
         self._now = now
         if sender not in self.interests.peers:
-            self._cluster.count("marks_of_others")  # its node info comes again
+            self._cluster.count("marks_of_others")  # gossip will deliver the sender's node info
             return
         match message:
             case Marks():
@@ -457,9 +465,9 @@ class ShardedState(ScopeState):
         self.pushed(now)
         equal = rows.root == self._root(sender)
         if not equal and rows.rows is not None:
-            for row in rows.rows:
-                if row.owner == sender and row != self._row_of(sender):
-                    self._ask(sender, now, whole=row.ranges == self._row_of(sender).ranges)
+            for entry in rows.rows:
+                if entry.owner == sender and entry != self._peer_entry(sender):
+                    self._ask(sender, now, whole=entry.ranges == self._peer_entry(sender).ranges)
         if rows.rows is None:
             if not equal:
                 self.say_versions(sender)
@@ -470,28 +478,28 @@ class ShardedState(ScopeState):
             self._cluster.out.append(Agreed(self.scope, sender))
 
     def _ask(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
-        """Ask a peer for the marks that are missing here, unless they are on their way."""
-        told = self.interests.peers[peer]
+        """Pull missing marks from a peer, unless a request or a load is in progress."""
+        known = self.interests.peers[peer]
         if (
-            told.loading is not None
-            or told.too_many
+            known.loading is not None
+            or known.too_many
             or now < self._asked_at.get(peer, -_NEVER) + ANSWER_S
         ):
             return
         self._asked_at[peer] = now
-        version = 0 if whole else told.version
+        version = 0 if whole else known.version
         self._cluster.send([peer], Pull(self.second, peer, (version + 1, version + 2), 1))
 
     # ---------------------------------------------------------------- followed channels
 
     def follow(self, channel: str, now: float) -> None:
-        """Hold all members of that channel, for a minute from now on."""
+        """Follow the channel for the next `FOLLOWED_S` seconds."""
         if channel not in self.follows:
             self._marked[mark_of(channel)] = self._marked[mark_of(channel, grouped=True)] = channel
         self.follows.follow(channel, now)
 
     def _owners_of(self, channel: str) -> set[NodeId]:
-        """Return who can be asked for members of that channel."""
+        """Return the linked sharded peers that may have members in the channel."""
         interests = self.interests
         marks = mark_of(channel), mark_of(channel, grouped=True)
         owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.untold}
@@ -505,56 +513,57 @@ class ShardedState(ScopeState):
         owners = self.interests.owners(PATTERNS)
         return {node_id for node_id in owners if self._cluster.link_of(node_id) is not None}
 
-    def _look_for_patterns(self) -> None:
+    def _refresh_patterns(self) -> None:
         if self._pattern_owners():
             self._patterns.look_again(self._now)
 
     def _marks_changed(self, marks: Iterable[int] | None) -> None:
         if marks is None or PATTERNS in marks:
-            self._look_for_patterns()
+            self._refresh_patterns()
         if marks is None:
             self.follows.look_again(self.follows)
         elif self._marked:
             self.follows.look_again([self._marked[m] for m in marks if m in self._marked])
 
-    def _members_in(self, told: Members, sender: NodeId, now: float) -> None:
-        change = self.follows.take(told, sender, now)
+    def _members_in(self, message: Members, sender: NodeId, now: float) -> None:
+        change = self.follows.take(message, sender, now)
         if change is None:
             return
-        self._routes.forget_route(told.channel)
+        self._routes.forget_route(message.channel)
         if change and self._cluster.listed(sender):
             rows = tuple(change.joined), tuple(change.removed), tuple(change.updated)
             self._cluster.out.append(Changed(self.scope, sender, *rows, Cause.OP))
-        self._cluster.out.append(Agreed(self.scope, sender))  # somebody may wait for its answer
+        # A caller may be waiting for this owner's answer.
+        self._cluster.out.append(Agreed(self.scope, sender))
 
     def _unfollowed(self, channel: str) -> None:
         for grouped in (False, True):
             self._marked.pop(mark_of(channel, grouped=grouped), None)
         self._routes.forget_route(channel)
-        me = self.members.me  # what was read of the channel is not kept up to date any more
+        me = self.members.me  # the event below invalidates the channel's cached member list
         self._cluster.out.append(Changed(self.scope, me, (), (), (), Cause.OP, channels=(channel,)))
 
     # ---------------------------------------------------------------- tokens
 
     def token(self) -> tuple[Writes, ...]:
-        """Return the number of joins so far: who knows the marks at that version knows enough."""
-        return (Writes(self.members.me, self._raised(), EMPTY, EMPTY, ()),)
+        """Return a token that a peer satisfies once it has the current version of the marks."""
+        return (Writes(self.members.me, self._raise_version(), EMPTY, EMPTY, ()),)
 
     def top(self, owner: NodeId) -> int:
         """As `ScopeState.top`: for members of this node, the version with their mark."""
-        return self._raised() if owner == self.members.me else 1
+        return self._raise_version() if owner == self.members.me else 1
 
-    def _raised(self) -> int:
-        """Return the version of the marks; it is above all joins of this node."""
+    def _raise_version(self) -> int:
+        """Raise the version of the marks above all local sequence numbers, and return it."""
         self.update(self._now)
         if self.marks.version < self.members.next_seq:
             self.marks.rise(self.members.next_seq)
         return self.marks.version
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
-        """Return whether this node knows all of that.
+        """Return whether this node has seen all the writes.
 
-        Of a sharded peer it knows marks: they are those after all joins below their version.
+        The marks of a sharded peer cover all joins with a sequence number below their version.
         """
         peers = self.interests.peers
         theirs = [part for part in writes if part.owner in peers]
