@@ -13,7 +13,7 @@ from crdtpubsub.names import NodeId, is_name
 __all__ = ["TOKEN_NUMBERS_MAX", "Token", "Writes", "seen"]
 
 TOKEN_NUMBERS_MAX: Final = 2048
-"""Bounds of runs, and births and versions, in one token: 16 kB on the wire, twice that as text."""
+"""Range bounds, sequence numbers and versions per token: 16 kB on the wire, 32 kB as text."""
 
 _VERSION: Final = "crdtpubsub-token-1"
 
@@ -23,10 +23,10 @@ class Writes:
     """The changes to the members of one node.
 
     Attributes:
-        owner: the life whose members they are.
-        top: all of its births below this one must be seen; 1 asks for nothing.
-        written: births of it that were joined.
-        removed: births of it that were removed.
+        owner: the node that owns the members.
+        top: all sequence numbers below this one must be seen; 1 asks for nothing.
+        written: the sequence numbers that were joined.
+        removed: the sequence numbers that were removed.
         updates: `(seq, version)` of those that were updated, rising.
     """
 
@@ -38,7 +38,7 @@ class Writes:
 
     @property
     def seqs(self) -> Ranges:
-        """Every birth named here; `top` names none."""
+        """All sequence numbers in `written`, `removed` and `updates`."""
         updated = from_seqs(seq for seq, _ in self.updates)
         return union(union(self.written, self.removed), updated)
 
@@ -75,8 +75,8 @@ class Token:
         try:
             if not isinstance(text, str):
                 raise ValueError(text)  # noqa: TRY301, TRY004
-            said, _, scope = text.partition("||")
-            version, *parts = said.split("|")
+            body, _, scope = text.partition("||")
+            version, *parts = body.split("|")
             if version != _VERSION or not is_name(scope):
                 raise ValueError(version)  # noqa: TRY301
             token = cls(scope, tuple([_parsed(part) for part in parts if part]))
@@ -88,14 +88,14 @@ class Token:
 
 
 def numbers(writes: tuple[Writes, ...]) -> int:
-    """How large they are."""
+    """Return the size of the writes, as `TOKEN_NUMBERS_MAX` counts it."""
     return sum([len(w.written) + len(w.removed) + 2 * len(w.updates) for w in writes])
 
 
 def seen(writes: tuple[Writes, ...], members: MemberSet) -> bool:
-    """Whether that set has all of it.
+    """Return whether the member set reflects all the writes.
 
-    Of an owner that is not held, nothing is listed: what was removed of it is not there.
+    An unknown owner has no visible members, so removals of its members count as seen.
     """
     return all(_seen(part, members) for part in writes)
 
@@ -108,14 +108,14 @@ def _seen(part: Writes, members: MemberSet) -> bool:
     if difference(needed, members.seen(owner)):
         return False
     if part.removed and members.prefix(owner, part.removed, 0) != part.removed:
-        return False  # the first that is live says it: a few bytes may name all there are
+        return False  # stop at the first live member: a small token may name all members
     live = members.live(owner, from_seqs(b for b, _ in part.updates))[1] if part.updates else {}
     return all(live.get(seq, version) >= version for seq, version in part.updates)
 
 
 def _text(part: Writes) -> str:
     updates = ".".join(f"{seq}-{version}" for seq, version in part.updates)
-    ranges = [".".join(map(str, some)) for some in (part.written, part.removed)]
+    ranges = [".".join(map(str, bounds)) for bounds in (part.written, part.removed)]
     return f"{part.owner},{part.top},{ranges[0]},{ranges[1]},{updates}"
 
 
@@ -128,7 +128,7 @@ def _parsed(text: str) -> Writes:
     updated = tuple([(int(seq), int(version)) for seq, version in pairs])
     number = int(top)
     limits = (number, *written, *removed, *[n for pair in updated for n in pair])
-    if not all(0 < n <= 2**62 + 1 for n in limits):  # runs end one beyond the last birth
+    if not all(0 < n <= 2**62 + 1 for n in limits):  # the end of a range is exclusive
         raise ValueError(limits)
     seqs = [seq for seq, _ in updated]
     if not (is_ranges(written) and is_ranges(removed)) or sorted(set(seqs)) != seqs:

@@ -1,6 +1,6 @@
-"""One scope's gossip: what to push, whom to ask, what to answer. Knows lives, not links.
+"""Anti-entropy for one scope: pushes, digest comparison and pulls, addressed by node id.
 
-Every method returns messages for the engine to send; none of them decides whom to trust.
+Methods return messages for the engine to send. They know no links and make no trust decisions.
 docs/dev/protocol.md draws the exchanges.
 """
 
@@ -33,7 +33,7 @@ from crdtpubsub.wire.messages import Deltas, DigestEntry, Live, Message, Pull, R
 __all__ = ["SEGMENT_SEQS", "AntiEntropy", "Compared", "segments"]
 
 SEGMENT_SEQS: Final = 4096
-"""The births one sum in SUMS stands for: a word of the wire, the same everywhere."""
+"""Sequence numbers per segment hash in SUMS. This is part of the wire protocol."""
 
 PULL_FRAMES: Final = 4
 """Frames in one answer to a PULL; what is left is asked for again."""
@@ -45,20 +45,20 @@ HEARSAY_S: Final = 1.0
 """A third party's difference is acted on when it is seen again at least this much later."""
 
 SEGMENTS_MAX: Final = 8192
-"""Sums in one SUMS: of wider runs a part is compared, another one each time."""
+"""Segment hashes per SUMS. Of wider ranges, a random part is compared each time."""
 
 DIFFERING_MAX: Final = 64
-"""Segments of one peer that wait for a LIVE each: a quarter of a million births."""
+"""Segments queued for LIVE per peer: a quarter of a million sequence numbers."""
 
 RANGES_SENT_MAX: Final = 8192
-"""Runs in one delta: of a removal scattered more widely, the rest follows in the next."""
+"""Ranges per delta. A more scattered removal continues in the next delta."""
 
 STUBBORN_ROUNDS: Final = 10
-"""Rows that stay unequal so often are compared over what both have seen."""
+"""After this many unequal digests, two nodes compare the ranges that both have seen."""
 
 
 def segments(ranges: Ranges) -> list[Ranges]:
-    """`ranges` cut at multiples of `SEGMENT_SEQS`, empty segments left out, rising."""
+    """Cut `ranges` at multiples of `SEGMENT_SEQS`; return the non-empty segments in order."""
     cut: dict[int, list[int]] = {}
     for lo, hi in pairs(ranges):
         while lo < hi:
@@ -70,7 +70,7 @@ def segments(ranges: Ranges) -> list[Ranges]:
 
 
 def segment_count(ranges: Ranges) -> int:
-    """`len(segments(ranges))`, in O(runs): what a stranger says may be 2**62 births wide."""
+    """Return `len(segments(ranges))` in O(ranges), because a peer's range may be 2**62 wide."""
     total, last = 0, -1
     for lo, hi in pairs(ranges):
         first, last_here = max(lo // SEGMENT_SEQS, last + 1), (hi - 1) // SEGMENT_SEQS
@@ -80,7 +80,7 @@ def segment_count(ranges: Ranges) -> int:
 
 
 @dataclass(slots=True)
-class _Pulling:
+class _PendingPull:
     id: int
     peer: NodeId
     ranges: Ranges
@@ -89,12 +89,12 @@ class _Pulling:
 
 @light
 class Compared:
-    """What came of somebody's rows."""
+    """The result of comparing a peer's digest with the local state."""
 
-    messages: tuple[Message, ...]  # all to the one whose rows they were
-    strangers: tuple[NodeId, ...]  # lives named there and not held up here
-    equal: bool  # for every life both hold up
-    claimed: int  # the first birth beyond those of mine that the sender holds
+    messages: tuple[Message, ...]  # replies to that peer
+    strangers: tuple[NodeId, ...]  # owners in the digest that are not alive here
+    equal: bool  # for all owners in the digest that are alive here
+    claimed: int  # one past the highest local sequence number that the peer claims
 
 
 class AntiEntropy:
@@ -114,12 +114,12 @@ class AntiEntropy:
         self._rng = rng
         self._count_path = count_path
         self._pending: dict[NodeId, Ranges] = {}
-        self._pulls: dict[NodeId, _Pulling] = {}
+        self._pulls: dict[NodeId, _PendingPull] = {}
         self._next_pull = 1
-        # owner -> (what differed, when it was first seen): hearsay waits for a second look
+        # owner -> (difference, time first seen): indirect information must be seen twice
         self._differences: dict[NodeId, tuple[object, float]] = {}
         self._stubborn: dict[NodeId, int] = {}
-        self._rows: dict[NodeId, DigestEntry] = {}  # as they were last said
+        self._rows: dict[NodeId, DigestEntry] = {}  # cache for `row`
         self._rooted: tuple[list[DigestEntry], int] = (
             [],
             int.from_bytes(blake2b(digest_size=8).digest()),
@@ -137,12 +137,12 @@ class AntiEntropy:
 
     @property
     def pending_seqs(self) -> int:
-        """How many births that are."""
+        """The number of sequence numbers that wait to be pushed."""
         return sum(map(count, self._pending.values()))
 
     @property
     def unpushed(self) -> Mapping[NodeId, Ranges]:
-        """What does. Live."""
+        """A live view of the pending ranges by owner."""
         return self._pending
 
     @property
@@ -151,12 +151,12 @@ class AntiEntropy:
         return bool(self._pulls)
 
     def push(self, owner: NodeId, ranges: Ranges) -> None:
-        """These births of `owner` changed by a write of mine; runs only, read when sent."""
+        """Queue ranges that a local write changed. `flush` reads their members later."""
         if ranges:
             self._pending[owner] = union(self._pending.get(owner, EMPTY), ranges)
 
     def flush(self) -> list[Message]:
-        """Everything pending, as messages of bounded size. Join and leave in one batch: a run."""
+        """Drain the pending ranges into bounded messages; a join that has ended is only a range."""
         messages: list[Message] = []
         small: list[Delta] = []
         for owner, ranges in sorted(self._pending.items()):
@@ -174,11 +174,11 @@ class AntiEntropy:
         return messages
 
     def skip(self) -> None:
-        """Nobody is there to be told what is pending."""
+        """Discard the pending ranges, because no peer can receive them."""
         self._pending.clear()
 
     def mine(self) -> list[Message]:
-        """All that I have joined and ended."""
+        """Return deltas with the whole state of this node's own members."""
         me = self.members.me
         return [Deltas(self.scope, (d,)) for d in self._deltas(me, self.members.seen(me))]
 
@@ -191,10 +191,10 @@ class AntiEntropy:
             yield self.members.delta(owner, part)
             ranges = difference(ranges, part)
 
-    # ---------------------------------------------------------------- rows
+    # ---------------------------------------------------------------- digests
 
     def row(self, owner: NodeId) -> DigestEntry:
-        """One owner in a nutshell."""
+        """Return the digest entry of an owner."""
         ranges, count, total = self.members.tally(owner)
         row = self._rows.get(owner)
         if row is None or row.ranges != ranges or row.count != count or row.sum != total:
@@ -202,7 +202,7 @@ class AntiEntropy:
         return row
 
     def root(self, covered: Sequence[NodeId]) -> int:
-        """A hash over the rows of the lives held up, in their order as strings."""
+        """Return the root hash over the digest entries of `covered`, which must be sorted."""
         rows = list(map(self.row, covered))
         if rows != self._rooted[0]:
             text = "".join([f"{r.owner} {r.ranges} {r.count} {r.sum};" for r in rows])
@@ -211,19 +211,19 @@ class AntiEntropy:
         return self._rooted[1]
 
     def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
-        """Whether that root, said by `peer`, means that both hold the same."""
+        """Return whether the peer's root hash shows that both nodes hold the same state."""
         del peer
         return root == self.root(covered)
 
     def round(self, covered: Sequence[NodeId], peer: NodeId) -> Rows:
-        """What to say in this round to `peer`: the root alone, or rows if something is dirty."""
+        """Return this round's message: the root hash, or a whole digest if an owner is dirty."""
         dirty = self.dirty_for(peer)
         if dirty:
             return self.say(covered, also=dirty, reply=False)
         return Rows(self.scope, self.root(covered), None, reply=False)
 
     def reply(self, covered: Sequence[NodeId], rows: Rows, peer: NodeId) -> Rows:
-        """My rows in reply to those of `peer`."""
+        """Return this node's digest in reply to the peer's."""
         del peer
         named = [row.owner for row in rows.rows or ()]
         return self.say(covered, also=named, reply=True, stamp=rows.stamp)
@@ -231,7 +231,7 @@ class AntiEntropy:
     def say(
         self, covered: Sequence[NodeId], *, also: Iterable[NodeId] = (), reply: bool, stamp: int = 0
     ) -> Rows:
-        """My rows: of everybody held up, and of those in `also` that are held at all."""
+        """Return a digest of the `covered` owners and of the known owners in `also`."""
         more = [o for o in also if self.members.holds(o)]
         owners = sorted({*covered, *more})
         rows = tuple(map(self.row, owners))
@@ -240,7 +240,7 @@ class AntiEntropy:
     def compare(
         self, rows: Rows, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
     ) -> Compared:
-        """Look for differences in somebody's rows; ask for what is missing here."""
+        """Compare a peer's digest with the local state, and request the missing changes."""
         messages: list[Message] = []
         strangers: list[NodeId] = []
         equal = True
@@ -249,21 +249,21 @@ class AntiEntropy:
         named = {row.owner for row in rows.rows or ()}
         for owner in self.dirty_for(sender):
             if owner not in named and rows.reply:
-                self._agree(owner, sender)  # it does not hold that life: nothing to repair there
+                self._agree(owner, sender)  # the sender does not know this owner
         for row in rows.rows or ():
             if row.owner not in named:
-                continue  # said before: each is compared once
+                continue  # duplicate entry
             named.discard(row.owner)
             if row.owner not in up:
-                strangers.append(row.owner)  # or held down here, and reached there
+                strangers.append(row.owner)  # unknown or down here
             if not self.members.holds(row.owner):
                 continue
             mine = self.row(row.owner)
             if mine == row:
                 self._agree(row.owner, sender)
                 if row.owner == sender:
-                    # Only the owner's word ends a difference: several equal to me, and as far
-                    # behind, would otherwise each time unsay what one who is ahead has said.
+                    # Only the owner's own digest clears a difference. Otherwise equally stale peers
+                    # would keep cancelling the report of a peer that is ahead.
                     self._differences.pop(row.owner, None)
                     self._stubborn.pop(row.owner, None)
                 continue
@@ -281,25 +281,25 @@ class AntiEntropy:
         owner = row.owner
         missing = EMPTY if owner == self.members.me else difference(row.ranges, mine.ranges)
         common = intersection(mine.ranges, row.ranges)
-        what: object = missing[0] if missing else (common, mine.sum)
-        stubborn = self._stubborn[owner] = self._stubborn.get(owner, 0) + 1
+        fingerprint: object = missing[0] if missing else (common, mine.sum)
+        unequal_rounds = self._stubborn[owner] = self._stubborn.get(owner, 0) + 1
         if not first_hand:
             known, since = self._differences.get(owner, (None, now))
-            if known != what:
-                self._differences[owner] = (what, now)
-                return self._compare_common(owner, common, stubborn)
+            if known != fingerprint:
+                self._differences[owner] = (fingerprint, now)
+                return self._compare_common(owner, common, unequal_rounds)
             if now - since < HEARSAY_S:
-                return self._compare_common(owner, common, stubborn)
+                return self._compare_common(owner, common, unequal_rounds)
         if missing:
             pull = self._pull(owner, missing, sender, now)
-            return pull + self._compare_common(owner, common, stubborn)
+            return pull + self._compare_common(owner, common, unequal_rounds)
         if mine.ranges == row.ranges:
             return self._compare(owner, common)
-        return self._compare_common(owner, common, stubborn)
+        return self._compare_common(owner, common, unequal_rounds)
 
-    def _compare_common(self, owner: NodeId, common: Ranges, stubborn: int) -> list[Message]:
-        """Runs that do not become equal must not keep removals from being repaired."""
-        if not common or stubborn % STUBBORN_ROUNDS:
+    def _compare_common(self, owner: NodeId, common: Ranges, unequal_rounds: int) -> list[Message]:
+        """Compare the common ranges periodically, so unequal ranges cannot block removals."""
+        if not common or unequal_rounds % STUBBORN_ROUNDS:
             return []
         self._count_path("stubborn")
         return self._compare(owner, common)
@@ -308,8 +308,8 @@ class AntiEntropy:
         if count(ranges) > self._config.sums_births:
             self._count_path("sums")
             if segment_count(ranges) > SEGMENTS_MAX:
-                # What differs is live on one side. Each looks where it has something itself: of
-                # 2**32 births that were passed over, chance finds the few that matter too late.
+                # A differing member is live on one side, so each side starts at a member that it
+                # holds. Uniform sampling would be too slow after 2**32 skipped numbers.
                 width = SEGMENTS_MAX * SEGMENT_SEQS
                 seq = self.members.hold(owner).seqs.some(self._rng.random()) or ranges[0]
                 start = seq - seq % SEGMENT_SEQS
@@ -322,21 +322,21 @@ class AntiEntropy:
 
     def _live(self, owner: NodeId, ranges: Ranges) -> Live:
         self._count_path("live")
-        said, seqs = self.members.live(owner, ranges)
-        return Live(self.scope, owner, said, seqs)
+        seen, seqs = self.members.live(owner, ranges)
+        return Live(self.scope, owner, seen, seqs)
 
     # ---------------------------------------------------------------- pulling
 
     def _pull(self, owner: NodeId, ranges: Ranges, peer: NodeId, now: float) -> list[Message]:
         if owner in self._pulls:
-            return []  # one in flight per life
-        pulling = _Pulling(self._next_pull, peer, ranges, now)
+            return []  # one pull in flight per owner
+        pulling = _PendingPull(self._next_pull, peer, ranges, now)
         self._next_pull = self._next_pull % 0xFFFFFFFF + 1
         self._pulls[owner] = pulling
         return [Pull(self.scope, owner, ranges, pulling.id)]
 
     def answer(self, pull: Pull) -> list[Message]:
-        """The births asked for, in a few frames; what is left is asked for again."""
+        """Answer a pull with up to `PULL_FRAMES` frames; the peer pulls the rest again."""
         ranges = intersection(pull.ranges, self.members.seen(pull.owner))
         frames: list[Delta] = []
         while ranges and len(frames) < PULL_FRAMES:
@@ -356,7 +356,7 @@ class AntiEntropy:
         ]
 
     def answered(self, deltas: Deltas, sender: NodeId, now: float) -> list[Message]:
-        """Progress of a pull, after its deltas were merged; what is left is asked for again."""
+        """Record a pull's progress after its deltas were merged, and pull the remainder."""
         asked = [o for o, p in self._pulls.items() if (p.id, p.peer) == (deltas.answers, sender)]
         if not asked:
             return []  # it came too late: the pull has moved on
@@ -372,7 +372,7 @@ class AntiEntropy:
         return []
 
     def moved(self, now: float, live: Sequence[NodeId]) -> list[tuple[NodeId, Message]]:
-        """Pulls without progress go to another of `live`; without one they are given up."""
+        """Move stalled pulls to another peer in `live`, or drop them if there is none."""
         messages: list[tuple[NodeId, Message]] = []
         for owner, pulling in list(self._pulls.items()):
             if now - pulling.progress_at < PULL_PATIENCE_S and self.members.holds(owner):
@@ -404,9 +404,9 @@ class AntiEntropy:
             self.differing[sender] = waiting
 
     def say_live(self) -> tuple[NodeId, Live]:
-        """What lives in the next segment that differed, and whom to tell it: a slice of work.
+        """Return the next peer with a differing segment, and the LIVE record for that segment.
 
-        Peers take turns: one that asks without end keeps nobody else waiting.
+        Peers are served round robin, so that one peer cannot starve the others.
         """
         peer = next(iter(self.differing))
         waiting = self.differing.pop(peer)
@@ -416,29 +416,29 @@ class AntiEntropy:
         return peer, self._live(owner, ranges)
 
     def on_live(self, live: Live, sender: NodeId, now: float) -> tuple[Change, list[Message]]:
-        """Merge a delta without bodies; tell what is newer here, pull what is missing."""
-        change, tell, pull = self.members.merge_live(live.owner, live.ranges, live.seqs)
+        """Merge a LIVE record; send the changes that the peer lacks, and pull the missing ones."""
+        change, newer, pull = self.members.merge_live(live.owner, live.ranges, live.seqs)
         messages: list[Message] = []
-        messages += [Deltas(self.scope, (delta,)) for delta in self._deltas(live.owner, tell)]
+        messages += [Deltas(self.scope, (delta,)) for delta in self._deltas(live.owner, newer)]
         if pull:
             messages += self._pull(live.owner, pull, sender, now)
         return change, messages
 
-    # ---------------------------------------------------------------- down lives
+    # ---------------------------------------------------------------- owners that are down
 
     def dirty(self, owner: NodeId, peers: Iterable[NodeId]) -> None:
-        """Something of a down life was removed: these peers must come to agree."""
+        """Record that these peers must confirm a removal of a down owner's members."""
         waiting = self._dirty.setdefault(owner, set())
         waiting.update(peers)
         if not waiting:
             del self._dirty[owner]
 
     def dirty_for(self, peer: NodeId) -> list[NodeId]:
-        """The down lives that `peer` has not yet agreed about."""
+        """Return the down owners whose state `peer` has not confirmed yet."""
         return [owner for owner, waiting in self._dirty.items() if peer in waiting]
 
     def is_dirty_for(self, peer: NodeId) -> bool:
-        """Whether the next round with `peer` must say rows."""
+        """Return whether the next round with `peer` needs a whole digest."""
         return bool(self.dirty_for(peer))
 
     def _agree(self, owner: NodeId, peer: NodeId) -> None:
@@ -450,7 +450,7 @@ class AntiEntropy:
                 del self._dirty[owner]
 
     def lost(self, node_id: NodeId) -> None:
-        """A peer is down or gone: nothing is expected of it, and nothing owed."""
+        """Cancel the exchanges with a peer that is down or gone."""
         self.differing.pop(node_id, None)
         for owner in list(self._dirty):
             self._dirty[owner].discard(node_id)
@@ -461,7 +461,7 @@ class AntiEntropy:
                 pulling.progress_at = float("-inf")
 
     def forget(self, owner: NodeId) -> None:
-        """The life was purged."""
+        """Drop all gossip state of a purged node."""
         self.lost(owner)
         self._pending.pop(owner, None)
         self._pulls.pop(owner, None)

@@ -1,4 +1,4 @@
-"""Whose frames went missing: they are told rows at once, and not again for a moment."""
+"""Rate-limited repair after frames from a peer were lost."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from crdtpubsub.names import NodeId
 __all__ = ["GAP_ROWS_S", "Gaps"]
 
 GAP_ROWS_S: Final = 0.25
-"""A peer whose frames go missing is told rows at most this often.
+"""The minimum interval between digests to a peer whose frames were lost.
 
-Rows in many frames may lose one of their own; its gap brings rows back, and those may lose
-another: without a pause that never ends (sim seed 172: 11 million frames in a second).
+A digest of many frames may lose a frame too, which triggers a digest in return. Without a pause
+that never ends (sim seed 172: 11 million frames in a second).
 """
 
 
 class Gaps:
-    """When to tell whom. Calls `say_rows` for a peer, in every scope that it is in."""
+    """Schedules a call of `say_rows` for each peer whose frames were lost."""
 
     def __init__(
         self, peer_of: Callable[[NodeId], Peer | None], say_rows: Callable[[Peer], None]
@@ -29,12 +29,12 @@ class Gaps:
         self._waiting: set[NodeId] = set()
 
     def seen(self, peer: Peer, now: float) -> None:
-        """Something of it did not arrive."""
+        """Record that a frame from the peer was lost."""
         self._waiting.add(peer.node)
         self.tick(now)
 
     def tick(self, now: float) -> None:
-        """Tell those whose pause is over."""
+        """Send a digest to each waiting peer whose pause is over."""
         for node_id in sorted(self._waiting):
             peer = self._peer_of(node_id)
             if peer is None or not peer.linked:
@@ -45,7 +45,7 @@ class Gaps:
                 self.say_rows(peer)
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
+        """Return when `tick` is next due."""
         due = float("inf")
         for node_id in self._waiting:
             peer = self._peer_of(node_id)

@@ -1,4 +1,4 @@
-"""What this life wrote in one scope, as far as somebody may not have it yet."""
+"""The writes of this node in one scope that some peer has not confirmed yet."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ __all__ = ["Ledger"]
 
 _LOOSE_MAX: Final = 256
 _PAGE_NUMBERS_MAX: Final = TOKEN_NUMBERS_MAX // 2 - 2 * _LOOSE_MAX
-"""So that with what is not counted yet two pages fit into a token."""
+"""Chosen so that two pages fit into a token, including the writes not counted yet."""
 
 
 class _Seqs:
-    """Births one after the other, as runs: gathered, since one by one is quadratic."""
+    """Sequence numbers, merged into ranges in batches because single merges are quadratic."""
 
     __slots__ = ("_loose", "_ranges")
 
@@ -68,10 +68,10 @@ class _Page:
 
 
 class Ledger:
-    """Two pages: what is written now, and what all peers held are still to confirm.
+    """Two pages of writes: the current page, and a sealed page that peers must confirm.
 
-    A peer whose root equals mine has all I wrote before: nobody is asked for that. Bounded: a page
-    that would be too large for a token is `full`, until it was confirmed as a whole.
+    An equal root hash confirms all earlier writes without an extra request. A page that outgrows a
+    token drops its contents and stays `full` until all peers have confirmed it.
     """
 
     __slots__ = ("_fresh", "_sealed", "_waiting", "_writes")
@@ -83,20 +83,20 @@ class Ledger:
         self._writes = 0
 
     def __bool__(self) -> bool:
-        """Whether somebody may not have something."""
+        """Return whether any write is unconfirmed."""
         return bool(self._fresh) or bool(self._sealed)
 
     def owners(self) -> set[NodeId]:
-        """Of whom something was written."""
+        """Return the owners whose members have unconfirmed writes."""
         return self._fresh.owners() | self._sealed.owners()
 
     @property
     def full(self) -> bool:
-        """Whether there was more than a token can say."""
+        """Whether the unconfirmed writes exceed the size of a token."""
         return self._fresh.full or self._sealed.full
 
     def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool, version: int) -> None:
-        """Something was joined, updated to that version, or removed."""
+        """Record a join, a removal, or an update to `version`."""
         page = self._fresh
         if page.full:
             return
@@ -111,21 +111,21 @@ class Ledger:
             page.check_size()
 
     def equal(self, peer: NodeId, held: Collection[NodeId], compared: Sequence[NodeId]) -> None:
-        """That peer holds exactly what I hold of the lives `compared`."""
+        """Record that `peer`, one of the peers in `held`, agrees about the `compared` owners."""
         if not self._sealed:
             if not self._fresh:
                 return
             self._sealed, self._fresh = self._fresh, _Page()
             self._waiting = set(held)
         if self._sealed.owners().difference(compared):
-            return  # of one that is down: nothing was said about it
+            return  # the comparison left out an owner that is down
         self._waiting.intersection_update(held)
         self._waiting.discard(peer)
         if not self._waiting:
             self._sealed = _Page()
 
     def token(self, me: NodeId, next_seq: int) -> tuple[Writes, ...]:
-        """All that somebody may not have, and the top of my own births."""
+        """Return the unconfirmed writes, with `next_seq` as the `top` of this node."""
         pages = (self._sealed, self._fresh)
         writes: list[Writes] = []
         for owner in sorted({me}.union(*[page.owners() for page in pages])):

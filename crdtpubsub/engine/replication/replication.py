@@ -1,4 +1,4 @@
-"""The open scopes: local writes, gossip out and in, and what the cluster's life means for them."""
+"""Replication of the open scopes: local writes, gossip, and reactions to cluster changes."""
 
 from __future__ import annotations
 
@@ -29,25 +29,27 @@ __all__ = ["Replication"]
 _NEVER: Final = float("inf")
 
 PUSH_COST_S: Final = 0.00025
-"""After a push the next one waits so long for each write and peer, but no longer than
-`Config.push_interval_s`: a single join is followed at once by the next, and a burst of them by one
-batch."""
+"""The pause after a push, per write and peer, capped at `Config.push_interval_s`.
+
+Single joins therefore leave almost at once, and a burst leaves as one batch.
+"""
 
 
 PUSHED_AT_ONCE: Final = 256
-"""So many joins at one time are a push of their own: with those of the next 5 ms it would be one
-that holds up whoever waits for the lock.
+"""A batch of this many joins is pushed at once.
+
+Combined with the joins of the next 5 ms, the push would hold the lock for too long.
 """
 
 
 Gossip = (
     msg.Deltas | msg.Rows | msg.Pull | msg.Sums | msg.Live | msg.Marks | msg.Follow | msg.Members
 )
-"""What is said about a scope."""
+"""The records that replicate a scope."""
 
 
 class Replication:
-    """Every open scope of this life, and who must hear of what in it."""
+    """The open scopes of this node, and their replication to peers."""
 
     def __init__(
         self,
@@ -62,17 +64,17 @@ class Replication:
         self.cluster = Cluster(info, seeds, config, rng, self)
         self.scopes = OpenScopes()
         self.sharded: dict[str, ShardedState] = {}
-        """Those of them that are sharded, by their second name."""
+        """The sharded scopes, by their second name."""
         self._rng = rng
-        self._next_seqs: dict[str, int] = {}  # of closed scopes: a life never mints twice
+        self._next_seqs: dict[str, int] = {}  # of closed scopes: a number is never reused
         self._sweeping: list[tuple[MemberSet, Owner]] = []
         self._now = now
         self.told: Container[str] | None = None
         self.whole_told = True
         self.wanted: Callable[[str, str], bool] = lambda _scope, _channel: False
-        """Whether somebody here still reads the members of that scope and channel."""
+        """Whether a local caller still reads the members of a scope's channel."""
         self.replacing: set[str] = set()
-        """Clients of mine that end older memberships of their id, on all nodes, where they join."""
+        """Local clients whose joins end older memberships with the same id on all nodes."""
         self._open(DEFAULT_SCOPE)
         self._gossip_at = now + self._gossip_pause_s()
         self._gaps = Gaps(self.cluster.peers.get, self._say_all_rows)
@@ -81,13 +83,13 @@ class Replication:
 
     @property
     def busy(self) -> bool:
-        """Whether a slice waits to be done: of what differs, or of the memory of purged lives."""
+        """Whether a slice of work is pending: a comparison, a sweep or a sharded transfer."""
         if self._sweeping or any(s.gossip.differing for s in self.scopes.values()):
             return True
         return bool(self.sharded) and any(state.busy for state in self.sharded.values())
 
     def tick(self, now: float) -> None:
-        """Pushes that are due, pulls that got stuck, a round, a slice of sweeping."""
+        """Run the pushes, pull retries, gossip round and slices of work that are due."""
         self._now = now
         for _, state in sorted(self.scopes.items()):
             if state.gossip.pending and now >= state.flush_at:
@@ -106,11 +108,11 @@ class Replication:
         self._sweep()
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
+        """Return when `tick` is next due."""
         return min(self._gossip_at, self.next_flush(), self._gaps.next_deadline())
 
     def next_flush(self) -> float:
-        """When the next push is due."""
+        """Return when the next push is due."""
         due = _NEVER
         for state in self.scopes.values():
             if state.gossip.pending and state.flush_at < due:
@@ -137,20 +139,20 @@ class Replication:
         return state
 
     def _names(self) -> tuple[str, ...]:
-        """The open scopes as the node info has them."""
+        """Return the scope names for the node info."""
         return tuple(sorted([*self.scopes, *self.sharded]))
 
     def tell(self, channels: Container[str], *, whole: bool) -> None:
-        """Name members of these channels in `Changed`, and all of a `whole` node that moves."""
+        """List members of `channels` in `Changed`; with `whole`, also of peers going up or down."""
         self.told, self.whole_told = channels, whole
         for state in self.scopes.values():
             state.members.told = channels
 
     def open_scope(self, scope: str, *, sharded: bool | None = None) -> None:
-        """Take part in an overlay; `sharded` None: as it is open, else in full.
+        """Open a scope. `sharded=None` keeps the mode of an open scope, and defaults to full.
 
         Raises:
-            ConfigError: it is open otherwise, or too many are open.
+            ConfigError: the scope is open in the other mode, or too many are open.
         """
         if (known := self.scopes.get(scope)) is not None:
             if sharded not in (None, known in self.sharded.values()):
@@ -174,14 +176,14 @@ class Replication:
                 state.meet(peer, self._now)
 
     def follow(self, scope: str, channel: str, now: float) -> None:
-        """Hold all members of that channel for a while, as those of other scopes always are."""
+        """Follow the channel if the scope is sharded; other scopes hold all members anyway."""
         if isinstance(state := self.scopes[scope], ShardedState):
             state.follow(channel, now)
 
     def ask_to_remove(self, scope: str, seqs: Sequence[tuple[NodeId, Ranges]]) -> None:
         """Ask owners to end these memberships."""
-        for owner, some in seqs:
-            self.cluster.send([owner], msg.Deltas(scope, (Delta(owner, some, {}),)))
+        for owner, ranges in seqs:
+            self.cluster.send([owner], msg.Deltas(scope, (Delta(owner, ranges, {}),)))
 
     def followed(self, scope: str, channel: str) -> bool | None:
         """See `Engine.followed`."""
@@ -190,30 +192,30 @@ class Replication:
         return state.follows.complete(channel) if channel in state.follows else None
 
     def close_scope(self, scope: str) -> int:
-        """Leave an overlay; how many memberships ended."""
+        """Close a scope; return the number of local memberships that ended."""
         if (state := self.scopes.get(scope)) is None:
             return 0
-        state.router.clear()  # who keeps a route of it sees that it ended
+        state.router.clear()  # invalidates the routes that callers have cached
         rows, closed = state.members.listing(self.me), Cause.SCOPE_CLOSED
-        said: list[Exited | Changed] = [Exited(scope, row[0], row[1], closed) for row in rows]
+        effects: list[Exited | Changed] = [Exited(scope, row[0], row[1], closed) for row in rows]
         for owner in sorted(filter(self.cluster.listed, state.members.owners())):
-            left = state.members.listing(owner)  # of others: watchers see them no more
-            said.append(Changed(scope, owner, (), left, (), closed, whole=True))
+            left = state.members.listing(owner)  # watchers see remote members leave too
+            effects.append(Changed(scope, owner, (), left, (), closed, whole=True))
         self._next_seqs[scope] = state.members.next_seq
         if isinstance(state, ShardedState):
-            self._next_seqs[scope] += 1  # its marks begin anew at a version of their own
+            self._next_seqs[scope] += 1  # reopened marks need a higher version
             self.sharded.pop(state.second, None)
-        del self.scopes[scope]  # what comes between this and the end, `recover` makes good
-        self.cluster.out += said
+        del self.scopes[scope]  # `recover` repairs an interrupt from here on
+        self.cluster.out += effects
         self.cluster.raise_incarnation(scopes=self._names())
         return len(rows)
 
     def view(self, state: ScopeState) -> list[NodeId]:
-        """The peers that can be told something of this scope, sorted."""
+        """Return the reachable full nodes of the scope, sorted."""
         return state.full_nodes(self.cluster.reachable())
 
     def covered(self, state: ScopeState) -> list[NodeId]:
-        """The lives whose rows count: up, and in this scope; mine among them. Sorted."""
+        """Return the owners in the root hash, sorted: this node and the scope's live full nodes."""
         up = [x for x in self.cluster.up() if state.members.holds(x)]
         return sorted([*up, self.me])
 
@@ -248,7 +250,7 @@ class Replication:
         state.pushed(now)
 
     def say_rows(self, state: ScopeState, peer: Peer) -> None:
-        """Deltas go out before the rows that count them."""
+        """Send the peer a digest, after the pending deltas that the digest counts."""
         if not state.shares(peer):
             state.say_versions(peer.node)
             return
@@ -275,7 +277,7 @@ class Replication:
             sharded.round(now)
 
     def recover(self) -> None:
-        """Something broke into a write: forget what may be wrong, and compare with everybody."""
+        """Recover from an interrupted write: drop derived state and compare with all peers."""
         self.cluster.recount()
         self.sharded = {s.second: s for s in self.scopes.values() if isinstance(s, ShardedState)}
         if (scopes := self._names()) != self.cluster.me.scopes:
@@ -300,7 +302,7 @@ class Replication:
         *,
         gap_free: bool,
     ) -> None:
-        """What somebody says about a scope."""
+        """Handle a replication record from a peer."""
         state = self.scopes.get(message.scope)
         if state is None:
             if (sharded := self.sharded.get(message.scope)) is not None:
@@ -345,7 +347,7 @@ class Replication:
                 self._apply(state, change)
                 self._answer(sender, replies)
             case msg.Marks() | msg.Follow() | msg.Members():
-                self.cluster.count("marks_misfit")  # they have a scope name of their own
+                self.cluster.count("marks_misfit")  # these belong under the second scope name
             case _:
                 assert_never(message)
 
@@ -379,27 +381,28 @@ class Replication:
             self.cluster.send([peer], message)
 
     def deliver(
-        self, said: msg.Publication | msg.Addressed, sender: NodeId, now: float, *, late: bool
+        self, message: msg.Publication | msg.Addressed, sender: NodeId, now: float, *, late: bool
     ) -> bool:
-        """A publication for clients of mine; False if there are none, or it comes too late."""
-        if said.after:
-            self.gossip_in(msg.Deltas(said.scope, said.after), sender, now, gap_free=False)
-        state = None if late else self.scopes.get(said.scope)
+        """Deliver a publication locally; return False if it is late or has no receiver."""
+        if message.after:
+            self.gossip_in(msg.Deltas(message.scope, message.after), sender, now, gap_free=False)
+        state = None if late else self.scopes.get(message.scope)
         if state is None:
             clients: tuple[str, ...] = ()
-        elif isinstance(said, msg.Addressed) and said.counter:  # refused, it goes to another member
-            clients = state.clients_for(said)
+        # If refused, the sender picks another member.
+        elif isinstance(message, msg.Addressed) and message.counter:
+            clients = state.clients_for(message)
         else:
-            clients = state.receivers(said)
+            clients = state.receivers(message)
         if clients:
             age = self.cluster.inbound.ages.get(sender)
-            self.cluster.out.append(Deliver(sender, said, clients, age))
+            self.cluster.out.append(Deliver(sender, message, clients, age))
         else:
             self.cluster.counters["publications_late" if late else "publications_nobody"] += 1
         return bool(clients)
 
     def gap(self, sender: NodeId, now: float) -> None:
-        """Something that was sent did not arrive: do not wait for the next round."""
+        """Start a repair after a lost frame, without waiting for the next gossip round."""
         peer = self.cluster.peers.get(sender)
         if peer is not None and peer.linked:
             self.cluster.counters["gap_link"] += 1
@@ -411,7 +414,7 @@ class Replication:
                 self.say_rows(state, peer)
 
     def lagging(self, endpoint: str, *, lagging: bool) -> None:
-        """A slow peer gets no pushes, and rows once it has drained."""
+        """Pause pushes to a lagging peer, and send a digest once the peer has caught up."""
         for peer in self.cluster.at(endpoint):
             if peer.lagging == lagging:
                 continue
@@ -421,16 +424,16 @@ class Replication:
                 self._say_all_rows(peer)
 
     def _sweep(self) -> None:
-        """One slice of the memory of lives that were purged."""
+        """Free one slice of the members of purged nodes."""
         if self._sweeping:
             members, gone = self._sweeping[-1]
             if members.sweep(gone, self.config.slice_births):
                 self._sweeping.pop()
 
-    # ---------------------------------------------------------------- the cluster tells
+    # ---------------------------------------------------------------- cluster callbacks
 
     def admitted(self, peer: Peer) -> None:
-        """A life is held from now on."""
+        """Start storing the members of a newly admitted peer."""
         for state in self.scopes.values():
             if state.shares(peer):
                 state.members.hold(peer.node)
@@ -438,7 +441,7 @@ class Replication:
             sharded.meet(peer, self._now)
 
     def state_changed(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
-        """It is listed now, or hidden: its members come and go as one."""
+        """Show or hide all members of a peer that came up or went down."""
         for _, sharded in sorted(self.sharded.items()):
             sharded.moved(peer, was_up=was_up, cause=cause)
         for _, state in sorted(self.scopes.items()):
@@ -453,7 +456,7 @@ class Replication:
             self.cluster.out.append(changed)
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """A new link is compared at once: what was in flight on the old one may be lost."""
+        """Compare digests on a new link, because frames on the old link may have been lost."""
         for _, state in sorted(self.scopes.items()):
             state.router.clear()
             if peer.linked and state.shares(peer):
@@ -468,10 +471,10 @@ class Replication:
         peer.lagging = False
 
     def _introduce(self, state: ScopeState, peer: Peer) -> None:
-        """Who meets me hears what I have joined; the others speak for themselves.
+        """Send a new peer only this node's own members.
 
-        Rows of everybody to everybody would be N x N for each node of a cluster that forms. What
-        is too long for a frame is pulled, by rows.
+        Full digests would cost N x N entries per node while a cluster forms. If the members do not
+        fit into one frame, send a digest after all, so that the peer pulls them.
         """
         if state.members.size(self.me) > self.config.transfer_births:
             self.say_rows(state, peer)
@@ -480,7 +483,7 @@ class Replication:
             self.cluster.send([peer.node], message)
 
     def info_changed(self, peer: Peer, old: NodeInfo, now: float) -> None:
-        """Scopes it opened are pulled, those it closed are purged."""
+        """Pull the scopes that the peer opened, and purge those that it closed."""
         del old
         for _, state in sorted(self.scopes.items()):
             is_open = state.shares(peer)
@@ -494,7 +497,7 @@ class Replication:
             sharded.meet(peer, now)
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
-        """Forget what it was in, everywhere."""
+        """Drop a purged node's members from all scopes."""
         for state in self.scopes.values():
             self._purge(state, node_id, cause, listed=False)
         for sharded in self.sharded.values():
@@ -511,16 +514,16 @@ class Replication:
         if gone is not None:
             self._sweeping.append((state.members, gone))
 
-    # ---------------------------------------------------------------- mine, where nobody watches
+    # ---------------------------------------------------------------- writes without `Changed`
 
     def add(
         self, scope: str, channel: str, client: str, group: str, meta: bytes, now: float
     ) -> int:
-        """My client becomes a member, and who calls knows that and tells whom it concerns.
+        """Add a local member without a `Changed` effect; the caller notifies local readers.
 
         Returns:
-            0 if it is one, and nothing was done. 2 if the driver has something to do: effects,
-            or a flush to wake up for. Else 1: nearly always, where joins come in a row.
+            0 if the client is already a member. 2 if the driver must perform effects or schedule
+            a flush. Otherwise 1, the usual result for consecutive joins.
         """
         state = self.scopes[scope]
         seq = state.members.add(channel, client, group=group, meta=meta)
@@ -530,10 +533,10 @@ class Replication:
         first = not state.fresh
         if first:
             state.fresh = seq
-        return self._kept(state, seq, now) if first or now >= state.flush_at else 1
+        return self._mark_pending(state, seq, now) if first or now >= state.flush_at else 1
 
     def end(self, scope: str, channel: str, client: str, now: float) -> int:
-        """My client leaves by itself; as `add`, and 0 if it was no member."""
+        """Remove a local member at its own request. Return as `add` does; 0 for a non-member."""
         state = self.scopes[scope]
         seq = state.members.end(channel, client)
         if not seq:
@@ -541,19 +544,19 @@ class Replication:
         state.router.forget(channel)
         state.ended.append(seq)
         first = len(state.ended) == 1
-        return self._kept(state, seq, now) if first or now >= state.flush_at else 1
+        return self._mark_pending(state, seq, now) if first or now >= state.flush_at else 1
 
-    def _kept(self, state: ScopeState, seq: int, now: float) -> int:
-        """The first that `state` keeps back: something is pending from now on, or is pushed."""
+    def _mark_pending(self, state: ScopeState, seq: int, now: float) -> int:
+        """Mark a deferred write as pending and flush if a push is due; return 2, see `add`."""
         state.gossip.push(self.me, (seq, seq + 1))
         if now >= state.flush_at:
             self.flush(state, now)
         return 2
 
-    # ---------------------------------------------------------------- any, and everybody is told
+    # ---------------------------------------------------------------- writes with `Changed`
 
     def join(self, event: ev.Join, now: float) -> int:
-        """My client becomes a member, or its membership changes."""
+        """Add or update a local member; return 1 if the member is new, else 0."""
         state = self.scopes[event.scope]
         change, seqs = state.members.join(
             event.channel, event.client, group=event.group, meta=event.meta
@@ -563,14 +566,14 @@ class Replication:
             self._written(state, change, seqs, now)
         else:
             self._apply(state, change)
-            state.gossip.push(self.me, seqs)  # it leaves together with what it ends
+            state.gossip.push(self.me, seqs)  # one push carries the join and the removals
             self._end_older(state, [(event.channel, event.client)], now)
             if now >= state.flush_at:
                 self.flush(state, now)
         return len(change.joined)
 
     def update(self, event: ev.Update, now: float) -> int:
-        """My member gets other metadata; 0 if it is none, or has no longer those it should have."""
+        """Replace a local member's metadata; return 0 if it is missing or `event.old` differs."""
         members = self.scopes[event.scope].members
         seq = members.clients(self.me, event.channel).get(event.client)
         meta = b"" if seq is None else members.extra(self.me, seq)[2]  # noqa: S610
@@ -580,9 +583,9 @@ class Replication:
         return 1
 
     def join_many(self, event: ev.JoinMany, now: float) -> int:
-        """My clients become members, or their memberships change; how many are new.
+        """Add or update local members; return how many are new.
 
-        One change and one push for all that are.
+        All new members share one change and one push.
         """
         state = self.scopes[event.scope]
         known: list[tuple[str, str]] = []
@@ -603,23 +606,23 @@ class Replication:
         return count(seqs)
 
     def leave(self, event: ev.Leave, now: float) -> int:
-        """One membership ends, whoever owns it."""
+        """Remove one membership of any owner; return 1 if it existed, else 0."""
         row = (event.owner, event.channel, event.client)
         return self.leave_many(ev.LeaveMany(event.scope, [row], event.by_client), now)
 
     def leave_many(self, event: ev.LeaveMany, now: float) -> int:
-        """Memberships end, whoever owns them: one change, and one push, for each owner."""
+        """Remove memberships with one change and one push per owner; return how many ended."""
         state = self.scopes[event.scope]
         seqs: dict[NodeId, list[int]] = {}
         for owner, channel, client in event.rows:
             seq = state.members.clients(owner, channel).get(client)
             if seq is not None:
                 seqs.setdefault(owner, []).append(seq)
-        found = [(owner, from_seqs(some)) for owner, some in sorted(seqs.items())]
+        found = [(owner, from_seqs(ranges)) for owner, ranges in sorted(seqs.items())]
         return self._end(state, found, now, by_client=event.by_client)
 
     def _end_older(self, state: ScopeState, rows: Sequence[tuple[str, str]], now: float) -> None:
-        """End what other nodes have of these: `(channel, client)`, which have joined here."""
+        """Remove other nodes' memberships for the `(channel, client)` pairs that joined here."""
         older: dict[NodeId, list[int]] = {}
         for channel, client in rows:
             for owner, clients in state.members.by_owner(channel).items():
@@ -629,10 +632,10 @@ class Replication:
         self._end(state, found, now)
 
     def _give_way(self, state: ScopeState, change: Change, now: float) -> None:
-        """End mine where another node's client of the same id has joined, if my node id is smaller.
+        """Resolve concurrent replacing joins: the node with the smaller id removes its member.
 
-        Who joins later ends the older one. So here are two that did not know of each other: both
-        nodes find that out, and one of them ends its own.
+        A later join normally ends the older one, so two live memberships must have been concurrent.
+        Both nodes detect the conflict, and exactly one yields.
         """
         if change.owner < self.me:
             return
@@ -646,7 +649,7 @@ class Replication:
             self._end(state, [(self.me, seqs)], now)
 
     def delete_channel(self, event: ev.DeleteChannel, now: float) -> int:
-        """Every observed membership and declaration of the channel ends."""
+        """Remove every observed membership and declaration of the channel; return how many."""
         state = self.scopes[event.scope]
         seqs = state.observed(event.channel) if event.seqs is None else event.seqs
         return self._end(state, seqs, now)
@@ -660,8 +663,8 @@ class Replication:
         by_client: bool = False,
     ) -> int:
         ended = 0
-        for owner, some in seqs:
-            change, removed = state.members.remove(owner, some)
+        for owner, ranges in seqs:
+            change, removed = state.members.remove(owner, ranges)
             state.wrote(owner, removed, removed=True)
             self._written(state, change, removed, now, by_client=by_client)
             ended += len(change.removed)
@@ -682,7 +685,7 @@ class Replication:
             self.flush(state, now)
 
     def _apply(self, state: ScopeState, change: Change, *, by_client: bool = False) -> None:
-        """After every write and every merge: who must be told, whatever way the news came."""
+        """Invalidate routes and emit the effects of a local write or a merge."""
         if not change.touched:
             return
         owner = change.owner
@@ -704,5 +707,5 @@ class Replication:
                     )
                 )
         elif change.removed:
-            # Nobody hears of it from its owner: see to it that all agree before it returns.
+            # The owner is down and cannot spread the removal, so repair it on all peers.
             state.gossip.dirty(owner, self.view(state))

@@ -1,4 +1,4 @@
-"""One open scope: a set, its gossip, its routes. A shard would be one more of these."""
+"""The state of one open scope: its member set, its gossip and its routes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LARGE: Final = 1_000_000
 
 
 def _grade_of(cluster: Cluster, owner: NodeId) -> Grade:
-    """As far as links tell."""
+    """Grade an owner for queue groups by the state of its link."""
     if owner == cluster.me.node:
         return Grade.GOOD
     peer = cluster.peers.get(owner)
@@ -45,7 +45,7 @@ def _grade_of(cluster: Cluster, owner: NodeId) -> Grade:
 
 
 class ScopeState:
-    """An overlay this node takes part in."""
+    """A scope that is open on this node. `ShardedState` overrides the hooks for sharding."""
 
     def __init__(self, scope: str, members: MemberSet, cluster: Cluster, rng: Rng) -> None:
         self.scope = scope
@@ -54,72 +54,72 @@ class ScopeState:
         turns = Turns(rng, partial(_grade_of, cluster))
         self.router = Router(members, cluster.listed, cluster.link_of, turns)
         self.ledger = Ledger()
-        # Births of mine that neither the ledger nor the next push knows yet, see `settle`: the
-        # first of those minted, or 0, and those that my clients ended themselves.
+        # Local writes that `settle` has yet to record: the sequence number of the first join (or
+        # 0), and those of the members that left at their own request.
         self.fresh = 0
         self.ended: list[int] = []
         self.flush_at = float("-inf")
         self.departed: Listing | None = None  # the members of this node when it began to drain
         self._is_large = False
         self._cluster = cluster
-        self._skipped_at = float("-inf")  # when births that others claim were last passed over
+        self._skipped_at = float("-inf")  # when falsely claimed numbers were last skipped
         self.equal_stamp: dict[NodeId, int] = {}  # peer -> the last AskRows it answered equally
 
     def shares(self, peer: Peer) -> bool:
-        """Whether that peer takes part, and holds all members."""
+        """Return whether the peer is a full node of this scope."""
         return self.scope in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
-        """Those of these peers."""
+        """Return the ids of the full nodes among `peers`."""
         scope = self.scope
         return [peer.node for peer in peers if scope in peer.info.scopes]
 
     def others(self) -> Sequence[NodeId]:
-        """Linked peers that take part, and hold no members of others."""
+        """Return the linked peers that exchange marks with this node."""
         return ()
 
     def concerned(self) -> Sequence[NodeId]:
-        """Those of the `others` that must get what is pending, too."""
+        """Return the peers in `others` that also need the pending deltas."""
         return ()
 
     def pushed(self, now: float) -> None:
-        """What was pending has been told to full nodes."""
+        """React to a push of the pending deltas to the full nodes."""
 
     def tell(self, now: float) -> None:
-        """Tell `others` at once what they may not know."""
+        """Send pending changes to the peers in `others` at once."""
 
     def say_versions(self, peer: NodeId) -> None:
-        """Say `Rows` to one of the `others`."""
+        """Send a digest to a peer in `others`."""
 
     def ask_rows(self, stamp: int, since: int, now: float) -> None:
-        """Ask `others` that have not answered since that stamp whether they know all of mine."""
+        """Request digests from the peers in `others` that have not agreed since stamp `since`."""
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
-        """Whether this node knows all of that."""
+        """Return whether this node has seen all the writes."""
         return tokens.seen(writes, self.members)
 
     def token(self) -> tuple[Writes, ...] | None:
-        """All that some peer may not know; None if that is more than a token can say."""
+        """Return the unconfirmed writes, or None if they do not fit into a token."""
         self.settle()
         if self.ledger.full:
             return None
         return self.ledger.token(self.members.me, self.members.next_seq)
 
     def top(self, owner: NodeId) -> int:
-        """`Writes.top` for one membership of that owner: which others a peer must know, too."""
+        """Return `Writes.top` for a token that names one membership of the owner."""
         del owner
         return 1
 
     def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool = False) -> None:
-        """I have joined, updated or removed these; a token shall say so."""
+        """Record a local join, update or removal for later tokens."""
         if seqs:
             version = 0 if removed else self.members.live(owner, seqs)[1].get(seqs[0], 0)
             self.ledger.wrote(owner, seqs, removed=removed, version=version)
 
     def settle(self) -> None:
-        """Joins and leaves in a row are noted as one. Twice does no harm.
+        """Record the deferred joins and leaves in the gossip and the ledger. This is idempotent.
 
-        The first of them is told to `gossip` when it is made: something is pending.
+        The first write of a series goes to `gossip` immediately, so that a push is scheduled.
         """
         me = self.members.me
         if self.fresh:
@@ -135,7 +135,7 @@ class ScopeState:
             self.ended = []
 
     def agreed(self, peer: NodeId, peers: Iterable[Peer], covered: Sequence[NodeId]) -> None:
-        """That peer has all that I wrote of the lives covered."""
+        """Record that the peer has all of this node's writes to the `covered` owners."""
         self.settle()
         if self.ledger:
             held = [p.node for p in peers if self.scope in p.info.scopes]
@@ -143,34 +143,34 @@ class ScopeState:
             self.ledger.equal(peer, held, node_ids)
 
     def observed(self, channel: str) -> list[tuple[NodeId, Ranges]]:
-        """The births of a channel by owner, of down ones too, sorted."""
+        """Return the channel's sequence numbers sorted by owner, including owners that are down."""
         return [
             (owner, from_seqs(clients.values()))
             for owner, clients in sorted(self.members.by_owner(channel).items())
         ]
 
     def beyond(self, delta: Delta, members_max: int) -> bool:
-        """Whether its owner has as many members here as it may, and `delta` would add some."""
+        """Return whether `delta` would add members to an owner that has reached the limit."""
         members, owner = self.members, delta.owner
         if not delta.entries or not members.holds(owner) or members.size(owner) < members_max:
             return False
         return bool(difference(delta.ranges, members.seen(owner)))  # else updates and removals
 
     def clients_for(self, publication: Publication | Publications | Addressed) -> tuple[str, ...]:
-        """My clients that it is for; of a queue group one, in the order to try them."""
+        """Return the local receivers; for a queue group, the candidates in the order to try."""
         me, channel = self.members.me, publication.channel
         if isinstance(publication, Addressed) and publication.group:
             mine = in_turn(
                 dict(self.router.route(channel).mine).get(publication.group, ()), publication.client
             )
-            owner, but = publication.exclude or ("", None)
-            if owner != me:  # nearly always: there may be thousands
+            owner, excluded = publication.exclude or ("", None)
+            if owner != me:  # the usual case: avoid copying thousands of clients
                 return mine
-            return tuple([client for client in mine if client != but])
+            return tuple([client for client in mine if client != excluded])
         if isinstance(publication, Addressed) and (client := publication.client):
             if channel and client not in self.members.clients(me, channel):
                 return ()
-            return (client,)  # whether a client that need not be a member exists, its driver knows
+            return (client,)  # the driver checks that the client exists
         if isinstance(publication, Publications):
             return self.router.route(channel).clients
         owner, member = publication.exclude or ("", None)
@@ -187,7 +187,7 @@ class ScopeState:
         if isinstance(publication, Addressed):
             group, client = publication.group, publication.client
         rows = self.departed.of(publication.channel)
-        found = [who for _, who, _, extra in rows if extra[1] == group or who == client]
+        found = [member for _, member, _, extra in rows if extra[1] == group or member == client]
         if group:
             return in_turn(tuple(found), client)
         return (client,) if client in found else () if client else tuple(found)
@@ -203,10 +203,10 @@ class ScopeState:
             self._cluster.noted("scope_large", about, whom=self.scope)
 
     def told_lies(self, beyond: int, sender: NodeId, now: float) -> None:
-        """Somebody holds births of mine that I never minted: mint none of them, and say so.
+        """Skip the local sequence numbers that a peer claims but this node never issued.
 
-        Else what I join next would be taken for removed there. Once a second: a liar cannot use
-        up the numbers, and an honest node that was lied to says it again.
+        Otherwise the peer would treat the next joins as removed. Skip at most once a second, so
+        that a hostile peer cannot exhaust the numbers; a misled honest peer repeats its claim.
         """
         about = f"node {sender} knows {beyond - 1} joins of this node, which has made fewer"
         self._cluster.noted("claimed", about, whom=sender)
@@ -224,7 +224,7 @@ def take_run(
     *,
     late: bool,
 ) -> None:
-    """Publications in a row to one channel: nearly all that comes where much is said."""
+    """Deliver consecutive publications to one channel, the usual case under load."""
     first: Publication | Publications
     if isinstance(run, Publications):
         first, count = run, len(run.payloads)
@@ -249,12 +249,12 @@ def take_run(
 
 
 class OpenScopes(dict[str, ScopeState]):
-    """The open ones by name. Who names another in a local call is told so."""
+    """The open scopes by name. Looking up any other name raises `ClosedError`."""
 
     def check_room(self, scope: str, sharded: int) -> None:
-        """Raise if one more would not fit into what a life says of itself.
+        """Raise `ConfigError` if another scope would not fit into the node info.
 
-        Of all, this one included, so many are sharded, and have two names there.
+        `sharded` counts the sharded scopes, including the new one. Each takes two names.
         """
         if len(self) + sharded >= SCOPES_MAX:
             raise ConfigError(

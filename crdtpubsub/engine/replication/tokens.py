@@ -1,4 +1,4 @@
-"""Knowing that others know: who has seen what, by their own word."""
+"""Queries that confirm which peers have seen a token or hold equal state."""
 
 from __future__ import annotations
 
@@ -18,47 +18,46 @@ __all__ = ["NO_LINK", "SeenTokens"]
 NO_LINK: Final = "alive, but not connected, so it cannot be asked"
 
 ASKED_MAX: Final = 1024
-"""Questions that are open at a time; of more the oldest are asked anew by who still waits."""
+"""Open queries at a time. The oldest is evicted, and a caller that still waits repeats it."""
 
 
 @dataclass(slots=True)
-class _Asked:
+class _Query:
     token: Token
     seen_by: set[NodeId] = field(default_factory=set)
 
 
 class SeenTokens:
-    """What this life has asked its peers, and who has answered.
+    """The open queries of this node, and the peers that have confirmed them.
 
-    A question follows what it asks about on the same link, so that usually it is answered yes at
-    once. Who says not yet, since something was lost, is told where I stand, and asked again by
-    whoever waits.
+    A query follows its writes on the same link, so the first answer is usually yes. A peer that
+    answers no gets a digest to repair the loss, and the waiting caller asks again.
     """
 
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
         self._last_stamp = 0
-        self._asked: dict[int, _Asked] = {}
+        self._asked: dict[int, _Query] = {}
         self._last_id = 0
 
-    # ---------------------------------------------------------------- equal rows
+    # ---------------------------------------------------------------- equal digests
 
     def ask_rows(self, scope: str, since: int, now: float) -> int:
-        """Ask those for rows who have shown no equal ones since; the stamp of the question."""
+        """Request digests from peers that have not agreed since `since`; return the new stamp."""
         replication = self._replication
         state = replication.scopes[scope]
         self._last_stamp += 1
         replication.flush(state, now)
         rows = state.gossip.say(replication.covered(state), reply=False, stamp=self._last_stamp)
-        whom = replication.view(state)
+        targets = replication.view(state)
         if since:
-            whom = [node_id for node_id in whom if state.equal_stamp.get(node_id, -1) < since]
-        replication.cluster.send(whom, rows)
+            targets = [node_id for node_id in targets if state.equal_stamp.get(node_id, -1) < since]
+        replication.cluster.send(targets, rows)
         state.ask_rows(self._last_stamp, since, now)
         return self._last_stamp
 
     def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
-        """Live linked peers of the scope that have not shown equal rows since that stamp."""
+        """Return the reachable peers that have not shown an equal digest since the stamp."""
         state = self._replication.scopes[scope]
         node_ids = [*self._replication.view(state), *state.others()]
         return tuple(x for x in node_ids if state.equal_stamp.get(x, -1) < since_stamp)
@@ -66,13 +65,13 @@ class SeenTokens:
     # ---------------------------------------------------------------- tokens
 
     def token(self, scope: str) -> Token | None:
-        """My writes that somebody may not have; None if they are more than a token can say."""
+        """Return a token of the unconfirmed writes, or None if they do not fit into one."""
         state = self._replication.scopes[scope]
         writes = state.token()
         return None if writes is None else Token(scope, writes)
 
     def membership(self, scope: str, channel: str, owner: NodeId, client: str) -> Token:
-        """One membership, as it is now; nothing, if there is none."""
+        """Return a token for the current version of a membership, or an empty token."""
         state = self._replication.scopes[scope]
         members = state.members
         seq = members.clients(owner, channel).get(client)
@@ -84,16 +83,16 @@ class SeenTokens:
         return Token(scope, (Writes(owner, top, (seq, seq + 1), EMPTY, updates),))
 
     def seen(self, token: Token) -> bool:
-        """Whether this node has seen it."""
+        """Return whether this node has seen the token."""
         state = self._replication.scopes.get(token.scope)
         if state is None:
             return False
-        left = self._replication.cluster.left  # who said goodbye is in nothing any more
+        left = self._replication.cluster.left  # a node that said goodbye has no members
         writes = tuple([part for part in token.writes if part.owner not in left])
         return state.seen(writes)
 
     def deltas(self, token: Token) -> tuple[Delta, ...]:
-        """What this node knows of all that is named there."""
+        """Return deltas for the sequence numbers that the token names."""
         members = self._replication.scopes[token.scope].members
         deltas = [members.delta(part.owner, part.seqs) for part in token.writes]
         return tuple([delta for delta in deltas if delta.ranges])
@@ -101,35 +100,35 @@ class SeenTokens:
     # ---------------------------------------------------------------- asking
 
     def ask(self, token: Token, number: int, now: float) -> int:
-        """Ask every live peer that has not said yes; the number of the question.
+        """Query the live peers that have not confirmed the token; return the query's number.
 
-        `number` 0: a new one.
+        Pass 0 as `number` to start a new query.
         """
         replication = self._replication
         state = replication.scopes.get(token.scope)
         if not number:
             number = self._last_id = self._last_id % 0xFFFFFFFF + 1
-        asked = self._asked.get(number)
-        if asked is None:
+        query = self._asked.get(number)
+        if query is None:
             if len(self._asked) >= ASKED_MAX:
                 del self._asked[next(iter(self._asked))]
-            asked = self._asked[number] = _Asked(token)
+            query = self._asked[number] = _Query(token)
         if state is not None:
             replication.flush(state, now)
             state.tell(now)
             node_ids = [*replication.view(state), *state.others()]
-            node_ids = [x for x in node_ids if x not in asked.seen_by]
+            node_ids = [x for x in node_ids if x not in query.seen_by]
             replication.cluster.send(node_ids, Ask(token.scope, number, token.writes))
         return number
 
     def forget(self, number: int) -> None:
-        """Nobody waits for that question any more."""
+        """Drop a query for which no caller waits any more."""
         self._asked.pop(number, None)
 
     def answers(self, token: Token, number: int) -> tuple[list[NodeId], dict[NodeId, str]]:
-        """Live peers of the scope: who has seen it, and why of the others it is not known."""
-        asked = self._asked.get(number)
-        seen_by = set[NodeId]() if asked is None else asked.seen_by
+        """Return the live peers that confirmed the token, and a reason for each of the others."""
+        query = self._asked.get(number)
+        seen_by = set[NodeId]() if query is None else query.seen_by
         peers = self._replication.cluster.peers
         up = [x for x in self._replication.cluster.up() if token.scope in peers[x].info.scopes]
         missing = {
@@ -140,27 +139,27 @@ class SeenTokens:
         return [node_id for node_id in up if node_id in seen_by], missing
 
     def on_ask(self, ask: Ask, sender: NodeId) -> None:
-        """A peer wants to know."""
+        """Answer a peer's query."""
         if ask.scope in self._replication.scopes:
             seen = self.seen(Token(ask.scope, ask.writes))
             self._replication.cluster.send([sender], Seen(ask.scope, ask.id, seen))
 
     def on_seen(self, answer: Seen, sender: NodeId, now: float) -> None:
-        """It says."""
-        asked = self._asked.get(answer.id)
+        """Record a peer's answer, and start a repair if the answer is no."""
+        query = self._asked.get(answer.id)
         state = self._replication.scopes.get(answer.scope)
-        if asked is None or state is None or asked.token.scope != answer.scope:
+        if query is None or state is None or query.token.scope != answer.scope:
             return
         if answer.seen:
-            asked.seen_by.add(sender)
+            query.seen_by.add(sender)
             self._replication.cluster.out.append(Agreed(answer.scope, sender))
             return
         self._replication.cluster.counters["asked_too_early"] += 1
         if not self._replication.cluster.allows(sender, now):
-            return  # it is asked again, and rows come in their turn
-        # A removal of somebody else's member is hearsay in my rows: say it outright. The rest
-        # is about myself, and rows are believed.
-        for part in asked.token.writes:
+            return  # the query is repeated, and gossip repairs the loss
+        # The peer acts at once on a digest only for this node's own members. So send removals of
+        # other nodes' members as deltas.
+        for part in query.token.writes:
             ranges = intersection(part.removed, state.members.seen(part.owner))
             if ranges and part.owner != state.members.me:
                 delta = state.members.delta(part.owner, ranges)
