@@ -32,7 +32,7 @@ class Seeds:
         self._named = {seed: host_and_port for seed in given if (host_and_port := _named(seed))}
         self.local: Rendezvous | None = None
         self.names: Names | None = None
-        self.said: tuple[str, ...] = ()
+        self.current: tuple[str, ...] = ()
 
     def resolve(self, interval_s: float, wake: Callable[[], None]) -> None:
         """Start resolving the host names of the seeds every `interval_s`."""
@@ -53,8 +53,8 @@ class Seeds:
                 found += [f"tcp://{a}:{port}" for a in self.names.addresses.get(host, ())]
         if self.local is not None:
             found += self.local.others()
-        self.said = tuple(dict.fromkeys(found))
-        return self.said
+        self.current = tuple(dict.fromkeys(found))
+        return self.current
 
     def unresolved(self) -> dict[str, str]:
         """Return the error for each seed whose name failed to resolve."""

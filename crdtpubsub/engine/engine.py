@@ -90,7 +90,7 @@ class Engine:
         self._leaving = self._gone = False
         if not fast.enabled:
             self.receive_in_order = lambda *_: None  # type: ignore[method-assign]
-        self._nap_max_s = self.config.suspicion_min_s(1) + IDLE_TICK_S
+        self._pause_max_s = self.config.suspicion_min_s(1) + IDLE_TICK_S
 
     # ---------------------------------------------------------------- in and out
 
@@ -267,7 +267,7 @@ class Engine:
     def _wake_up(self, now: float) -> None:
         """Advance the clock; after a pause beyond the suspicion timeout, mark all peers down."""
         asleep_s = now - self._now
-        if asleep_s > self._nap_max_s:  # a cheap test first: this runs for every event
+        if asleep_s > self._pause_max_s:  # a cheap test first: this runs for every event
             nodes = len(self._cluster.peers) + 1
             if asleep_s > self.config.suspicion_min_s(nodes) + IDLE_TICK_S:
                 self.counters["slept"] += 1
@@ -308,19 +308,19 @@ class Engine:
 
         None: the frame is something else, and nothing was done.
         """
-        header, said = frame.header, frame.messages[0] if len(frame.messages) == 1 else None
+        header, record = frame.header, frame.messages[0] if len(frame.messages) == 1 else None
         sender, cluster = header.sender, self._cluster
-        if type(said) is not msg.Publications or sender not in cluster.peers or self._gone:
+        if type(record) is not msg.Publications or sender not in cluster.peers or self._gone:
             return None
-        if header.to != self.me or now - self._now > self._nap_max_s:
+        if header.to != self.me or now - self._now > self._pause_max_s:
             return None
-        scope, count = self._replication.scopes.get(said.scope), len(said.payloads)
-        clients = () if scope is None else scope.router.route(said.channel).clients
+        scope, count = self._replication.scopes.get(record.scope), len(record.payloads)
+        clients = () if scope is None else scope.router.route(record.channel).clients
         if not clients or not cluster.inbound.passes(header, count, size_bytes, now):
             return None
         self._now = now
         cluster.counters["publications_received"] += count
-        return DeliverRun(sender, said.channel, said.payloads, clients)
+        return DeliverRun(sender, record.channel, record.payloads, clients)
 
     def _received(self, frame: Frame, size_bytes: int, now: float) -> None:
         header, cluster = frame.header, self._cluster
@@ -363,11 +363,11 @@ class Engine:
         """Account for the publications of a frame, report losses, and acknowledge the frame."""
         header, cluster = frame.header, self._cluster
         sender, inbound = header.sender, cluster.inbound
-        held = sender in cluster.peers or sender in cluster.left  # this frame may be its last
+        known = sender in cluster.peers or sender in cluster.left  # this frame may be its last
         here = unconfirmed(frame.messages)
         probed = msg.Probe in map(type, frame.messages)
         lost = inbound.account(sender, header.published, here, frame.part)
-        if held:
+        if known:
             self.counters["publications_received"] += here
         else:
             lost += here  # from a stranger: nobody got them
@@ -378,7 +378,7 @@ class Engine:
         at_once = gap or (probed and (here > 0 or inbound.owes(sender)))
         if inbound.must_tell(sender, size_bytes, at_once=at_once):
             cluster.send([sender], msg.Taken(header.link, header.seq))
-        elif here and held:
+        elif here and known:
             inbound.owe(sender, now)
 
     def _acknowledge(self, now: float) -> None:
@@ -401,7 +401,7 @@ class Engine:
         self, message: Message, sender: NodeId, now: float, *, late: bool, gap_free: bool
     ) -> None:
         live, intro = self._liveness, self._introduction
-        held = sender in self._cluster.peers
+        known = sender in self._cluster.peers
         match message:
             case msg.Welcome():
                 intro.welcome(message, sender, now)
@@ -409,7 +409,7 @@ class Engine:
                 intro.echo(message.echo, sender, now)
             case msg.Goodbye():
                 self._cluster.goodbye(sender, now)
-            case _ if not held:
+            case _ if not known:
                 self.counters["from_stranger"] += 1
             case (
                 msg.Deltas()

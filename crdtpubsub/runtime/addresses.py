@@ -133,7 +133,7 @@ class Addresses:
             self._follow_address(core)
         elif not self.news:
             return None
-        before = self.seeds.said
+        before = self.seeds.current
         seeds = self.seeds.look(now)
         if self.seeds.names is not None and (hung := self.seeds.names.hung) > self._hung:
             core.counters["lookups_hung"] += hung - self._hung

@@ -171,7 +171,7 @@ class Checks:
         for effect in effects:
             if isinstance(effect, Send):  # most of them
                 if isinstance(effect.message, Rows):
-                    self._rows_said(process, effect.message)
+                    self._check_digest_order(process, effect.message)
             elif isinstance(effect, Changed):
                 if effect.scope in self.scopes[node]:
                     self._changed(process, effect)
@@ -198,7 +198,7 @@ class Checks:
             self._steps[node] = max(_FULL_EACH, len(self.index_of))
             self.full(process)
 
-    def _rows_said(self, process: Process, rows: Rows) -> None:
+    def _check_digest_order(self, process: Process, rows: Rows) -> None:
         """Fail if a digest precedes its deltas: peers would pull changes that are still due."""
         scope = rows.scope
         if scope in self.scopes[process.node] and process.engine.pending(scope):

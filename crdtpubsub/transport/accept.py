@@ -24,7 +24,7 @@ from crdtpubsub.native import socket
 from crdtpubsub.transport import fork as inherited
 from crdtpubsub.transport.base import HandshakeFailed, Happening
 from crdtpubsub.transport.handshakes import FAILED, SILENT, why_inbound
-from crdtpubsub.transport.link import DISCONNECTED, news, watch_over
+from crdtpubsub.transport.link import DISCONNECTED, news, open_monitor
 from crdtpubsub.transport.listeners import Listener, Port, SocketFile
 from crdtpubsub.transport.options import free_files
 
@@ -72,7 +72,7 @@ class Acceptor:
         self.paused = False  # descriptors are scarce
         self._reserve: int | None = _open_reserve()
         self._look_at = 0.0
-        self._monitor = watch_over(context, inbound, _WATCHED)
+        self._monitor = open_monitor(context, inbound, _WATCHED)
         self._on_monitor([])  # drain once to arm the edge-triggered descriptor
         selector.register(self._monitor.FD, selectors.EVENT_READ, self._on_monitor)
 

@@ -11,14 +11,14 @@ from typing import Final
 
 from crdtpubsub.transport.link import Link
 
-__all__ = ["Eager"]
+__all__ = ["EarlyDials"]
 
 WAIT_S: Final = 0.01
 LATE_S: Final = 0.05
 """A redial that is overdue by this much is skipped, because ZeroMQ may be about to dial."""
 
 
-class Eager:
+class EarlyDials:
     """The schedule of quick redials. Reads no clock."""
 
     def __init__(self) -> None:

@@ -99,7 +99,7 @@ class PathLock:
                 lock.release(bound=False)
             raise BindError(endpoint=self.endpoint, reason=error.strerror) from error
         if lock is not self:
-            self.let_go()
+            self.close()
         return lock
 
     def _is_current(self) -> bool:
@@ -109,7 +109,7 @@ class PathLock:
         except OSError:
             return False
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Close the lock's descriptor without removing any file."""
         _held.discard(self)
         os.close(self._fd)
@@ -120,7 +120,7 @@ class PathLock:
             for path in (self._socket_path, self._path) if bound else (self._path,):
                 with contextlib.suppress(OSError):
                     path.unlink()
-        self.let_go()
+        self.close()
 
 
 _held: weakref.WeakSet[PathLock] = weakref.WeakSet()
@@ -128,7 +128,7 @@ _held: weakref.WeakSet[PathLock] = weakref.WeakSet()
 
 def _close_in_child() -> None:
     while _held:  # otherwise the child keeps the locks after the parent exits
-        _held.pop().let_go()  # only once: the descriptor may be reused later
+        _held.pop().close()  # only once: the descriptor may be reused later
 
 
 os.register_at_fork(after_in_child=_close_in_child)

@@ -16,7 +16,7 @@ from crdtpubsub.transport.options import OUTBOUND_OPTIONS, needs_ipv6
 from crdtpubsub.transport.refusal import Address, address_of
 from crdtpubsub.transport.security import Security
 
-__all__ = ["DISCONNECTED", "HANDSHAKE_SUCCEEDED", "REFUSED", "Link", "news", "watch_over"]
+__all__ = ["DISCONNECTED", "HANDSHAKE_SUCCEEDED", "REFUSED", "Link", "news", "open_monitor"]
 
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
@@ -24,7 +24,7 @@ REFUSED: Final = int(zmq.EVENT_CONNECT_RETRIED)
 """ZeroMQ will redial: the connection was refused or, if another event came first, lost."""
 
 EAGER_S: Final = 0.15
-"""For this long a new link is redialled quickly (see `Eager`), for nodes that start together."""
+"""For this long `EarlyDials` redials a new link quickly, for nodes that start together."""
 
 _EVENT: Final = struct.Struct("=HI")
 
@@ -85,7 +85,7 @@ class Link:
                 self.socket.setsockopt(option, value)
             self.socket.setsockopt(zmq.IPV6, needs_ipv6(self.at))
             security.prepare_outbound(self.socket, key)
-            self.monitor = watch_over(context, self.socket, events)
+            self.monitor = open_monitor(context, self.socket, events)
             undo.callback(self.monitor.close, linger=0)
             self.socket.connect(self.at)
             undo.pop_all()
@@ -124,7 +124,7 @@ class Link:
         return True
 
 
-def watch_over(
+def open_monitor(
     context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], events: int
 ) -> zmq.Socket[bytes]:
     """Create a monitor for `events` of `socket`. Read it with `news`."""

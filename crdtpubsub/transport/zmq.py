@@ -41,7 +41,7 @@ from crdtpubsub.transport.base import (
     Writable,
     is_endpoint,
 )
-from crdtpubsub.transport.early_dials import Eager
+from crdtpubsub.transport.early_dials import EarlyDials
 from crdtpubsub.transport.handshakes import NONSENSE, SILENT, Retries, why_outbound
 from crdtpubsub.transport.inbound import Inbound
 from crdtpubsub.transport.ipc import PathLock, check_path, path_of
@@ -103,7 +103,7 @@ class ZmqTransport:
         check_room_to_start(THREADS_TO_START + (self._security.keys > 0))
         self._links: dict[str, Link] = {}
         self._retries = Retries(self._security.keys)
-        self._eager = Eager()
+        self._eager = EarlyDials()
         self._failed: list[tuple[Link, int, int]] = []  # handshakes, in this poll
         self._pending: list[Happening] = []
         # A new monitor signals only after it was read empty once; the next poll does that.
@@ -119,7 +119,7 @@ class ZmqTransport:
         # Without keys a handler can crash libzmq: see `transport/security.py`.
         self._zap = ZapHandler(self._context, self._security) if self._security.keys else None
         self._inbound = Inbound(self._context, self._security, self._selector, self.stats)
-        self._door = Acceptor(
+        self._acceptor = Acceptor(
             self._context,
             self._inbound.socket,
             self._selector,
@@ -164,14 +164,14 @@ class ZmqTransport:
         assert isinstance(actual, bytes)
         # A name like localhost needs a dual socket, and that shows IPv4 as [::ffff:127.0.0.1].
         bound = re.sub(r"\[::ffff:([0-9.]+)\]", r"\1", actual.rstrip(b"\0").decode())
-        self._door.bound(bound)
+        self._acceptor.bound(bound)
         return bound
 
     def restore(self, endpoint: str) -> bool:
         """See `Transport`."""
         self._check_usable()
         index = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
-        if index is None or self._door.paused or self.stats["paths_restored"] >= RESTORES_MAX:
+        if index is None or self._acceptor.paused or self.stats["paths_restored"] >= RESTORES_MAX:
             return False
         lock = self._locks[index].restore(lambda: self._inbound.socket.bind(endpoint))
         if lock is None:
@@ -345,7 +345,7 @@ class ZmqTransport:
             if self._links.get(link.endpoint) is link and link.dialled:
                 self._on_monitor(link, out)
         now = monotonic()
-        self._door.look(now)
+        self._acceptor.look(now)
         if self._checks or self._retries or self._eager:
             timeout_s = self._retries.timeout_s(self._checks.timeout_s(timeout_s), now)
             timeout_s = self._eager.timeout_s(timeout_s, now)
@@ -368,11 +368,11 @@ class ZmqTransport:
     def _wait(self, timeout_s: float | None, now: float) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a ready descriptor or the timeout, polling the acceptor meanwhile."""
         until_s = inf if timeout_s is None else now + timeout_s
-        while (look_at := self._door.look_at) < until_s:
+        while (look_at := self._acceptor.look_at) < until_s:
             if ready := self._sleep.until(max(0.0, look_at - now)):
                 return ready
             now = monotonic()
-            self._door.look(now)
+            self._acceptor.look(now)
         return self._sleep.until(None if until_s == inf else max(0.0, until_s - now))
 
     def _retry(self, out: list[Happening]) -> None:
@@ -482,7 +482,7 @@ class ZmqTransport:
         for link in self._links.values():
             self._hang_up(link, linger_ms=round(linger_s * 1000))
         self._links.clear()
-        self._door.close()
+        self._acceptor.close()
         self._inbound.close()
         self._context.term()  # ends the ZAP handler, and waits for lingering sockets
         if self._zap is not None:

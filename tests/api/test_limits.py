@@ -220,7 +220,7 @@ async def strangers_refused(here: Node, there: Node) -> str:
 
 
 async def transport_connections_shut(here: Node, there: Node) -> str:
-    transport_of(here)._door._open_max = 0
+    transport_of(here)._acceptor._open_max = 0
     host, port = here.endpoint.removeprefix("tcp://").split(":")
     with socket.create_connection((host, int(port)), timeout=WAIT_S) as stranger:
         assert await asyncio.to_thread(_ended, stranger)

@@ -188,7 +188,7 @@ def test_transport_without_free_files_keeps_its_links(
             assert b.try_send(there, b"still linked")
             until_happened(a, FrameIn(b"still linked"))
             assert not a.restore(there)
-        while a._door.paused:
+        while a._acceptor.paused:
             a.poll(1.0)
         until_happened(late, Connected(there))
     finally:
@@ -233,7 +233,7 @@ def test_surplus_connection_to_an_ipc_endpoint_is_closed(name: str, tmp_path: Pa
     transport = ZmqTransport()
     try:
         transport.bind(f"ipc://{name}")
-        transport._door._open_max = 0
+        transport._acceptor._open_max = 0
         with socket.socket(socket.AF_UNIX) as stranger:
             stranger.connect(name.replace("@", "\0"))
             ends = time.monotonic() + 10.0

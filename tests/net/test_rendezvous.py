@@ -281,7 +281,7 @@ def test_forked_child_does_not_keep_the_lock_of_its_parent() -> None:
         os._exit(0)
     try:
         assert os.read(reader, 1) == b"!"
-        lock.let_go()  # as the kernel does for a killed process
+        lock.close()  # as the kernel does for a killed process
         assert local.others() == ()
         assert list(local._directory.iterdir()) == []
     finally:

@@ -7,7 +7,7 @@ from typing import Final
 import zmq
 
 from crdtpubsub.transport import handshakes
-from crdtpubsub.transport.early_dials import LATE_S, WAIT_S, Eager
+from crdtpubsub.transport.early_dials import LATE_S, WAIT_S, EarlyDials
 from crdtpubsub.transport.handshakes import SILENT, Retries, why_outbound
 from crdtpubsub.transport.link import EAGER_S, Link
 
@@ -96,7 +96,7 @@ class Dialled(Link):
 
 
 def test_refused_connection_is_retried_quickly_for_a_while() -> None:
-    eager, link = Eager(), Dialled()
+    eager, link = EarlyDials(), Dialled()
     now_s = 0.0
     eager.refused(link, now_s)
     while (wait_s := eager.timeout_s(None, now_s)) is not None:
@@ -113,7 +113,7 @@ def test_refused_connection_is_retried_quickly_for_a_while() -> None:
 
 def test_no_quick_retry_when_connected_refused_or_late() -> None:
     for spoil in ("connected", "eager_until_s", "late"):
-        eager, link = Eager(), Dialled()
+        eager, link = EarlyDials(), Dialled()
         eager.refused(link, 0.0)
         if spoil == "connected":
             link.connected = True

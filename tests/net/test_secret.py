@@ -25,7 +25,7 @@ from crdtpubsub.transport import (
     ZmqTransport,
 )
 from crdtpubsub.transport.handshakes import RETRY_MAX_S
-from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, news, watch_over
+from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, news, open_monitor
 from crdtpubsub.transport.security import ZapRequest
 from tests.net.test_transport import ANY, STRANGE, WAIT_S, port_of, pump, quiet, until
 
@@ -356,7 +356,7 @@ def stranger() -> Iterator[Callable[[str, Callable[[zmq.Socket[bytes]], None]], 
         dealer.linger = 0
         prepare(dealer)
         over = int(zmq.EVENT_DISCONNECTED) | HANDSHAKE_SUCCEEDED
-        monitor = watch_over(context, dealer, over)
+        monitor = open_monitor(context, dealer, over)
         open_sockets.append(monitor)
         dealer.connect(endpoint)
         dealer.send(b"I am one of you", zmq.NOBLOCK)

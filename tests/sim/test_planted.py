@@ -393,6 +393,6 @@ def test_a_planted_bug_is_noticed_by_a_story(
 ) -> None:
     story()
     plant(monkeypatch)
-    monkeypatch.setattr(Checks, "_rows_said", lambda *_: None)  # the worlds' way to notice it
+    monkeypatch.setattr(Checks, "_check_digest_order", lambda *_: None)  # would fail first
     with pytest.raises(AssertionError, match=complaint):
         story()

@@ -264,7 +264,7 @@ class Cluster:
     # ---------------------------------------------------------------- peers
 
     def learn_indirectly(
-        self, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
+        self, info: NodeInfo | None, node: NodeId, reported_by: NodeId, now: float
     ) -> None:
         """Take note of a node that a peer named. It becomes an unverified peer at most."""
         if node in self.left or node == self.me.node:
@@ -272,25 +272,25 @@ class Cluster:
         peer = self.peers.get(node)
         if peer is not None:
             # Ignore second-hand node info: a forged incarnation could be too high to refute.
-            if peer.state is PeerState.DOWN and now - peer.last_helped.get(said_by, -1e9) > 1.0:
-                peer.last_helped[said_by] = now
-                self.candidates[node] = Candidate(node, peer.info, said_by, now)
+            if peer.state is PeerState.DOWN and now - peer.last_helped.get(reported_by, -1e9) > 1.0:
+                peer.last_helped[reported_by] = now
+                self.candidates[node] = Candidate(node, peer.info, reported_by, now)
             return
         if (known := self.candidates.get(node)) is not None:
             known.info = known.info or info
             return
-        if self._heard_enough(said_by):
-            self.limit("candidates_refused", whom=said_by)
+        if self._candidates_full(reported_by):
+            self.limit("candidates_refused", whom=reported_by)
             return
         if info is not None and not self.may_dial(info.endpoint):
             info = None
         # Dial first. If the dial stays unanswered, ask the reporting peer to probe.
         delay_s = self.config.hello_interval_s if info is not None else 0.0
-        self.candidates[node] = Candidate(node, info, said_by, now + delay_s)
+        self.candidates[node] = Candidate(node, info, reported_by, now + delay_s)
         if info is not None:
             self.connect(info.endpoint)
 
-    def _heard_enough(self, said_by: NodeId) -> bool:
+    def _candidates_full(self, reported_by: NodeId) -> bool:
         """Return whether the candidate table is full, or this peer has filled half of it.
 
         The share per peer keeps a lying peer from crowding out the others.
@@ -298,7 +298,7 @@ class Cluster:
         most, heard = self.config.candidates_max, len(self.candidates)
         if heard >= most or 2 * heard < most:
             return heard >= most
-        return 2 * sum(c.said_by == said_by for c in self.candidates.values()) >= most
+        return 2 * sum(c.reported_by == reported_by for c in self.candidates.values()) >= most
 
     def verified(self, info: NodeInfo, now: float, *, relayed_by: NodeId | None = None) -> None:
         """Handle proof that a node is alive: admit the node, or mark it alive again."""
@@ -328,9 +328,9 @@ class Cluster:
         if not peer.up and self.may_dial(peer.endpoint):
             self.connect(peer.endpoint)  # a peer that was down for long has no link
         if relayed_by is None:
-            peer.brought, peer.answered_at = 0, now
+            peer.indirect_acks, peer.answered_at = 0, now
         else:
-            peer.brought += 1
+            peer.indirect_acks += 1
             peer.relayed_by = relayed_by
             peer.refusal_exempt = peer.refusal_exempt or not peer.linked
         if candidate is not None and candidate.info is not None:

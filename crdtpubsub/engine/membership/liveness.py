@@ -138,7 +138,7 @@ class Liveness:
         peer = cluster.peers.get(request.target)
         candidate = cluster.candidates.get(request.target)
         known = peer is not None or (candidate is not None and candidate.info is not None)
-        refused = self._refuses_me(request.target)
+        refused = self._has_refused(request.target)
         allowance = cluster.peers[sender].allowance
         busy = len(self._relays) >= RELAYING_MAX or not allowance.allows(now)
         allowance.spend(PROBE_FOR_COST)
@@ -148,7 +148,7 @@ class Liveness:
             if request.target in cluster.departed:
                 cluster.send([sender], Departed((request.target,)))
             return
-        helper = None if peer is None else self._next_on_the_way(peer, request, sender)
+        helper = None if peer is None else self._next_hop(peer, request, sender)
         nonce = cluster.rng.getrandbits(63) | 1
         wait_s = cluster.config.probe_timeout_max_s * (1 if helper is None else 2)
         self._relays[nonce] = _Relay(sender, request.nonce, request.target, helper, now + wait_s)
@@ -159,7 +159,7 @@ class Liveness:
             through = (*request.through, sender)
             cluster.send([helper], ProbeFor(nonce, request.target, through))
 
-    def _refuses_me(self, node_id: NodeId) -> bool:
+    def _has_refused(self, node_id: NodeId) -> bool:
         """Return whether a peer or an unverified peer refused this node's connection."""
         cluster = self._cluster
         peer, candidate = cluster.peers.get(node_id), cluster.candidates.get(node_id)
@@ -167,7 +167,7 @@ class Liveness:
             return candidate is not None and candidate.refused
         return cluster.me.node in peer.refused_by
 
-    def _next_on_the_way(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
+    def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
         """Return the next hop for a probe request: the helper that relayed the last ack.
 
         Return None if the peer is linked and its last ack was direct: that link works or will
@@ -179,7 +179,7 @@ class Liveness:
             helper is None
             or not helper.linked
             or not helper.up
-            or (peer.linked and not peer.brought)
+            or (peer.linked and not peer.indirect_acks)
         ):
             return None
         passed = (sender, self._cluster.me.node, *request.through)
@@ -205,7 +205,9 @@ class Liveness:
             peer = cluster.peers.get(answer.target)
             if answer.refused and peer is not None:
                 self._refused_too(peer, sender, now)
-            elif self._refuses_me(answer.target) and self._detector.ask_again(answer.nonce, sender):
+            elif self._has_refused(answer.target) and self._detector.ask_again(
+                answer.nonce, sender
+            ):
                 cluster.send([sender], ProbeFor(answer.nonce, answer.target))
             return
         wanted = self._candidate_nonces.pop(answer.nonce, None)
@@ -283,7 +285,7 @@ class Liveness:
             if len(peer.refused_by) > 1:
                 cluster.move(peer, Sign.REFUSED_TWICE, now)
         for nonce, relay in list(self._relays.items()):
-            if self._refuses_me(relay.target):
+            if self._has_refused(relay.target):
                 del self._relays[nonce]
                 cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, None, True))
         self._give_up_refused(now)
@@ -414,9 +416,9 @@ class Liveness:
             return
         candidate.silences += 1
         candidate.probe_at = now + cluster.config.hello_interval_s
-        if candidate.said_by is not None:
+        if candidate.reported_by is not None:
             nonce = cluster.rng.getrandbits(63) | 1
             self._candidate_nonces[nonce] = node_id
             if len(self._candidate_nonces) > CANDIDATE_NONCES_MAX:  # abandon the oldest probe
                 del self._candidate_nonces[next(iter(self._candidate_nonces))]
-            cluster.send([candidate.said_by], ProbeFor(nonce, node_id))
+            cluster.send([candidate.reported_by], ProbeFor(nonce, node_id))

@@ -90,7 +90,7 @@ class Peer:
     greeted_at: float = -1e9
     gap_rows_at: float = -1e9  # when lost frames last made this node send its digest
     relayed_by: NodeId | None = None  # the helper that relayed the latest indirect ack
-    brought: int = 0  # indirect acks since the last direct one
+    indirect_acks: int = 0  # indirect acks since the last direct one
     answered_at: float = 0.0  # time of the last direct ack
     refused_by: set[NodeId] = field(default_factory=set)  # nodes refused since the last ack
     refusal_exempt: bool = False  # acked indirectly while unlinked: a firewall, not a crash
@@ -167,7 +167,7 @@ class Candidate:
 
     node: NodeId
     info: NodeInfo | None
-    said_by: NodeId | None
+    reported_by: NodeId | None
     probe_at: float
     silences: int = 0
     refused: bool = False  # the advertised endpoint refused the connection
@@ -197,13 +197,13 @@ class Directory:
 
     def drop(self, info: NodeInfo) -> None:
         """Remove a peer from the index."""
-        for node_ids, said in ((self._at, info.endpoint), (self._named, info.name)):
+        for node_ids, key in ((self._at, info.endpoint), (self._named, info.name)):
             if left := tuple(
-                [node_id for node_id in node_ids.get(said, ()) if node_id != info.node]
+                [node_id for node_id in node_ids.get(key, ()) if node_id != info.node]
             ):
-                node_ids[said] = left
+                node_ids[key] = left
             else:
-                node_ids.pop(said, None)  # may be missing after an interrupt
+                node_ids.pop(key, None)  # may be missing after an interrupt
 
 
 class AddressBook:

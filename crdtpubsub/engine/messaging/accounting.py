@@ -42,7 +42,7 @@ class Inbound:
         "_last",
         "_overruled",
         "_owed",
-        "_untold",
+        "_unacked",
         "ages",
     )
 
@@ -51,14 +51,14 @@ class Inbound:
         self._accounted: dict[NodeId, int] = {}  # publications taken, or known to be lost
         self._owed: dict[NodeId, float] = {}  # sender -> acknowledgement deadline
         self._due: deque[tuple[float, NodeId]] = deque()  # by deadline; some are stale
-        self._untold: dict[NodeId, int] = {}  # bytes since the last Taken
+        self._unacked: dict[NodeId, int] = {}  # bytes since the last Taken
         self._last: dict[NodeId, tuple[int, int, bool]] = {}
         self._greeted: dict[NodeId, tuple[int, int]] = {}  # a link not yet in use: link, next seq
         # late link with valid acks, and since when
         self._overruled: dict[NodeId, tuple[int, float]] = {}
 
     def __len__(self) -> int:
-        known = self._last.keys() | self._greeted.keys() | self._untold.keys()
+        known = self._last.keys() | self._greeted.keys() | self._unacked.keys()
         return len(known | self._accounted.keys())
 
     def taken(self, sender: NodeId) -> tuple[int, int] | None:
@@ -68,7 +68,7 @@ class Inbound:
 
     def forget_strangers(self, held: Container[NodeId]) -> None:
         """Evict the oldest senders not in `held`, beyond `STRANGERS_MAX`."""
-        for table in (self._last, self._greeted, self._untold, self._accounted, self._owed):
+        for table in (self._last, self._greeted, self._unacked, self._accounted, self._owed):
             strangers = [node_id for node_id in table if node_id not in held]
             for node_id in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
                 del table[node_id]
@@ -91,7 +91,7 @@ class Inbound:
         self.ages.pop(sender, None)
         self._owed.pop(sender, None)
         self._last.pop(sender, None)
-        self._untold.pop(sender, None)
+        self._unacked.pop(sender, None)
         self._greeted.pop(sender, None)
         self._overruled.pop(sender, None)
 
@@ -121,12 +121,12 @@ class Inbound:
 
         `at_once` forces that, for example after a gap: lost frames hold credit until acknowledged.
         """
-        untold = self._untold.get(sender, 0) + size_bytes
-        told = at_once or untold >= TELL_BYTES
-        self._untold[sender] = 0 if told else untold
-        if told:
+        unacked = self._unacked.get(sender, 0) + size_bytes
+        ack = at_once or unacked >= TELL_BYTES
+        self._unacked[sender] = 0 if ack else unacked
+        if ack:
             self._owed.pop(sender, None)
-        return told
+        return ack
 
     def account(self, sender: NodeId, published: int, here: int, part: int) -> int:
         """Return how many publications were lost before a frame that is not late.
@@ -160,14 +160,14 @@ class Inbound:
         Return False, changing nothing, if the frame is out of order or must be acknowledged now.
         """
         sender, link, seq = header.sender, header.link, header.seq
-        untold = self._untold.get(sender, 0) + size_bytes
-        if self._last.get(sender) != (link, seq, False) or untold >= TELL_BYTES:
+        unacked = self._unacked.get(sender, 0) + size_bytes
+        if self._last.get(sender) != (link, seq, False) or unacked >= TELL_BYTES:
             return False
         if self._accounted.get(sender, 0) != header.published:
             return False
         self._last[sender] = (link, seq + 1, False)
         self._accounted[sender] = header.published + publications
-        self._untold[sender] = untold
+        self._unacked[sender] = unacked
         if sender not in self._owed:
             self.owe(sender, now)
         return True
@@ -178,7 +178,7 @@ class Inbound:
             at, sender = self._due.popleft()
             if self._owed.get(sender) == at:
                 del self._owed[sender]
-                self._untold[sender] = 0
+                self._unacked[sender] = 0
                 yield sender
 
     def next_due(self) -> float:

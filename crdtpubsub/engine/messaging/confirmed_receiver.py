@@ -123,9 +123,9 @@ class ConfirmedReceiver:
         due, self._due = self._due, {}
         for asker in due:
             if (table := self._tables.get(asker)) is not None:
-                self._tell(asker, table)
+                self._send_answers(asker, table)
 
-    def _tell(self, asker: NodeId, table: _Table) -> None:
+    def _send_answers(self, asker: NodeId, table: _Table) -> None:
         counters = sorted(table.answers if table.reply else set(table.fresh))
         stamp = table.stamp if table.reply else 0
         table.fresh, table.reply = [], False
@@ -139,7 +139,7 @@ class ConfirmedReceiver:
         if peer.linked:
             table = self._table(peer.node)
             table.fresh = list(table.answers)
-            self._tell(peer.node, table)
+            self._send_answers(peer.node, table)
 
     def replaced(self, node_id: NodeId) -> None:
         """Keep the table, because the replaced node may return."""
@@ -153,9 +153,9 @@ class ConfirmedReceiver:
 
 def _ranges(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:
     """Encode the decided answers as `(first counter, count, answer)` ranges."""
-    told = [(c, answers[c]) for c in counters if answers.get(c, UNDECIDED) != UNDECIDED]
+    decided = [(c, answers[c]) for c in counters if answers.get(c, UNDECIDED) != UNDECIDED]
     ranges: list[tuple[int, int, int]] = []
-    for (_, answer), group in groupby(enumerate(told), lambda x: (x[1][0] - x[0], x[1][1])):
+    for (_, answer), group in groupby(enumerate(decided), lambda x: (x[1][0] - x[0], x[1][1])):
         first, *rest = [counter for _, (counter, _) in group]
         ranges.append((first, 1 + len(rest), answer))
     return tuple(ranges)

@@ -35,7 +35,7 @@ POLL_MAX_S: Final = 8.0
 REASONS: Final = {0: Outcome.REFUSED_NOBODY, 1: Outcome.REFUSED_FULL}
 _COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
 NEVER: Final = float("inf")
-UNSAID: Final = -1
+UNSENT: Final = -1
 
 
 @dataclass(slots=True)
@@ -44,8 +44,8 @@ class _Open:
 
     message: Counted
     deadline: float
-    said_at: float = NEVER
-    stamp: int = UNSAID  # of the last poll before the message was sent
+    sent_at: float = NEVER
+    stamp: int = UNSENT  # of the last poll before the message was sent
 
 
 @dataclass(slots=True)
@@ -85,7 +85,7 @@ class ConfirmedSender:
         self._next += 1
         return self._next - 1
 
-    def _room(self, owners: tuple[NodeId, ...], size_bytes: int) -> None:
+    def _check_limits(self, owners: tuple[NodeId, ...], size_bytes: int) -> None:
         if self._bytes and self._bytes + size_bytes > self._all_bytes_max:
             raise QueueFullError(
                 f"{len(self._asked)} confirmed messages of {self._bytes} bytes are unanswered, the "
@@ -109,7 +109,7 @@ class ConfirmedSender:
             QueueFullError: one of them has too much open; nobody was asked.
         """
         owners = tuple(owners)
-        self._room(owners, len(message.payload))
+        self._check_limits(owners, len(message.payload))
         counter = self.mint()
         message = replace(message, counter=counter)
         if owners:
@@ -127,7 +127,7 @@ class ConfirmedSender:
                 continue
             self._poll_in(owner, now)
             if owner.table:
-                question.said_at, question.stamp = now, owner.stamp
+                question.sent_at, question.stamp = now, owner.stamp
                 endpoints.append(endpoint)
             elif len(owner.open) == 1:
                 self._poll(node_id, owner)
@@ -146,12 +146,12 @@ class ConfirmedSender:
     def _lowest(self, owner: _Owner) -> int:
         return owner.asked[0] if owner.asked else self._next
 
-    def _say(self, node_id: NodeId, owner: _Owner, questions: Iterable[_Open], now: float) -> None:
+    def _send(self, node_id: NodeId, owner: _Owner, questions: Iterable[_Open], now: float) -> None:
         endpoint = self._cluster.link_of(node_id)
         if endpoint is None or not owner.table:
             return
         for question in questions:
-            question.said_at, question.stamp = now, owner.stamp
+            question.sent_at, question.stamp = now, owner.stamp
             self._cluster.out.append(Send((endpoint,), question.message))
         self._poll_in(owner, now)
 
@@ -177,7 +177,7 @@ class ConfirmedSender:
                 return  # stale; the owner sends its current table unprompted
             if owner.table:
                 self._cluster.count("answers_forgotten")
-            for counter in [c for c, question in owner.open.items() if question.stamp != UNSAID]:
+            for counter in [c for c, question in owner.open.items() if question.stamp != UNSENT]:
                 self._settle(sender, owner, counter, Outcome.UNKNOWN)
             owner.table = answers.table
         for first, count, answer in answers.ranges:
@@ -191,9 +191,9 @@ class ConfirmedSender:
                         self._settle(sender, owner, counter, why)
         if owner.open and (changed or answers.stamp):  # else each new link would have to be polled
             again = [q for q in owner.open.values() if q.stamp < answers.stamp]  # unsent ones too
-            lost = sum(question.stamp != UNSAID for question in again)
+            lost = sum(question.stamp != UNSENT for question in again)
             self._cluster.counters["confirmed_said_again"] += lost
-            self._say(sender, owner, again, now)
+            self._send(sender, owner, again, now)
 
     def _settle(
         self, node_id: NodeId, owner: _Owner, counter: int, outcome: Outcome, clients: int = 0
@@ -212,10 +212,10 @@ class ConfirmedSender:
         if not self.on_settled(settled):
             self._cluster.out.append(settled)
 
-    def _settle_all(self, node_id: NodeId, said: Outcome, unsaid: Outcome) -> None:
+    def _settle_all(self, node_id: NodeId, sent: Outcome, unsent: Outcome) -> None:
         owner = self._owners[node_id]
         for counter, question in list(owner.open.items()):
-            self._settle(node_id, owner, counter, unsaid if question.stamp == UNSAID else said)
+            self._settle(node_id, owner, counter, unsent if question.stamp == UNSENT else sent)
 
     # ---------------------------------------------------------------- time
 
@@ -237,10 +237,10 @@ class ConfirmedSender:
     def _expire(self, node_id: NodeId, owner: _Owner, now: float) -> None:
         # A linked owner may be paused, and nothing is sent until its answer table is known.
         linked = self._cluster.link_of(node_id) is not None
-        unsaid = Outcome.REFUSED_SILENT if linked else Outcome.REFUSED_NO_LINK
+        unsent = Outcome.REFUSED_SILENT if linked else Outcome.REFUSED_NO_LINK
         for counter, question in list(owner.open.items()):
             if question.deadline <= now:
-                outcome = unsaid if question.stamp == UNSAID else Outcome.UNKNOWN
+                outcome = unsent if question.stamp == UNSENT else Outcome.UNKNOWN
                 self._settle(node_id, owner, counter, outcome)
             else:
                 self._deadline = min(self._deadline, question.deadline)
@@ -251,8 +251,8 @@ class ConfirmedSender:
             oldest = owner.open[owner.asked[0]] if owner.asked else None
             if oldest is None or self._cluster.link_of(node_id) is None:
                 return
-            if oldest.said_at + owner.poll_s > now and oldest.said_at != NEVER:
-                owner.poll_at = oldest.said_at + owner.poll_s
+            if oldest.sent_at + owner.poll_s > now and oldest.sent_at != NEVER:
+                owner.poll_at = oldest.sent_at + owner.poll_s
             else:
                 self._poll(node_id, owner)
                 owner.poll_s = min(2 * owner.poll_s, POLL_MAX_S)
@@ -268,11 +268,11 @@ class ConfirmedSender:
     def unanswered(self) -> dict[NodeId, int]:
         """Count unanswered messages by owner, except requests and invites, which promise
         nothing."""
-        said = {
+        sent = {
             node_id: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
             for node_id, owner in self._owners.items()
         }
-        return {node_id: count for node_id, count in said.items() if count}
+        return {node_id: count for node_id, count in sent.items() if count}
 
     def recover(self, now: float) -> None:
         """Rebuild derived state from the open messages after an interrupt, and poll the owners."""
@@ -302,9 +302,9 @@ class ConfirmedSender:
         if owner is None or not owner.open or not peer.linked:
             return
         owner.poll_s = POLL_S
-        if not owner.table or any(q.stamp != UNSAID for q in owner.open.values()):
+        if not owner.table or any(q.stamp != UNSENT for q in owner.open.values()):
             self._poll(peer.node, owner)
-        self._say(peer.node, owner, [q for q in owner.open.values() if q.stamp == UNSAID], now)
+        self._send(peer.node, owner, [q for q in owner.open.values() if q.stamp == UNSENT], now)
         self._poll_in(owner, now)
 
     def replaced(self, node_id: NodeId) -> None:

@@ -43,18 +43,18 @@ class ConfirmedGroups:
     def __init__(
         self,
         cluster: Cluster,
-        asking: ConfirmedSender,
+        sender: ConfirmedSender,
         scopes: Mapping[str, ScopeState],
         clock: Callable[[], float],
     ) -> None:
         """`clock` tells the time of what happens now."""
         self._cluster = cluster
-        self._asking = asking
+        self._sender = sender
         self._scopes = scopes
         self._clock = clock
         self._asked: dict[int, _Pick] = {}  # by the counter under which an owner was asked
         self._mine: dict[int, _Pick] = {}  # by number: handed to a local client
-        asking.on_settled = self._settled
+        sender.on_settled = self._settled
 
     def turns(self, scope: str) -> Turns:
         """Return the round-robin positions of `scope`."""
@@ -70,7 +70,7 @@ class ConfirmedGroups:
         Raises:
             QueueFullError: all that can be asked have too much open; nobody was asked.
         """
-        pick = _Pick(self._asking.mint(), message, deadline)
+        pick = _Pick(self._sender.mint(), message, deadline)
         full = self._try(pick, now)
         if full is not None:
             raise full
@@ -91,14 +91,14 @@ class ConfirmedGroups:
             if owner in pick.tried or (owner, client) == message.exclude:
                 continue
             pick.tried.add(owner)
-            said = replace(message, client=client)
+            addressed = replace(message, client=client)
             if owner == me:
-                said = replace(said, counter=pick.number)
+                addressed = replace(addressed, counter=pick.number)
                 self._mine[pick.number] = pick
-                self._cluster.out.append(Deliver(me, said, state.clients_for(said)))
+                self._cluster.out.append(Deliver(me, addressed, state.clients_for(addressed)))
             else:
                 try:
-                    counter = self._asking.ask(said, (owner,), pick.deadline, now)
+                    counter = self._sender.ask(addressed, (owner,), pick.deadline, now)
                 except QueueFullError as error:
                     full = error
                     continue
@@ -106,10 +106,10 @@ class ConfirmedGroups:
             turns.took(channel, group, member)
             return None
         if full is None:
-            self._say(pick, me, Outcome.REFUSED_NOBODY)
+            self._report(pick, me, Outcome.REFUSED_NOBODY)
         return full
 
-    def _say(self, pick: _Pick, owner: NodeId, outcome: Outcome, clients: int = 0) -> None:
+    def _report(self, pick: _Pick, owner: NodeId, outcome: Outcome, clients: int = 0) -> None:
         self._cluster.out.append(Settled(pick.number, owner, outcome, clients))
 
     def _settled(self, settled: Settled) -> bool:
@@ -133,7 +133,7 @@ class ConfirmedGroups:
             self._cluster.count("picked_again")
             if self._try(pick, now) is None:
                 return
-        self._say(pick, owner, outcome, clients)
+        self._report(pick, owner, outcome, clients)
 
     def _others(self, pick: _Pick) -> bool:
         state = self._scopes.get(pick.message.scope)
@@ -156,18 +156,18 @@ class ConfirmedGroups:
         for number, pick in list(self._mine.items()):
             if pick.deadline <= now:
                 del self._mine[number]
-                self._say(pick, self._cluster.me.node, Outcome.UNKNOWN)
+                self._report(pick, self._cluster.me.node, Outcome.UNKNOWN)
 
     # ---------------------------------------------------------------- interrupt recovery
 
     def is_open(self, number: int) -> bool:
         """Return whether a confirmed message, to a group or not, is still unsettled."""
-        if number in self._mine or self._asking.is_open(number):
+        if number in self._mine or self._sender.is_open(number):
             return True
         return any(pick.number == number for pick in self._asked.values())
 
     def recover(self, now: float) -> None:
         """Settle interrupted local deliveries as unknown, then recover the `ConfirmedSender`."""
         for number in list(self._mine):
-            self._say(self._mine.pop(number), self._cluster.me.node, Outcome.UNKNOWN)
-        self._asking.recover(now)
+            self._report(self._mine.pop(number), self._cluster.me.node, Outcome.UNKNOWN)
+        self._sender.recover(now)
