@@ -1,4 +1,4 @@
-"""Whom a message is for, and what travels with it, as callers say it."""
+"""Conversion of the `to`, `exclude`, `max_age_s` and `headers` arguments of a message."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ __all__ = ["checked", "excluded", "in_ms", "target_of"]
 
 
 def target_of(scope: str, who: Member | Address) -> To:
-    """Return where that client of `scope` is."""
+    """Return the destination of a member of `scope`, or of an address."""
     if isinstance(who, Member):
         check_who(who)
         return To(scope, who.channel, who.node, who.id)
     if isinstance(who, Address):
         check_who(who)
-        return To(DEFAULT_SCOPE, "", who.node, who.client)  # whatever scopes its node has
+        return To(DEFAULT_SCOPE, "", who.node, who.client)  # every node has the default scope
     raise ConfigError(
         f"to must be a Member or an Address (from Address.parse(text)), got {shown(who)}"
     )
 
 
 def excluded(who: Client | Member | None) -> tuple[NodeId, str] | None:
-    """Who shall not get it: owner and client id."""
+    """Return the owner and the id of the excluded client, or None."""
     if who is None:
         return None
     if isinstance(who, Client):
@@ -42,7 +42,7 @@ def excluded(who: Client | Member | None) -> tuple[NodeId, str] | None:
 
 
 def in_ms(max_age_s: float | None) -> int:
-    """An age limit as it travels; 0 if there is none."""
+    """Return the age limit in milliseconds for the wire, where 0 means no limit."""
     if max_age_s is None:
         return 0
     check_seconds("max_age_s", max_age_s)
@@ -50,5 +50,5 @@ def in_ms(max_age_s: float | None) -> int:
 
 
 def checked(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the headers, none if there are none."""
+    """Validate and return the headers; None gives an empty dict."""
     return {} if headers is None else check_headers(headers)

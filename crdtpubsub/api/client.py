@@ -47,7 +47,7 @@ class Client:
     """
 
     _subscribed = False
-    """Whether it ends with its `Subscription`, and is not kept to be a member only."""
+    """Whether a `Subscription` owns this client, so that garbage collection closes it."""
 
     def __init__(self, home: Overlay, client_id: str, mailbox: Inbox) -> None:
         """Use `Node.client` instead."""
@@ -74,7 +74,7 @@ class Client:
     @property
     def channels(self) -> tuple[str, ...]:
         """The channels of which the client is a member, and its pattern, sorted."""
-        return self._home._views.channels_of(self.id)  # noqa: SLF001  (a door and its own handle)
+        return self._home._views.channels_of(self.id)  # noqa: SLF001
 
     @property
     def pending(self) -> int:
@@ -187,7 +187,7 @@ class Client:
         check_timeout(timeout)
         self._check_process()
         item = self._mailbox.take()
-        return await self._first(self._mailbox.take, timeout) if item is None else item
+        return await self._wait_and_take(self._mailbox.take, timeout) if item is None else item
 
     async def get_many(
         self, at_most: int = 1024, *, timeout: float | None = None
@@ -209,14 +209,14 @@ class Client:
         self._check_process()
         mailbox = self._mailbox
         while True:
-            closed = mailbox.closed  # looked at first: what came before it was closed is read
+            closed = mailbox.closed  # read first, so that no item queued before the close is lost
             if items := mailbox.take_many(at_most):
                 return items
             if closed or timeout is not None or blocking.here():
-                return await self._first(lambda: mailbox.take_many(at_most), timeout)
+                return await self._wait_and_take(lambda: mailbox.take_many(at_most), timeout)
             await ring(mailbox.bell, mailbox.ready)
 
-    async def _first(self, take: Callable[[], T | None], timeout: float | None) -> T:
+    async def _wait_and_take(self, take: Callable[[], T | None], timeout: float | None) -> T:
         mailbox, runtime = self._mailbox, self._runtime
         until = None if timeout is None else monotonic() + timeout
         while True:
@@ -232,7 +232,7 @@ class Client:
             ):
                 if taken := take():
                     return taken
-                within_s = round(timeout or 0, 3)  # of a subscription: what was left
+                within_s = round(timeout or 0, 3)  # a subscription passes its remaining time
                 raise TimeoutError(f"no message for client {self.id!r} within {within_s:g} s")
 
     async def handle(self, handler: Callable[[list[Message | Exit]], object]) -> None:
@@ -256,15 +256,15 @@ class Client:
         check_handler(handler)
         mailbox = self._mailbox
 
-        def more() -> bool:
-            """Call it with what is there; whether the task is to see to the end."""
+        def dispatch() -> bool:
+            """Pass queued items to the handler; return whether the client is closed."""
             if items := mailbox.take_many(_AT_MOST):
                 handler(items)
             if mailbox.ready() and not mailbox.closed:
-                mailbox.wake()  # for what came meanwhile, once others had their turn
+                mailbox.wake()  # handle the rest after other tasks have run
             return mailbox.closed
 
-        await _handle(self.get_many, handler, mailbox, more)
+        await _handle(self.get_many, handler, mailbox, dispatch)
 
     def __aiter__(self) -> Self:
         """Return this client: an iterator over its messages and exits, until it is closed."""
@@ -324,18 +324,18 @@ async def _handle(
     get_many: Callable[[], Coroutine[Any, Any, list[T]]],
     handler: Callable[[list[T]], object],
     mailbox: Inbox,
-    more: Callable[[], bool],
+    dispatch: Callable[[], bool],
 ) -> None:
-    """Call `handler` until nothing more comes; the event loop calls `more` whenever there is."""
+    """Call `handler` until the client closes; the event loop calls `dispatch` at each wake-up."""
     while True:
         try:
             items = await get_many()
         except ClosedError:
             return
         handler(items)
-        await pause()  # there may always be more
+        await pause()  # a busy queue must not starve other tasks
         if not blocking.here():
-            await ring(mailbox.bell, more, asleep=True)
+            await ring(mailbox.bell, dispatch, asleep=True)
 
 
 class Subscription:
@@ -398,7 +398,7 @@ class Subscription:
                     )
                 if self._pattern is not None:
                     self.client._home._listen(self._pattern, self.client)  # noqa: SLF001
-            except BaseException:  # bad metadata, say: its id is free again, and it is nowhere
+            except BaseException:  # such as invalid metadata: leave all and free the id
                 await self.close()
                 raise
         return self
@@ -441,7 +441,7 @@ class Subscription:
             item = await self.client.get(timeout=left_s)
             if isinstance(item, Message):
                 return item
-            self._exit(item)
+            self._record_exit(item)
 
     async def get_many(self, at_most: int = 1024, *, timeout: float | None = None) -> list[Message]:
         """Return all waiting messages in their order, at least one. Exits are added to `exits`.
@@ -478,12 +478,12 @@ class Subscription:
                 else:
                     await ring(mailbox.bell, mailbox.ready)
                     continue
-            if mailbox.exits_told == self._exits_noted:  # nearly always: none among them
-                return items  # type: ignore[return-value]  # `cast` is a call: one may break in
+            if mailbox.exits_told == self._exits_noted:  # the common case: no new exits
+                return items  # type: ignore[return-value]  # `cast()` could be interrupted
             try:
                 if messages := self._messages(items):
                     return messages
-            except BaseException:  # an interrupt: what was not noted is there to be read
+            except BaseException:  # interrupted: requeue all items except recorded exits
                 mailbox.give_back([i for i in items if not any(i is noted for noted in self.exits)])
                 raise
 
@@ -512,31 +512,31 @@ class Subscription:
         await self._join()
         mailbox = self.client._mailbox  # noqa: SLF001
 
-        def more() -> bool:
-            """Call it with what is there; whether the task is to see to the end."""
+        def dispatch() -> bool:
+            """Pass queued items to the handler; return whether the client is closed."""
             messages: list[Any] = mailbox.take_many(_AT_MOST)
             if mailbox.exits_told != self._exits_noted:  # hardly ever
                 messages = self._messages(messages)
             if messages:
                 handler(messages)
             if mailbox.ready() and not mailbox.closed:
-                mailbox.wake()  # for what came meanwhile, once others had their turn
+                mailbox.wake()  # handle the rest after other tasks have run
             return mailbox.closed
 
-        await _handle(self.get_many, handler, mailbox, more)
+        await _handle(self.get_many, handler, mailbox, dispatch)
 
     def _messages(self, items: list[Message | Exit]) -> list[Message]:
-        """The messages among them; exits are noted."""
+        """Record the exits in `items`, and return the messages."""
         for item in items:
             if isinstance(item, Exit):
-                self._exit(item)
+                self._record_exit(item)
         return [item for item in items if isinstance(item, Message)]
 
-    def _exit(self, item: Exit) -> None:
+    def _record_exit(self, item: Exit) -> None:
         client = self.client
         if not client._home._views.is_member(client.id):  # noqa: SLF001
             client._shut()  # noqa: SLF001
-        self._exits_noted += 1  # last, and both or none: who is interrupted comes here again
+        self._exits_noted += 1  # last, with the append: an interrupted call is repeated
         self.exits.append(item)
 
     def __aiter__(self) -> Self:
@@ -553,13 +553,13 @@ class Subscription:
         if not self._joined:
             await self._join()
         client = self.client
-        if client._runtime._forked:  # noqa: SLF001  (a call for each message would be dear)
+        if client._runtime._forked:  # noqa: SLF001  (a call for each message is too slow)
             client._check_process()  # noqa: SLF001
-        item = client._mailbox.take()  # noqa: SLF001  (what has come needs no coroutine of `get`)
+        item = client._mailbox.take()  # noqa: SLF001  (avoids the coroutine of `get`)
         if isinstance(item, Message):
             return item
         if item is not None:
-            self._exit(item)
+            self._record_exit(item)
         try:
             return await self.get()
         except ClosedError:

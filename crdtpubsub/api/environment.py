@@ -30,15 +30,15 @@ _OTHER_NAMES: Final = {
     "ADDRESS": "ADVERTISE", "HOST": "BIND", "KEY": "SECRET", "LISTEN": "BIND", "NODES": "SEEDS",
     "PASSWORD": "SECRET", "PEERS": "SEEDS", "PORT": "BIND", "TOKEN": "SECRET",
 }  # fmt: skip
-"""What people call them, where the spelling does not tell which one is meant."""
+"""Common wrong names that fuzzy matching cannot map to the right setting."""
 
 _NOT_SETTINGS: Final = re.compile(r"DEMO_.*|TEST_.*|CHROMIUM|PICTURES|RUNTIME_DIR|WORLDS")
-"""Read elsewhere: where nodes of one host meet, by the demo, by the tests of this project."""
+"""Variables that local discovery, the demo and this project's tests read."""
 
 _SERVICE_LINK: Final = re.compile(
     r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)=.*|PORT_[0-9]+_(TCP|UDP|SCTP)(_.+)?=.*|PORT=[a-z]+://.*)"
 )
-"""What Kubernetes puts into each container for a service whose name begins with `crdtpubsub`."""
+"""Variables that Kubernetes injects for a service whose name begins with `crdtpubsub`."""
 
 
 def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
@@ -46,7 +46,7 @@ def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
 
     Args:
         environ: the variables.
-        warn: is told what should be mended.
+        warn: receives each warning.
 
     Raises:
         ConfigError: a value cannot be used; the message names its variable, and shows no secret.
@@ -88,7 +88,7 @@ def _name(text: str) -> str:
 
 
 def _cluster(text: str) -> str:
-    """Return the name as earlier versions read it, if they could: a running cluster has it."""
+    """Keep a valid name verbatim, quotes included: a running cluster may depend on them."""
     return text if is_name(text) else _name(text)
 
 
@@ -127,27 +127,27 @@ def make_from_environment(
     Args:
         make: `Node`, for instance.
         overrides: its arguments; the variables for them are not read.
-        warn: is told what should be mended. None: it becomes a `UserWarning` where the function
-            that calls this one was called.
+        warn: receives each warning. None: issue a `UserWarning` at the caller's call site.
 
     Raises:
         ConfigError: a value cannot be used; the message names the variable, or the argument.
     """
-    without = {f"{PREFIX}{name.upper()}" for name in overrides}
-    if SECRET in without:
-        without.add(SECRET_FILE)
-    told: list[str] = []
+    overridden = {f"{PREFIX}{name.upper()}" for name in overrides}
+    if SECRET in overridden:
+        overridden.add(SECRET_FILE)
+    problems: list[str] = []
     try:
-        _look_for_unknown(os.environ, told.append)
+        _warn_about_unknown(os.environ, problems.append)
         given = read_environment(
-            {name: text for name, text in os.environ.items() if name not in without}, told.append
+            {name: text for name, text in os.environ.items() if name not in overridden},
+            problems.append,
         )
     finally:
-        for words in told:
+        for problem in problems:
             if warn is None:
-                warnings.warn(words, stacklevel=3)
+                warnings.warn(problem, stacklevel=3)
             else:
-                warn(words)
+                warn(problem)
     _share_ports(given)
     try:
         return make(**{**given, **overrides})
@@ -170,8 +170,8 @@ def _share_ports(given: dict[str, Any]) -> None:
         given["bind"] = f"{bind[:-1]}{seeds[0].rpartition(':')[2]}-65535"
 
 
-def _look_for_unknown(environ: Mapping[str, str], warn: Warn) -> None:
-    """Tell of each `CRDTPUBSUB_*` that is not read, and which one may be meant."""
+def _warn_about_unknown(environ: Mapping[str, str], warn: Warn) -> None:
+    """Warn about each unknown `CRDTPUBSUB_*` variable, and suggest the right name."""
     for variable, value in sorted(environ.items()):
         name = variable.upper().removeprefix(PREFIX)
         if not variable.upper().startswith(PREFIX) or variable.removeprefix(PREFIX) in _KNOWN:

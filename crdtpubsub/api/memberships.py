@@ -1,7 +1,6 @@
-"""Memberships by the thousand: all are read and checked first, and then done, in bites.
+"""Bulk joins and leaves: validate all memberships first, then apply them in batches.
 
-A bite is what fits into one hold of the lock. Between two of them others have their turn: the tasks
-of this event loop, and whoever waits for the lock.
+Each batch takes the lock once. Other tasks and threads run between batches.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ __all__ = ["in_batches", "parts"]
 
 T = TypeVar("T")
 
-_READ_AT_ONCE: Final = 4
-"""To look at a bite takes a quarter of the time that it takes to do it."""
+_BATCHES_PER_YIELD: Final = 4
+"""Batches validated between two yields: validating is four times as fast as applying."""
 
 _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 
@@ -28,18 +27,18 @@ _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
 def parts(
     seqs: Iterable[tuple[NodeId, list[int]]], batch_size: int
 ) -> Iterator[list[tuple[NodeId, Ranges]]]:
-    """All of these births, by owner and rising, at most `batch_size` at a time."""
+    """Yield the sequence numbers as ranges, sorted by owner, at most `batch_size` at a time."""
     part: list[tuple[NodeId, Ranges]] = []
-    room = batch_size
-    for owner, theirs in sorted(seqs):
-        theirs.sort()
-        for at in range(0, len(theirs), batch_size):
-            some = theirs[at : at + batch_size]
-            if len(some) > room:
+    free = batch_size
+    for owner, owner_seqs in sorted(seqs):
+        owner_seqs.sort()
+        for at in range(0, len(owner_seqs), batch_size):
+            batch = owner_seqs[at : at + batch_size]
+            if len(batch) > free:
                 yield part
-                part, room = [], batch_size
-            part.append((owner, from_seqs(some)))
-            room -= len(some)
+                part, free = [], batch_size
+            part.append((owner, from_seqs(batch)))
+            free -= len(batch)
     if part:
         yield part
 
@@ -51,34 +50,34 @@ async def in_batches(
     *,
     batch_size: int,
 ) -> int:
-    """`do` them all, `batch_size` at a time, once `check` has seen them; the sum of its answers.
+    """Run `check` on all clients, then `do` on each batch; return the sum of its results.
 
     Raises:
-        ConfigError: not pairs of a channel and somebody; nothing was done.
-        InvalidNameError: a channel has no name; the same.
+        ConfigError: an item is not a pair of channel and client; nothing was done.
+        InvalidNameError: a channel name is not valid; nothing was done.
     """
-    said: object = memberships
-    if not isinstance(said, Iterable):
-        raise ConfigError(f"{_PAIRS}, got {shown(said)}")
-    rows = iter(memberships)
-    # Two tuples a bite, and not one a membership: the garbage collector goes through them all.
-    bites: list[tuple[tuple[str, ...], tuple[T, ...]]] = []
-    while some := list(islice(rows, batch_size)):
-        if bites and len(bites) % _READ_AT_ONCE == 0:
+    given: object = memberships
+    if not isinstance(given, Iterable):
+        raise ConfigError(f"{_PAIRS}, got {shown(given)}")
+    pairs = iter(memberships)
+    # Two tuples per batch instead of one per membership keep garbage collection cheap.
+    batches: list[tuple[tuple[str, ...], tuple[T, ...]]] = []
+    while batch := list(islice(pairs, batch_size)):
+        if batches and len(batches) % _BATCHES_PER_YIELD == 0:
             await give_way()
         try:
-            channels, whom = zip(*some, strict=True)
+            channels, clients = zip(*batch, strict=True)
         except (TypeError, ValueError):
-            raise ConfigError(f"{_PAIRS}, got {shown(some)}") from None
+            raise ConfigError(f"{_PAIRS}, got {shown(batch)}") from None
         before = None
         for channel in channels:
             if channel != before:
                 before = check_channel(channel)
-        check(whom)
-        bites.append((channels, whom))
+        check(clients)
+        batches.append((channels, clients))
     done = 0
-    for number, (channels, whom) in enumerate(bites):
+    for number, (channels, clients) in enumerate(batches):
         if number:
             await give_way()
-        done += do(zip(channels, whom, strict=True))
+        done += do(zip(channels, clients, strict=True))
     return done

@@ -58,7 +58,7 @@ class Node(Overlay):
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    def __init__(  # noqa: PLR0913  (all that a node can be told)
+    def __init__(  # noqa: PLR0913  (options, each with a default)
         self,
         bind: str | None = None,
         *,
@@ -147,7 +147,7 @@ class Node(Overlay):
 
         def make() -> tuple[Self, Runtime]:
             node = cls.from_env(**options)
-            node._started = node._shared = True  # noqa: SLF001  (its own)
+            node._started = node._shared = True  # noqa: SLF001
             return node, node._runtime  # noqa: SLF001
 
         return cast("Self", await shared_node(make, options))
@@ -181,7 +181,7 @@ class Node(Overlay):
         state = "closed" if self._runtime.closed else "running" if self._started else "not started"
         return f"Node({self.name!r} at {self.endpoint or self._runtime.id[:8]}, {state})"
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     @property
     def id(self) -> NodeId:
@@ -224,7 +224,7 @@ class Node(Overlay):
         try:
             runtime.start()
             await wait_until(runtime.bell, runtime.started)
-        except GeneratorExit:  # dropped: there is no more waiting
+        except GeneratorExit:  # the coroutine was discarded, and cannot await any more
             runtime.stop()
             raise
         except BaseException:  # cancelled, or interrupted
@@ -351,7 +351,7 @@ class Node(Overlay):
         if not self._shared:
             await self.close()
 
-    # ---------------------------------------------------------------- others
+    # ---------------------------------------------------------------- peers and scopes
 
     def peers(self) -> tuple[Peer, ...]:
         """Return all other nodes that this node knows, also those that are down, sorted by id."""

@@ -77,12 +77,12 @@ class Overlay:
     """A set of channels with their members and messages: the base of `Node` and `Scope`."""
 
     def __init__(self, runtime: Runtime, scope: str, views: Views) -> None:
-        """The channels of that scope, which are read through `views`."""
+        """Operate on the channels of `scope`, and read them through `views`."""
         self._runtime = runtime
         self._scope = scope
         self._published = 0
         self._check_process = runtime.check_process  # one object for all clients
-        self._say = runtime.streams.publish
+        self._publish_fast = runtime.streams.publish
         self._payload_max = runtime.config.payload_bytes_max
         self._packers = packers_of(runtime.codec)
         self._views = views
@@ -132,10 +132,10 @@ class Overlay:
             by_owner = runtime.core.engine.set_of(scope).by_owner(channel)
             seqs = [(owner, [*clients.values()]) for owner, clients in by_owner.items()]
         ended = 0
-        for number, some in enumerate(parts(seqs, runtime.config.transfer_births)):
+        for number, batch in enumerate(parts(seqs, runtime.config.transfer_births)):
             if number:
                 await give_way()
-            ended += runtime.write(ev.DeleteChannel(scope, channel, some))
+            ended += runtime.write(ev.DeleteChannel(scope, channel, batch))
         return ended
 
     async def join(
@@ -202,8 +202,8 @@ class Overlay:
                 f"client must be a Client, an item of members() or an Address, got {shown(client)}"
             )
         else:
-            self._own(client)
-        packed = self._shown(meta, visible=visible)
+            self._check_own(client)
+        packed = self._membership_meta(meta, visible=visible)
         if wait is not None and wait != "all" and (wait is True or not is_whole(wait)):
             raise ConfigError(
                 f"wait must be 'all', a positive number of peers or None, got {shown(wait)}"
@@ -267,12 +267,12 @@ class Overlay:
         runtime = self._runtime
         runtime.check()
 
-        def join(some: Iterable[tuple[str, Client]]) -> int:
-            rows = [(channel, client._mailbox) for channel, client in some]  # noqa: SLF001
+        def join(batch: Iterable[tuple[str, Client]]) -> int:
+            rows = [(channel, client._mailbox) for channel, client in batch]  # noqa: SLF001
             return runtime.membership_writer.join_many(self._scope, rows, group, packed)
 
         batch_size = runtime.config.transfer_births
-        return await in_batches(memberships, self._own_all, join, batch_size=batch_size)
+        return await in_batches(memberships, self._check_all_own, join, batch_size=batch_size)
 
     async def leave(self, channel: str, member: Client | Member | Address) -> bool:
         """End the membership of a client in `channel`. The client can be on any node.
@@ -286,7 +286,7 @@ class Overlay:
             Whether the client was a member.
         """
         if isinstance(member, Client):
-            self._own(member)
+            self._check_own(member)
             check_channel(channel)
             return self._runtime.membership_writer.leave(channel, member.id, member._mailbox)  # noqa: SLF001
         self._check_members([member])
@@ -312,22 +312,22 @@ class Overlay:
         runtime, scope = self._runtime, self._scope
         runtime.check()
 
-        def leave(some: Iterable[tuple[str, Client | Member | Address]]) -> int:
-            mine: list[tuple[str, Inbox]] = []
+        def leave(batch: Iterable[tuple[str, Client | Member | Address]]) -> int:
+            local: list[tuple[str, Inbox]] = []
             members: list[tuple[NodeId, str, str]] = []
-            for channel, who in some:
+            for channel, who in batch:
                 if isinstance(who, Client):
-                    mine.append((channel, who._mailbox))  # noqa: SLF001
+                    local.append((channel, who._mailbox))  # noqa: SLF001
                 elif isinstance(who, Address):
                     members.append((who.node, channel, who.client))
                 else:
                     members.append((who.node, channel, who.id))
-            left = runtime.membership_writer.leave_many(scope, mine) if mine else 0
+            left = runtime.membership_writer.leave_many(scope, local) if local else 0
             if members:
                 left += runtime.write(ev.LeaveMany(scope, members, by_client=False))
             return left
 
-        batch_size = runtime.config.transfer_births // 2 or 1  # to end one takes twice as long
+        batch_size = runtime.config.transfer_births // 2 or 1  # leaves cost twice as much
         return await in_batches(memberships, self._check_members, leave, batch_size=batch_size)
 
     def members(self, channel: str, *, include_down: bool = False) -> tuple[Member, ...]:
@@ -344,15 +344,15 @@ class Overlay:
         if include_down:
             return self._views.members_with_down(channel)
         try:
-            return self._views.listed[channel]  # empty, where reads are refused
+            return self._views.listed[channel]  # this cache is empty when reads must raise
         except (KeyError, TypeError):
             return self._views.members(channel)
 
     def local_members(self, channel: str) -> tuple[Member, ...]:
         """Return the members of `channel` that are clients of this node, sorted by id."""
-        members, me = self.members(channel), self._runtime.id
-        first = bisect_left(members, me, key=_NODE_OF)  # they are sorted by node
-        return members[first : bisect_right(members, me, first, key=_NODE_OF)]
+        members, own_id = self.members(channel), self._runtime.id
+        first = bisect_left(members, own_id, key=_NODE_OF)  # they are sorted by node
+        return members[first : bisect_right(members, own_id, first, key=_NODE_OF)]
 
     def count(self, channel: str) -> int:
         """Return the number of members of `channel`, on all reachable nodes."""
@@ -423,7 +423,7 @@ class Overlay:
             check_flag("replace", replace)
         if max_age_s is not None:
             check_seconds("max_age_s", max_age_s)
-            core.fan_out.ages = True  # first: what is read from now on is looked at
+            core.fan_out.ages = True  # set first, so that all later reads check the age
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
         mailbox: Inbox
         if max_pending == 0:
@@ -499,7 +499,7 @@ class Overlay:
                     f"pattern={shown(pattern)} cannot be combined with queue=, or with a channel "
                     "of the same name"
                 )
-        self._shown(None, visible=visible)
+        self._membership_meta(None, visible=visible)
         if max_pending == 0:
             raise ConfigError("max_pending must be at least 1, got 0; only client() accepts 0")
         client = self.client(
@@ -577,24 +577,24 @@ class Overlay:
             if confirm is not None:
                 check_seconds("confirm", confirm)
             await wait_until_seen_here(self._runtime, after, confirm)
-            named = sum([count(part.seqs) for part in after.writes])
-            if confirm is not None or named > _AHEAD_MAX:
+            changes = sum([count(part.seqs) for part in after.writes])
+            if confirm is not None or changes > _AHEAD_MAX:
                 await wait_until_seen(self._runtime, after, timeout_s=confirm, linked_only=True)
                 after = None
         if confirm is not None:
             to = To(self._scope, check_channel(channel))
-            but = excluded(exclude)
-            return await self._confirmed(to, data, headers, but, confirm, max_age_s)
+            skip = excluded(exclude)
+            return await self._confirmed(to, data, headers, skip, confirm, max_age_s)
         payload, receipt = self._packers.packer.pack(data, self._payload_max), None
         if headers is None and exclude is None and after is None and max_age_s is None:
-            receipt = self._say(self._scope, channel, payload)
+            receipt = self._publish_fast(self._scope, channel, payload)
         if receipt is None:
             receipt, full = self._publish(channel, payload, headers, exclude, after, max_age_s)
             for endpoint in full:
                 await wait_for_room(self._runtime, endpoint)
         self._published += 1
         if self._published % _YIELD_EVERY == 0:
-            await give_way()  # or a stream would starve its own loop, and the thread that sends it
+            await give_way()  # or a publishing loop would starve other tasks and the I/O thread
         return receipt
 
     async def send(
@@ -633,8 +633,10 @@ class Overlay:
         if confirm is not None:
             return await self._confirmed(target, data, headers, None, confirm, max_age_s)
         full: list[str] = []
-        payload, said = self._packed(data, headers)
-        receipt = self._runtime.confirmations.send(target, payload, said, full, in_ms(max_age_s))
+        payload, valid_headers = self._packed(data, headers)
+        receipt = self._runtime.confirmations.send(
+            target, payload, valid_headers, full, in_ms(max_age_s)
+        )
         for endpoint in full:
             await wait_for_room(self._runtime, endpoint)
         return receipt
@@ -666,9 +668,9 @@ class Overlay:
         """
         payload = self._packers.packer.pack(data, self._payload_max)
         if headers is None and exclude is None:
-            short = self._say(self._scope, channel, payload)
-            if short is not None:
-                return short.members
+            fast_receipt = self._publish_fast(self._scope, channel, payload)
+            if fast_receipt is not None:
+                return fast_receipt.members
         receipt, _ = self._publish(channel, payload, headers, exclude)
         if (
             receipt.owners
@@ -725,10 +727,10 @@ class Overlay:
         """
         check_seconds("timeout", timeout)
         self._runtime.check()
-        payload, said = self._packed(data, headers)
-        return await self._requests.request(to, payload, said, exclude, timeout)
+        payload, valid_headers = self._packed(data, headers)
+        return await self._requests.request(to, payload, valid_headers, exclude, timeout)
 
-    # ---------------------------------------------------------------- who is there, and who knows
+    # ---------------------------------------------------------------- presence and consistency
 
     def watch(
         self, channel: str | None = None, *, prefix: str | None = None, interval: float = 0.0
@@ -883,7 +885,7 @@ class Overlay:
         """Return all counters, and the numbers of peers, channels and members, at this moment."""
         return self._views.stats()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     async def _confirmed(
         self,
@@ -896,11 +898,11 @@ class Overlay:
     ) -> Receipt:
         check_seconds("confirm", confirm)
         max_age_ms = in_ms(max_age_s)
-        payload, said = self._packed(data, headers)
+        payload, valid_headers = self._packed(data, headers)
         ticket = self._runtime.confirmations.confirmed(
             to,
             payload,
-            said,
+            valid_headers,
             exclude,
             confirm_s=confirm if max_age_s is None else min(confirm, max_age_s),
             max_age_ms=max_age_ms,
@@ -918,13 +920,13 @@ class Overlay:
         after: Token | None = None,
         max_age_s: float | None = None,
     ) -> tuple[Receipt, list[str]]:
-        said, but = checked(headers), excluded(exclude)
+        valid_headers, skip = checked(headers), excluded(exclude)
         return self._runtime.publish(
             self._scope,
             check_channel(channel),
             payload,
-            headers=said,
-            exclude=but,
+            headers=valid_headers,
+            exclude=skip,
             after=after,
             max_age_ms=in_ms(max_age_s),
         )
@@ -934,8 +936,8 @@ class Overlay:
     ) -> tuple[bytes, dict[str, str]]:
         return self._packers.packer.pack(data, self._payload_max), checked(headers)
 
-    def _shown(self, meta: object, *, visible: bool) -> bytes | None:
-        """What others are to see of a membership."""
+    def _membership_meta(self, meta: object, *, visible: bool) -> bytes | None:
+        """Return the metadata to replicate: packed `meta`, None, or the `HIDDEN` marker."""
         check_flag("visible", visible)
         if visible:
             return None if meta is None else self._packed_meta(meta)
@@ -944,8 +946,8 @@ class Overlay:
         return HIDDEN
 
     def _listen(self, pattern: str, client: Client) -> None:
-        """Have the client get the messages of all channels that match."""
-        self._own(client)
+        """Subscribe `client` to all channels that match `pattern`."""
+        self._check_own(client)
         self._runtime.membership_writer.join(pattern, client.id, client._mailbox, "", PATTERN)  # noqa: SLF001
 
     def _packed_meta(self, meta: object) -> bytes:
@@ -954,8 +956,8 @@ class Overlay:
         return pack(meta, self._runtime.config.meta_bytes_max, "metadata", default)
 
     def _meta(self, channel: str, client: Client) -> bytes:
-        """The packed metadata of its membership."""
-        self._own(client)
+        """Return the packed metadata of `client` in `channel`."""
+        self._check_own(client)
         to = To(self._scope, check_channel(channel), self._runtime.id, client.id)
         membership = self._runtime.confirmations.requests.membership(to)
         if membership is None:
@@ -963,17 +965,17 @@ class Overlay:
         return membership[3]
 
     def _update(self, channel: str, client: Client, meta: object) -> None:
-        self._own(client)
+        self._check_own(client)
         packed = b"" if meta is None else self._packed_meta(meta)
         event = ev.Update(self._scope, check_channel(channel), client.id, packed)
         if not self._runtime.write(event):
             raise _not_a_member(client, channel)
 
     def _merge(self, channel: str, client: Client, meta: object) -> None:
-        """Add these keys to its metadata. Another thread may do the same, and neither loses any."""
+        """Merge `meta` into the metadata by compare-and-swap, so concurrent merges lose no keys."""
         if not isinstance(meta, dict):
             raise ConfigError(f"meta must be a dict with merge=True, got {shown(meta)}")
-        self._runtime.check_can_wait()  # a postponed one would find other metadata
+        self._runtime.check_can_wait()  # a deferred update would compare stale metadata
         done = 0
         while not done:
             if (old := self._meta(channel, client)) in UNLISTED:
@@ -990,20 +992,20 @@ class Overlay:
             done = self._runtime.write(ev.Update(self._scope, channel, client.id, packed, old))
 
     def _enter(self, channel: str, client: Client) -> None:
-        """Join, and nothing else: no coroutine, since nothing is waited for."""
-        mailbox = client._mailbox  # noqa: SLF001  (handles of one family)
+        """Join without options. This never waits, and so avoids the cost of a coroutine."""
+        mailbox = client._mailbox  # noqa: SLF001
         if client._home is not self or mailbox.closed:  # noqa: SLF001
-            self._own(client)
+            self._check_own(client)
         self._runtime.membership_writer.join(check_channel(channel), client.id, mailbox)
 
-    def _own_all(self, clients: Iterable[Client]) -> None:
+    def _check_all_own(self, clients: Iterable[Client]) -> None:
         for client in clients:
             if (
                 client.__class__ is not Client
                 or client._home is not self  # noqa: SLF001
                 or client._mailbox.closed  # noqa: SLF001
             ):
-                self._own(client)
+                self._check_own(client)
 
     def _check_members(self, members: Iterable[Client | Member | Address]) -> None:
         clients: list[Client] = []
@@ -1017,12 +1019,12 @@ class Overlay:
                     "member must be a Client, an item of members() or an Address, got "
                     f"{shown(member)}"
                 )
-        self._own_all(clients)
+        self._check_all_own(clients)
 
-    def _own(self, client: Client) -> None:
+    def _check_own(self, client: Client) -> None:
         if not isinstance(client, Client):
             raise ConfigError(f"client must be from node.client(), got {shown(client)}")
-        if client._home._runtime is not self._runtime:  # noqa: SLF001  (handles of one family)
+        if client._home._runtime is not self._runtime:  # noqa: SLF001
             raise ConfigError(
                 f"client {client.id!r} is on node {client.node.name!r}; use join or leave of that "
                 "node, or pass client.address"
@@ -1036,7 +1038,7 @@ class Overlay:
             raise ClosedError(f"client {client.id!r} is closed")
 
     async def _leave_most(self, mailbox: Inbox) -> None:
-        """Shut it, and end its memberships but for the last few, which `_close_client` does."""
+        """Shut the mailbox and leave its channels, except one batch left to `_close_client`."""
         mailbox.shut()
         names, batch_size = sorted(mailbox.channels), self._runtime.config.transfer_births
         with suppress(ClosedError):  # the node is closing: all memberships end
@@ -1046,7 +1048,7 @@ class Overlay:
                     await give_way()
 
     def _abandon(self, mailbox: Inbox) -> bool:
-        """Close a client that nobody holds any more, soon; False if its node ends all the same."""
+        """Schedule closing a garbage-collected client; return False if the node is not running."""
         if not self._runtime.running:
             return False
         self._runtime.core.abandon(mailbox)

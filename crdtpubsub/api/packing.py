@@ -1,4 +1,4 @@
-"""What packs the data of users: a packer for each thread, or the codec of the node."""
+"""Payload packers: one per thread, or one that uses the node's codec."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ class ThreadPacker(threading.local):
         self.packer = PayloadPacker()
 
 
-_OF_THREADS: Final = ThreadPacker()
+_THREAD_PACKER: Final = ThreadPacker()
 
 
 class CodecPacker:
-    """The same for a node with a codec, for any thread."""
+    """A thread-safe replacement for `ThreadPacker` on a node with a codec."""
 
     def __init__(self, codec: Codec) -> None:
         self._default = codec.default
 
     @property
     def packer(self) -> Self:
-        """Itself."""
+        """This object, to match the interface of `ThreadPacker`."""
         return self
 
     def pack(self, data: Any, limit_bytes: int) -> bytes:
@@ -38,5 +38,5 @@ class CodecPacker:
 
 
 def packers_of(codec: Codec | None) -> ThreadPacker | CodecPacker:
-    """Return what has the `packer` for the data of a node."""
-    return _OF_THREADS if codec is None else CodecPacker(codec)
+    """Return the object whose `packer` attribute packs the payloads of a node."""
+    return _THREAD_PACKER if codec is None else CodecPacker(codec)

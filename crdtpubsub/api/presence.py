@@ -1,4 +1,4 @@
-"""Who is in the channels of a scope, and which other nodes know it."""
+"""Watching the members of a scope, and waiting until peers have replicated them."""
 
 from __future__ import annotations
 
@@ -30,27 +30,27 @@ __all__ = ["Presence"]
 _ANSWER_S: Final = 1.0
 """`met` waits this long for a node that is dialled and does not answer."""
 
-_LOOK_S: Final = 0.005
-"""A refused connection rings no bell."""
+_POLL_S: Final = 0.005
+"""Poll interval of `met`, because a refused connection wakes no waiter."""
 
 _ASK_AGAIN_S: Final = 0.1
 
 _ASK_AGAIN_FIRST_S: Final = 0.005
 """A node that has just linked is behind for as long as one frame takes."""
 
-_ASK_AGAIN_ROW_S: Final = 0.0005
-_BUSY: Final = 5
+_ASK_AGAIN_PER_DIGEST_S: Final = 0.0005
+_BACKOFF_MAX: Final = 5
 
-_ASK_AGAIN_EACH_S: Final = 0.02
-"""Rows of fifty owners to fifty peers: if all of fifty nodes ask at once they are busy for a second
-with the answers, and to ask again meanwhile kept them so for ever."""
+_ASK_AGAIN_PER_PEER_S: Final = 0.02
+"""Retry interval per peer. If 50 nodes request digests at once, answering takes them a second, and
+faster retries would keep them busy for ever."""
 
 
 class Presence:
     """Watches members, and waits for them and for other nodes: the work behind `Node`."""
 
     def __init__(self, runtime: Runtime, scope: str, views: Views) -> None:
-        """See that scope through its `views`."""
+        """Read `scope` through `views`."""
         self._runtime = runtime
         self._scope = scope
         self._views = views
@@ -60,7 +60,7 @@ class Presence:
     ) -> Watch:
         """See `Node.watch`."""
         if prefix is not None:
-            check_prefix(prefix)  # it would be asked for at the next join, in the node's own thread
+            check_prefix(prefix)  # or a bad prefix would fail later, in the I/O thread
         if channel is not None:
             check_channel(channel)
             if prefix is not None:
@@ -84,7 +84,7 @@ class Presence:
             if self._views.count(channel) < count:
                 return False
             members = self._views.members(channel)
-            return len(members) >= count  # somebody may have left in between
+            return len(members) >= count  # a member may have left in between
 
         self._runtime.check()
         self._runtime.check_can_wait()
@@ -98,15 +98,15 @@ class Presence:
                 timeout_s=timeout,
                 complaint=lambda: (
                     f"{channel!r} has {self._views.count(channel)} members "
-                    f"after {timeout} s, not {shown(count)}{self._alone()}"
+                    f"after {timeout} s, not {shown(count)}{self._no_peers_hint()}"
                 ),
             )
         finally:
             expected.end(self._scope, channel, bell)
         return members
 
-    def _alone(self) -> str:
-        """What is said to who waits for others and has met none: most often that is the reason."""
+    def _no_peers_hint(self) -> str:
+        """Return a hint for a timeout error if this node has no peers, the most common cause."""
         if self._views.peers():
             return ""
         return "; no other node was met: run `crdtpubsub doctor` to find out why"
@@ -148,8 +148,8 @@ class Presence:
             now, awaited = monotonic(), runtime.awaited()
             linked = tuple(peer for peer in self._views.peers() if peer.linked)
             dialled_at = {endpoint: dialled_at.get(endpoint, now) for endpoint in awaited}
-            patient = any(now - at < _ANSWER_S for at in dialled_at.values())
-            if len(linked) >= count and not patient:
+            dialling = any(now - at < _ANSWER_S for at in dialled_at.values())
+            if len(linked) >= count and not dialling:
                 break
             if now >= until:
                 if len(linked) >= count:
@@ -160,7 +160,7 @@ class Presence:
                     else f"{len(linked)} other nodes answered within {timeout:g} s, "
                     f"not {shown(count)}"
                 )
-            pause_s = _LOOK_S if patient else until - now
+            pause_s = _POLL_S if dialling else until - now
             await next_signal(runtime.bell, _never, None if pause_s == inf else pause_s)
         if linked:
             left_s = None if timeout is None else max(until - monotonic(), 0.02)
@@ -178,7 +178,7 @@ class Presence:
         def ask(scope: str, since: int = 0) -> int:
             try:
                 return runtime.write(ev.AskRows(scope, since))
-            except ClosedError:  # that scope; if it is the node, `unequal` says so
+            except ClosedError:  # the scope is closed; `unequal` raises for a closed node
                 return 0
 
         stamps = {scope: ask(scope) for scope in engine.scopes()}
@@ -186,8 +186,8 @@ class Presence:
         def unequal() -> set[NodeId]:
             runtime.check()
             with runtime.core.lock:
-                still = [scope for scope in stamps if scope in engine.scopes()]
-                return set().union(*[engine.unequal(scope, stamps[scope]) for scope in still])
+                still_open = [scope for scope in stamps if scope in engine.scopes()]
+                return set().union(*[engine.unequal(scope, stamps[scope]) for scope in still_open])
 
         def again() -> None:
             for scope, since in stamps.items():
@@ -198,7 +198,9 @@ class Presence:
             with runtime.core.lock:
                 scopes = {p.node: p.info.scopes for p in engine.peers() if p.up and not p.linked}
             shared = [
-                node_id for node_id, some in scopes.items() if not stamps.keys().isdisjoint(some)
+                node_id
+                for node_id, opened in scopes.items()
+                if not stamps.keys().isdisjoint(opened)
             ]
             return tuple(peer for peer in self._views.peers() if peer.node in shared)
 
@@ -208,27 +210,27 @@ class Presence:
                 sets = [engine.set_of(scope) for scope in stamps if scope in engine.scopes()]
                 return {
                     node_id
-                    for held in sets
-                    for node_id in held.owners()
-                    if held.size(node_id) >= bound
+                    for member_set in sets
+                    for node_id in member_set.owners()
+                    if member_set.size(node_id) >= bound
                 }
 
         def complaint() -> str:
-            who = unequal()
-            names = ", ".join(p.name for p in self._views.peers() if p.node in who)
-            without = ", ".join(p.name for p in skipped())
-            also = f"; not connected, and so not asked: {without}" if without else ""
+            differing = unequal()
+            names = ", ".join(p.name for p in self._views.peers() if p.node in differing)
+            unlinked = ", ".join(p.name for p in skipped())
+            details = f"; not connected, and so not asked: {unlinked}" if unlinked else ""
             full, bound = overfull(), f"Config.owner_members_max={runtime.config.owner_members_max}"
-            if there := ", ".join(p.name for p in self._views.peers() if p.node in full):
-                also += f"; this node accepts no more members of {there}: {bound}"
+            if full_peers := ", ".join(p.name for p in self._views.peers() if p.node in full):
+                details += f"; this node accepts no more members of {full_peers}: {bound}"
             if runtime.id in full:
-                also += f"; others may accept no more members of this node: {bound} here"
-            return f"not converged with {names} after {timeout} s{also}"
+                details += f"; others may accept no more members of this node: {bound} here"
+            return f"not converged with {names} after {timeout} s{details}"
 
         until = inf if timeout is None else monotonic() + timeout
         peers = len(engine.peers())
-        slowest_s = max(_ASK_AGAIN_S, _ASK_AGAIN_EACH_S * peers)
-        pause_s = min(max(_ASK_AGAIN_FIRST_S, _ASK_AGAIN_ROW_S * peers**2), slowest_s)
+        slowest_s = max(_ASK_AGAIN_S, _ASK_AGAIN_PER_PEER_S * peers)
+        pause_s = min(max(_ASK_AGAIN_FIRST_S, _ASK_AGAIN_PER_DIGEST_S * peers**2), slowest_s)
         while True:
             left_s = until - monotonic()
             try:
@@ -240,10 +242,10 @@ class Presence:
                 if left_s <= pause_s:
                     raise TimeoutError(complaint()) from None
             again()
-            pause_s = min(2 * pause_s, _BUSY * slowest_s)
+            pause_s = min(2 * pause_s, _BACKOFF_MAX * slowest_s)
         return skipped()
 
 
 def _never() -> bool:
-    """Whether to return without waiting for a change."""
+    """Return False, so that `next_signal` always waits."""
     return False

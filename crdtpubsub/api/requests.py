@@ -1,4 +1,4 @@
-"""What a node asks of one member: an answer, or to join a channel."""
+"""Requests to a single member: request/reply, and joining a remote client to a channel."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ["Requests"]
 
 _INVITE_S: Final = 10.0
 
-_MAYBE: Final = "the request may have been carried out"
+_MAYBE_HANDLED: Final = "the request may have been carried out"
 
 
 class Requests:
@@ -44,11 +44,11 @@ class Requests:
         self,
         to: str | Member | Address,
         payload: bytes,
-        said: dict[str, str],
+        headers: dict[str, str],
         exclude: Client | Member | None,
         timeout: float,
     ) -> Message:
-        """See `Node.request`; `payload` is packed, and `said` are its headers."""
+        """See `Node.request`; `payload` is packed already."""
         target = (
             To(self._scope, check_channel(to))
             if isinstance(to, str)
@@ -56,72 +56,72 @@ class Requests:
         )
         requests, until = self._runtime.confirmations.requests, monotonic() + timeout
         refusals: dict[InGroup, str] = {}
-        but = self._but(to, exclude)
+        skip = self._excluded(to, exclude)
         while (left_s := until - monotonic()) > 0:
-            asked = PendingRequest()
+            pending = PendingRequest()
             try:
                 if not isinstance(to, str):
-                    requests.ask(asked, target, payload, said, left_s)
+                    requests.ask(pending, target, payload, headers, left_s)
                 else:
-                    there = requests.ask_one(asked, target, but, payload, said, left_s)
-                    if there is not None:
-                        raise self._nobody(to, there, refusals, exclude)
-                if asked.outcome is None or not asked.outcome.refused:
-                    await wait_until_told(asked, left_s)
+                    total = requests.ask_one(pending, target, skip, payload, headers, left_s)
+                    if total is not None:
+                        raise self._no_member_error(to, total, refusals, exclude)
+                if pending.outcome is None or not pending.outcome.refused:
+                    await wait_until_told(pending, left_s)
             finally:
-                requests.forget(asked)
-            if asked.reply is not None:
-                return asked.reply
-            self._raise_if_over(asked, timeout)
-            assert asked.outcome is not None
-            refusals[asked.client, asked.owner] = asked.outcome.reason
-            but.add((asked.client, asked.owner))
+                requests.forget(pending)
+            if pending.reply is not None:
+                return pending.reply
+            self._raise_if_over(pending, timeout)
+            assert pending.outcome is not None
+            refusals[pending.client, pending.owner] = pending.outcome.reason
+            skip.add((pending.client, pending.owner))
             if not isinstance(to, str):
-                raise UnreachableError(self._told(refusals))
-        raise TimeoutError(f"no answer within {timeout:g} s; {self._told(refusals)}")
+                raise UnreachableError(self._describe_refusals(refusals))
+        raise TimeoutError(f"no answer within {timeout:g} s; {self._describe_refusals(refusals)}")
 
-    def _but(self, to: object, exclude: Client | Member | None) -> set[InGroup]:
-        """Who shall not be asked."""
-        but = excluded(exclude)
-        if but is None:
+    def _excluded(self, to: object, exclude: Client | Member | None) -> set[InGroup]:
+        """Return the members that must not receive the request."""
+        skip = excluded(exclude)
+        if skip is None:
             return set()
         if not isinstance(to, str):
             raise ConfigError(f"exclude needs a channel as the first argument, got {shown(to)}")
-        owner, client = but
+        owner, client = skip
         return {(client, owner)}
 
-    def _nobody(
-        self, channel: str, there: int, refusals: Mapping[InGroup, str], exclude: object
+    def _no_member_error(
+        self, channel: str, total: int, refusals: Mapping[InGroup, str], exclude: object
     ) -> NoMembersError | UnreachableError:
-        """Why nobody more can be asked."""
+        """Return the error for a channel that has no member left to try."""
         if refusals:
-            return UnreachableError(self._told(refusals))
-        if not there:
+            return UnreachableError(self._describe_refusals(refusals))
+        if not total:
             other = "no member" if exclude is None else "no other member"
             return NoMembersError(f"{channel!r} has {other} on a reachable node; nothing was sent")
         return UnreachableError(
-            f"no connection to the nodes of the {there} members of {channel!r}; nothing was sent"
+            f"no connection to the nodes of the {total} members of {channel!r}; nothing was sent"
         )
 
-    def _told(self, refusals: Mapping[InGroup, str]) -> str:
+    def _describe_refusals(self, refusals: Mapping[InGroup, str]) -> str:
         name_of = self._runtime.confirmations.requests.name_of
-        said = [
+        refused = [
             f"{client!r} on {name_of(owner)}: {why}" for (client, owner), why in refusals.items()
         ]
-        if not said:
+        if not refused:
             return "no member was asked"
-        more = f" and {len(said) - 8} more" if len(said) > 8 else ""
-        return f"no member accepted the request: {'; '.join(said[:8])}{more}"
+        more = f" and {len(refused) - 8} more" if len(refused) > 8 else ""
+        return f"no member accepted the request: {'; '.join(refused[:8])}{more}"
 
-    def _raise_if_over(self, asked: PendingRequest, timeout: float) -> None:
-        who = f"{asked.client!r} on {self._runtime.confirmations.requests.name_of(asked.owner)}"
-        if asked.ended:
-            raise ClosedError(f"this node was closed before {who} answered; {_MAYBE}")
-        if asked.outcome is not None and asked.outcome.refused:
+    def _raise_if_over(self, pending: PendingRequest, timeout: float) -> None:
+        who = f"{pending.client!r} on {self._runtime.confirmations.requests.name_of(pending.owner)}"
+        if pending.ended:
+            raise ClosedError(f"this node was closed before {who} answered; {_MAYBE_HANDLED}")
+        if pending.outcome is not None and pending.outcome.refused:
             return
-        if asked.gone:
-            raise UnreachableError(f"{who} went away before it answered; {_MAYBE}")
-        took = "received it" if asked.outcome is Outcome.DELIVERED else "may have received it"
+        if pending.gone:
+            raise UnreachableError(f"{who} went away before it answered; {_MAYBE_HANDLED}")
+        took = "received it" if pending.outcome is Outcome.DELIVERED else "may have received it"
         raise TimeoutError(f"no answer within {timeout:g} s from {who}, which {took}")
 
     async def invite(
@@ -132,21 +132,21 @@ class Requests:
         group: str,
         timeout: float | None,
     ) -> float | None:
-        """Have the client of `member` join, and wait until this node sees it; the time left."""
+        """Join the remote client, wait until this node sees the join, and return the time left."""
         self._runtime.check()
         wait_s = _INVITE_S if timeout is None else timeout
         until = monotonic() + wait_s
         target = To(self._scope, channel, member.node, member.id)
         requests = self._runtime.confirmations.requests
         before = requests.membership(target)
-        asked = PendingRequest()
+        pending = PendingRequest()
         try:
-            requests.invite(asked, target, meta, group, wait_s)
-            if asked.outcome is None:
-                await wait_until_told(asked, wait_s)
+            requests.invite(pending, target, meta, group, wait_s)
+            if pending.outcome is None:
+                await wait_until_told(pending, wait_s)
         finally:
-            requests.forget(asked)
-        self._raise_unless_joined(asked, f"{member.id!r} of {requests.name_of(member.node)}")
+            requests.forget(pending)
+        self._raise_unless_joined(pending, f"{member.id!r} of {requests.name_of(member.node)}")
 
         def visible() -> bool:
             self._runtime.check()
@@ -155,7 +155,7 @@ class Requests:
                 return False
             if group in ("", now[2]) and meta in (None, now[3]):
                 return True
-            return before is None or now[:2] != before[:2]  # somebody else has changed it
+            return before is None or now[:2] != before[:2]  # a later change replaced this one
 
         try:
             await wait_until(
@@ -171,11 +171,11 @@ class Requests:
             raise NotSeenError(missing=missing, waited_s=wait_s) from None
         return None if timeout is None else max(0.0, until - monotonic())
 
-    def _raise_unless_joined(self, asked: PendingRequest, who: str) -> None:
-        match asked.outcome:
+    def _raise_unless_joined(self, pending: PendingRequest, who: str) -> None:
+        match pending.outcome:
             case Outcome.DELIVERED:
                 return
-            case _ if asked.ended:
+            case _ if pending.ended:
                 raise ClosedError(f"this node was closed meanwhile; {who} may have joined")
             case Outcome.REFUSED_NOBODY:
                 raise ClosedError(f"{who} is not an open client of this scope; nothing was changed")

@@ -34,7 +34,7 @@ class Scope(Overlay):
 
     def __init__(self, node: Node, name: str, views: Views) -> None:
         """Use `Node.scope` instead."""
-        super().__init__(node._runtime, name, views)  # noqa: SLF001  (a door and its own handle)
+        super().__init__(node._runtime, name, views)  # noqa: SLF001  (a scope is part of its node)
         self._node = node
 
     def __repr__(self) -> str:

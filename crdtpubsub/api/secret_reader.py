@@ -1,9 +1,9 @@
 """Read the secrets of a cluster as people save them: in a file, or in a variable.
 
-What is clearly meant is read: the secret without the byte-order mark, the quotes, the JSON or the
-`NAME=` around it. A comment line (`#`) is never a secret. Earlier versions took all of that for a
-part of the secret, and a running cluster may use it. So both readings are accepted then, as in a
-rotation, and a warning says how to mend the text. No message shows anything of a secret.
+The reader strips a byte-order mark, quotes, JSON or `NAME=` around the secret, and skips comment
+lines (`#`). Earlier versions kept such wrapping as part of the secret, and a running cluster may
+depend on that. If the two readings differ, the node accepts both, as during a rotation, and warns
+how to correct the text. No message shows any part of a secret.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ Secrets = tuple[str, ...] | SecretReadings
 """What `Node(secret=...)` takes."""
 
 FILE_BYTES_MAX: Final = 64 * 1024
-"""A longer file is not one of secrets."""
+"""Size limit of a secret file."""
 
 _KEY: Final = re.compile(r"[0-9A-Fa-f]{64}")
-"""What `crdtpubsub keygen` prints: wherever it is found, it is meant."""
+"""The output of `crdtpubsub keygen`; a match always counts as the intended secret."""
 _MAYBE_SECRET: Final = re.compile(r"[^./][^.]{31,}")
-"""In the place of a path."""
+"""A value that may be a secret, passed by mistake instead of a path."""
 _NAMES: Final = frozenset({"crdtpubsub_secret", "secret"})
 _ASSIGNMENT: Final = re.compile(r"(?:export\s+|set\s+|\$env:)?([A-Za-z_][\w.-]*)\s*[=:]\s*(.+)")
 _TRAILING_COMMENT: Final = re.compile(r"\s+#.*\Z")
@@ -44,7 +44,7 @@ def read_secret_file(path: Path | str, option: str, warn: Callable[[str], object
     Args:
         path: of the file.
         option: what names the file, for messages: `--secret-file`, or a variable.
-        warn: is told what should be mended.
+        warn: receives each warning.
 
     Raises:
         ConfigError: the file cannot be read, or holds no secret that can be used.
@@ -69,7 +69,7 @@ def read_secret_file(path: Path | str, option: str, warn: Callable[[str], object
     if wrong_line:
         raise ConfigError(f"{source} is not valid UTF-8 in line {wrong_line}; save it as UTF-8")
     earlier = _decode(data, "utf-8")[0].splitlines()
-    return _choose(_Meant(text), earlier, source, warn, beside="on a line of its own")
+    return _choose(_ParsedSecrets(text), earlier, source, warn, beside="on a line of its own")
 
 
 def read_secret_variable(text: str, source: str, warn: Callable[[str], object]) -> Secrets:
@@ -78,12 +78,12 @@ def read_secret_variable(text: str, source: str, warn: Callable[[str], object]) 
     Raises:
         ConfigError: the variable holds no secret that can be used.
     """
-    meant = _Meant(text, variable=True)
-    return _choose(meant, text.split(","), source, warn, beside="after a comma")
+    parsed = _ParsedSecrets(text, variable=True)
+    return _choose(parsed, text.split(","), source, warn, beside="after a comma")
 
 
 def is_file(path: Path | str) -> bool:
-    """Whether there is one that can be looked at; too long a name is none."""
+    """Return whether `path` exists and is not a directory; False on errors such as a long name."""
     try:
         return not Path(path).is_dir() and Path(path).exists()  # a pipe is one, too
     except OSError:
@@ -91,7 +91,7 @@ def is_file(path: Path | str) -> bool:
 
 
 def _encoding(data: bytes) -> str:
-    """What Notepad and PowerShell save: UTF-16, with a byte-order mark or without, or UTF-8."""
+    """Detect UTF-16, which Notepad and PowerShell write, even without a BOM; default to UTF-8."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         return "utf-16"
     quarter = len(data) // 4
@@ -101,15 +101,15 @@ def _encoding(data: bytes) -> str:
 
 
 def _decode(data: bytes, encoding: str) -> tuple[str, int]:
-    """The text; or none, and the line that is wrong. Python's own error would hold the bytes."""
+    """Return `(text, 0)` or `("", bad_line)`; a `UnicodeDecodeError` would expose the secret."""
     try:
         return data.decode(encoding), 0
     except UnicodeDecodeError as error:
         return "", data.count(b"\n", 0, error.start) + 1
 
 
-class _Meant:
-    """The secrets that a text clearly means, and in which forms it holds them."""
+class _ParsedSecrets:
+    """The intended secrets in a text, and descriptions of the wrapping around them (`forms`)."""
 
     def __init__(self, text: str, *, variable: bool = False) -> None:
         self.forms: dict[str, None] = {}  # in the order in which they were found
@@ -122,7 +122,7 @@ class _Meant:
             self.forms["with invisible characters around it"] = None
         if variable and len(lines) > 1:
             self.forms["in several lines"] = None
-        # A password in a variable may begin with the sign, and has no line before or behind it.
+        # A variable that holds a single word is a password, even if it begins with `#`.
         lone = variable and len(lines) == 1 and _GAPS.search(lines[0]) is None
         lines = lines if lone else [line for line in lines if not _is_comment(line)]
         # Pretty-printed JSON, and the lines into which `base64` cuts what it prints.
@@ -132,7 +132,7 @@ class _Meant:
         self.secrets = list(dict.fromkeys(found))
 
     def _line(self, line: str) -> Iterator[str]:
-        """The secrets in one line."""
+        """Yield the secrets in one line."""
         if (found := self._json(line)) is not None:
             yield from found
             return
@@ -157,7 +157,7 @@ class _Meant:
         return bare
 
     def _part(self, text: str) -> str:
-        """One secret; a key of `keygen` as it was printed."""
+        """Return one secret, with a key from `keygen` restored to its printed form."""
         if found := self._base64(text):
             return found[0]
         key = _GAPS.sub("", text)
@@ -167,7 +167,7 @@ class _Meant:
         return key.lower()
 
     def _json(self, text: str) -> list[str] | None:
-        """What `keygen --json` prints, a list, or a string; None: it is something else."""
+        """Return the secrets in a JSON object (`keygen --json`) or list, or None."""
         try:
             found = json.loads(text) if text[:1] in ("{", "[") else None
         except (ValueError, RecursionError):
@@ -181,7 +181,7 @@ class _Meant:
         return [self._part(trim(each)) for each in found]
 
     def _base64(self, text: str) -> list[str] | None:
-        """A key that was encoded, as in the manifest of a Kubernetes secret."""
+        """Decode a base64 key, as in the manifest of a Kubernetes secret, or return None."""
         try:
             key = trim(base64.b64decode(text, validate=True).decode("ascii"))
         except (binascii.Error, ValueError):
@@ -197,7 +197,7 @@ def _is_comment(line: str) -> bool:
 
 
 def _named(line: str) -> str | None:
-    """The value in a line of an `.env` or YAML file that sets the secret."""
+    """Return the value in a line of an `.env` or YAML file that sets the secret."""
     match = _ASSIGNMENT.fullmatch(line)
     if match is None:
         return None
@@ -206,42 +206,42 @@ def _named(line: str) -> str | None:
 
 
 def _choose(
-    meant: _Meant,
+    parsed: _ParsedSecrets,
     earlier: Sequence[str],
     source: str,
     warn: Callable[[str], object],
     *,
     beside: str,
 ) -> Secrets:
-    """Take what is meant, and what earlier versions read in its stead where they accepted it."""
-    if not meant.secrets:
-        why = "is empty" if meant.empty else "contains no secret, only comments or quotes"
+    """Return the intended secrets, plus the reading of earlier versions if that was valid."""
+    if not parsed.secrets:
+        why = "is empty" if parsed.empty else "contains no secret, only comments or quotes"
         raise ConfigError(f"{source} {why}")
-    before = [part for part in map(str.strip, earlier) if part]
-    if _complaint(before, source):
-        before = []  # nobody runs with it
-    before = [part for part in dict.fromkeys(before) if not all(map(_is_comment, part.split("\n")))]
-    form = " and ".join(meant.forms)
-    if complaint := _complaint(meant.secrets, source):
-        if not before:
+    legacy = [part for part in map(str.strip, earlier) if part]
+    if _complaint(legacy, source):
+        legacy = []  # earlier versions rejected this text
+    legacy = [part for part in dict.fromkeys(legacy) if not all(map(_is_comment, part.split("\n")))]
+    form = " and ".join(parsed.forms)
+    if complaint := _complaint(parsed.secrets, source):
+        if not legacy:
             raise ConfigError(complaint)
         warn(f"{source} contains the secret {form}. The whole text is used, since {complaint}")
-        return tuple(before)
-    if not before or before == meant.secrets:
-        return tuple(meant.secrets)
+        return tuple(legacy)
+    if not legacy or legacy == parsed.secrets:
+        return tuple(parsed.secrets)
     warn(
         f"{source} contains the secret {form}. Earlier versions used the whole text as the secret, "
         "so both are accepted. To correct it, write only the secret. In a running cluster, first "
         f"add it to the present text, {beside}, and restart the nodes one by one; then remove the "
         "rest, and restart them again"
     )
-    if meant.secrets[0] in before:  # it is being mended
-        return tuple(dict.fromkeys([*meant.secrets, *before]))
-    return SecretReadings(tuple(before), tuple(meant.secrets))
+    if parsed.secrets[0] in legacy:  # the operator is migrating
+        return tuple(dict.fromkeys([*parsed.secrets, *legacy]))
+    return SecretReadings(tuple(legacy), tuple(parsed.secrets))
 
 
 def _complaint(secrets: list[str], source: str) -> str:
-    """Why they cannot be used, or an empty string."""
+    """Return why the secrets are not valid, or an empty string."""
     try:
         check_secrets(secrets[0] if len(secrets) == 1 else secrets, source)
     except ConfigError as error:

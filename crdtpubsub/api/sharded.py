@@ -35,7 +35,7 @@ _ANSWER_S: Final = 10.0
 _ASK_AGAIN_S: Final = 0.5
 
 _RENEW_S: Final = 20.0
-"""A channel in use is followed for longer this often; it is for a minute each time."""
+"""Renewal interval for following a channel in use; each renewal lasts a minute."""
 
 
 class ShardedViews(Views):
@@ -43,7 +43,7 @@ class ShardedViews(Views):
 
     def __init__(self, runtime: Runtime, scope: str) -> None:
         super().__init__(runtime, scope)
-        self.listed = {}  # always empty: each read looks whether the channel is still followed
+        self.listed = {}  # always empty: each read checks whether the channel is still followed
 
     def _check(self, channel: str) -> None:
         self._runtime.check()
@@ -79,7 +79,7 @@ class ShardedViews(Views):
         check_channel(channel)
         with runtime.core.lock:
             listing = runtime.core.engine.set_of(self._scope).listing(runtime.id, channel)
-        return tuple(self._found([(runtime.id, False, listing)]))
+        return tuple(self._to_members([(runtime.id, False, listing)]))
 
 
 class ShardedScope(Scope):
@@ -90,30 +90,30 @@ class ShardedScope(Scope):
     def __init__(self, node: Node, name: str, views: ShardedViews) -> None:
         super().__init__(node, name, views)
         self._renewed_at: dict[str, float] = {}
-        self._routes: Mapping[str, Route] = {}  # those of the engine, which drops what may differ
+        self._routes: Mapping[str, Route] = {}  # the engine's cache, which it invalidates
 
     # ---------------------------------------------------------------- following
 
     async def _follow(self, channel: str, timeout_s: float | None = None) -> None:
-        """Hold all members of that channel for a minute, and wait until their owners have told.
+        """Follow `channel` for a minute, and wait until all owners have sent their members.
 
         Raises:
-            TimeoutError: some have not.
+            TimeoutError: an owner did not answer.
         """
         check_channel(channel)
         runtime, scope = self._runtime, self._scope
         runtime.write(ev.FollowChannel(scope, channel))
 
-        def told() -> bool:
+        def followed() -> bool:
             runtime.check()
             with runtime.core.lock:
                 return bool(runtime.core.engine.followed(scope, channel))
 
-        if not told():
+        if not followed():
             runtime.check_can_wait()
             await wait_until(
                 runtime.bell,
-                told,
+                followed,
                 timeout_s=timeout_s,
                 complaint=lambda: (
                     f"some nodes have not told their members of {channel!r} after {timeout_s} s"
@@ -131,9 +131,9 @@ class ShardedScope(Scope):
         runtime.check()
         check_channel(channel)
         with runtime.core.lock as interrupted:
-            if interrupted:  # in the middle of another call: there is no waiting
+            if interrupted:  # a re-entrant call cannot wait
                 return False
-            self._routes = runtime.core.engine.routes(self._scope)  # a scope opened anew has others
+            self._routes = runtime.core.engine.routes(self._scope)  # new after reopening a scope
             route = runtime.core.engine.route(self._scope, channel)
         if route.groups and monotonic() - self._renewed_at.get(channel, 0.0) > _RENEW_S:
             self._renewed_at[channel] = monotonic()
@@ -172,7 +172,7 @@ class ShardedScope(Scope):
         check_timeout(timeout)
         began_at = monotonic()
         await self._follow(channel, timeout)
-        left_s = None if timeout is None else _left(began_at + timeout)
+        left_s = None if timeout is None else _seconds_left(began_at + timeout)
         return await super().wait_for(channel, count, timeout=left_s)
 
     async def join(
@@ -203,30 +203,30 @@ class ShardedScope(Scope):
 
     async def leave_many(self, memberships: Iterable[tuple[str, Client | Member | Address]]) -> int:
         """See `Node.leave_many`; the nodes of the members must answer."""
-        mine: list[tuple[str, Client | Member | Address]] = []
+        local: list[tuple[str, Client | Member | Address]] = []
         others: dict[str, set[tuple[NodeId, str]]] = {}
-        row: Any  # `super` refuses what is no pair
+        row: Any  # `super` refuses items that are not pairs
         for row in memberships:
             match row:
                 case (channel, Member(node=node, id=who) | Address(node=node, client=who)):
                     self._check_members([row[1]])
                     others.setdefault(check_channel(channel), set()).add((node, who))
                 case _:
-                    mine.append(row)
-        left = await super().leave_many(mine)
-        for channel, some in others.items():
-            left += await self._remove(channel, some)
+                    local.append(row)
+        left = await super().leave_many(local)
+        for channel, chosen in others.items():
+            left += await self._remove(channel, chosen)
         return left
 
     async def del_channel(self, channel: str) -> int:
         """See `Node.del_channel`; the nodes of the members must answer."""
         return await self._remove(channel, None)
 
-    async def _remove(self, channel: str, whom: set[tuple[NodeId, str]] | None) -> int:
-        """End these memberships, or all of that channel, and wait until their nodes say so.
+    async def _remove(self, channel: str, only: set[tuple[NodeId, str]] | None) -> int:
+        """End these memberships, or all of that channel, and wait until their owners confirm.
 
         Raises:
-            UnreachableError: some did not.
+            UnreachableError: an owner did not confirm.
         """
         runtime, scope = self._runtime, self._scope
         runtime.check_can_wait()
@@ -238,12 +238,14 @@ class ShardedScope(Scope):
         with runtime.core.lock:
             members = engine.set_of(scope)
             for owner, clients in members.by_owner(channel).items():
-                some = [b for who, b in clients.items() if whom is None or (owner, who) in whom]
-                if some and members.holds(owner):
-                    here.append((owner, some))
-                elif some:
-                    elsewhere.append((owner, from_seqs(some)))
-                    asked += len(some) - (DECLARATION in clients and whom is None)
+                chosen = [
+                    seq for who, seq in clients.items() if only is None or (owner, who) in only
+                ]
+                if chosen and members.holds(owner):
+                    here.append((owner, chosen))
+                elif chosen:
+                    elsewhere.append((owner, from_seqs(chosen)))
+                    asked += len(chosen) - (DECLARATION in clients and only is None)
         ended = 0
         for number, part in enumerate(parts(here, runtime.config.transfer_births)):
             if number:
@@ -305,7 +307,7 @@ class ShardedScope(Scope):
             check_seconds("confirm", confirm)
         if self._must_follow(channel):
             wait_s = self._runtime.config.publish_wait_max_s
-            with suppress(TimeoutError):  # who has not told its members hangs
+            with suppress(TimeoutError):  # do not wait for an owner that hangs
                 await self._follow(channel, wait_s if confirm is None else min(wait_s, confirm))
         if after is not None and confirm is None:
             check_token(after)
@@ -353,28 +355,28 @@ class ShardedScope(Scope):
         began_at = monotonic()
         if isinstance(to, str):
             await self._follow(to, timeout)
-        left_s = _left(began_at + timeout)
+        left_s = _seconds_left(began_at + timeout)
         return await super().request(to, data, timeout=left_s, headers=headers, exclude=exclude)
 
-    # ---------------------------------------------------------------- who knows
+    # ---------------------------------------------------------------- consistency
 
     def token(self) -> Token:
         """See `Node.token`."""
         token = super().token()
-        self._runtime.write(ev.Flush(self._scope))  # so that others know it before it is read there
+        self._runtime.write(ev.Flush(self._scope))  # send the changes ahead of the token
         return token
 
 
-def _left(until: float) -> float:
-    """Return the seconds until then, for a call that names them in an error."""
+def _seconds_left(until: float) -> float:
+    """Return the remaining seconds, rounded because error messages show them."""
     return round(max(until - monotonic(), 0.001), 3)
 
 
 class _ShardedWatch(Watch):
-    """A watch that has the channel followed before it lists who is there."""
+    """A watch that follows its channel before taking the first snapshot."""
 
     def __init__(self, watch: Watch, follow: Callable[[], Awaitable[None]]) -> None:
-        super().__init__(watch._reader)  # noqa: SLF001  (its own)
+        super().__init__(watch._reader)  # noqa: SLF001
         self._follow = follow
 
     async def __anext__(self) -> Snapshot | Change:

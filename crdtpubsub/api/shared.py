@@ -22,7 +22,7 @@ Key = tuple[tuple[str, Hashable], ...]
 
 
 class _Entry:
-    """A node, and why it did not start: all who wait for it are told."""
+    """A shared node and its start-up error, which is raised in every waiting caller."""
 
     def __init__(self, node: Node, runtime: Runtime) -> None:
         self.node = node
@@ -30,7 +30,7 @@ class _Entry:
         self.error: BaseException | None = None
 
     def ready(self) -> bool:
-        """Whether it has started, or failed to."""
+        """Return whether the node has started or failed to start."""
         try:
             return self.error is not None or self.runtime.started() or self.runtime.ended()
         except BaseException as error:  # noqa: BLE001  (raised by `shared_node`)
@@ -39,7 +39,7 @@ class _Entry:
 
 
 _entries: Final[dict[Key, _Entry]] = {}
-_making = RLock()
+_entries_lock = RLock()
 
 
 async def shared_node(
@@ -47,7 +47,7 @@ async def shared_node(
 ) -> Node:
     """Return the running node of these options; `make` makes it where there is none."""
     key = tuple([(name, _hashable(options[name])) for name in sorted(options)])
-    with _making:
+    with _entries_lock:
         entry = _entries.get(key)
         if entry is None or entry.runtime.closed:
             entry = _entries[key] = _Entry(*make())
@@ -63,7 +63,7 @@ async def shared_node(
 
 @contextmanager
 def other_shared_nodes() -> Iterator[None]:
-    """Share other nodes in this context than outside, and close them at its end."""
+    """Use a separate set of shared nodes inside this context, and close them on exit."""
     before = {**_entries}
     _entries.clear()
     try:
@@ -87,8 +87,8 @@ def _hashable(value: object) -> Hashable:
 
 
 def _forget_in_child() -> None:
-    global _making  # noqa: PLW0603  (a thread of the parent may hold it)
-    _making = RLock()
+    global _entries_lock  # noqa: PLW0603  (a thread of the parent may hold it)
+    _entries_lock = RLock()
     _entries.clear()
 
 

@@ -42,7 +42,7 @@ class SyncNode(SyncOverlay):
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    def __init__(  # noqa: PLR0913  (all that a node can be told)
+    def __init__(  # noqa: PLR0913  (options, each with a default)
         self,
         bind: str | None = None,
         *,
@@ -76,7 +76,7 @@ class SyncNode(SyncOverlay):
     @classmethod
     def shared(cls, **options: Any) -> Self:
         """Blocking version of `Node.shared`."""
-        return cls.__new__(cls)._twin_of(run(Node.shared(**options)))  # noqa: SLF001  (its own)
+        return cls.__new__(cls)._twin_of(run(Node.shared(**options)))  # noqa: SLF001
 
     def _twin_of(self, node: Node) -> Self:
         self._node = node
@@ -91,7 +91,7 @@ class SyncNode(SyncOverlay):
     def __repr__(self) -> str:
         return f"Sync{self._node!r}"
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     @property
     def id(self) -> NodeId:
@@ -150,7 +150,7 @@ class SyncNode(SyncOverlay):
     ) -> None:
         run(self._node.__aexit__(kind, error, trace))
 
-    # ---------------------------------------------------------------- others
+    # ---------------------------------------------------------------- peers and scopes
 
     def peers(self) -> tuple[Peer, ...]:
         """See `Node.peers`."""

@@ -35,7 +35,7 @@ class SyncOverlay:
     def node(self) -> SyncNode:
         """The node to which these channels belong."""
 
-    # ---------------------------------------------------------------- the control map
+    # ---------------------------------------------------------------- channels and members
 
     def add_channel(self, channel: str) -> None:
         """Blocking version of `Node.add_channel`."""
@@ -59,7 +59,7 @@ class SyncOverlay:
         """Blocking version of `Node.join`."""
         joining = self._overlay.join(
             channel,
-            _plain(client),
+            _unwrap(client),
             meta=meta,
             queue=queue,
             visible=visible,
@@ -76,15 +76,15 @@ class SyncOverlay:
         queue: str | None = None,
     ) -> int:
         """Blocking version of `Node.join_many`."""
-        return run(self._overlay.join_many(_plain_rows(memberships), meta=meta, queue=queue))
+        return run(self._overlay.join_many(_unwrap_pairs(memberships), meta=meta, queue=queue))
 
     def leave(self, channel: str, member: SyncClient | Member | Address) -> bool:
         """Blocking version of `Node.leave`."""
-        return run(self._overlay.leave(channel, _plain(member)))
+        return run(self._overlay.leave(channel, _unwrap(member)))
 
     def leave_many(self, memberships: Iterable[tuple[str, SyncClient | Member | Address]]) -> int:
         """Blocking version of `Node.leave_many`."""
-        return run(self._overlay.leave_many(_plain_rows(memberships)))
+        return run(self._overlay.leave_many(_unwrap_pairs(memberships)))
 
     def members(self, channel: str, *, include_down: bool = False) -> tuple[Member, ...]:
         """See `Node.members`."""
@@ -171,12 +171,12 @@ class SyncOverlay:
         max_age_s: float | None = None,
     ) -> Receipt:
         """Blocking version of `Node.publish`."""
-        but = _plain(exclude)
+        excluded = _unwrap(exclude)
         publishing = self._overlay.publish(
             channel,
             data,
             headers=headers,
-            exclude=but,
+            exclude=excluded,
             confirm=confirm,
             after=after,
             max_age_s=max_age_s,
@@ -192,7 +192,9 @@ class SyncOverlay:
         exclude: SyncClient | Member | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
-        return self._overlay.publish_nowait(channel, data, headers=headers, exclude=_plain(exclude))
+        return self._overlay.publish_nowait(
+            channel, data, headers=headers, exclude=_unwrap(exclude)
+        )
 
     def send(
         self,
@@ -219,11 +221,11 @@ class SyncOverlay:
         exclude: SyncClient | Member | None = None,
     ) -> Message:
         """Blocking version of `Node.request`."""
-        but = _plain(exclude)
-        asking = self._overlay.request(to, data, timeout=timeout, headers=headers, exclude=but)
+        excluded = _unwrap(exclude)
+        asking = self._overlay.request(to, data, timeout=timeout, headers=headers, exclude=excluded)
         return run(asking)
 
-    # ---------------------------------------------------------------- knowing
+    # ---------------------------------------------------------------- presence and consistency
 
     def watch(
         self, channel: str | None = None, *, prefix: str | None = None, interval: float = 0.0
@@ -303,20 +305,20 @@ class SyncScope(SyncOverlay):
 T = TypeVar("T")
 
 
-def _plain(who: SyncClient | T) -> Client | T:
+def _unwrap(who: SyncClient | T) -> Client | T:
     return who._client if isinstance(who, SyncClient) else who  # noqa: SLF001  (our own twin)
 
 
-def _plain_rows(
+def _unwrap_pairs(
     memberships: Iterable[tuple[str, SyncClient | T]],
 ) -> Iterable[tuple[str, Client | T]]:
-    """The same one by one; what is none is left to the twin, which refuses it in words."""
+    """Lazily unwrap each `SyncClient`; pass invalid items on for the async method to reject."""
 
-    def plain(row: Any) -> Any:
+    def unwrap(row: Any) -> Any:
         match row:
             case (channel, who):
-                return channel, _plain(who)
+                return channel, _unwrap(who)
         return row
 
-    unchecked: Any = _plain(memberships)  # to go through a client is to wait for its messages
-    return map(plain, unchecked) if isinstance(unchecked, Iterable) else unchecked
+    unchecked: Any = _unwrap(memberships)  # iterating a `SyncClient` would block
+    return map(unwrap, unchecked) if isinstance(unchecked, Iterable) else unchecked

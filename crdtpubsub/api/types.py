@@ -25,7 +25,7 @@ __all__ = ["Address", "Member", "Peer", "Stats", "Views", "check_who", "member_m
 T = TypeVar("T")
 
 _BUILT_UNDER_LOCK: Final = 256
-"""Lists of so few members are made at once: two holds of the lock would take longer."""
+"""Lists up to this size are built under the lock, which is faster than locking twice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class _CodedMeta(bytes):
 
 
 def member_maker(codec: Codec | None) -> Callable[..., Member]:
-    """Return what makes a `Member` of its fields, for a node with that codec."""
+    """Return a `Member` factory for a node with this codec."""
     if codec is None:
         return Member
 
@@ -182,7 +182,7 @@ class Stats:
     clients: int = 0
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """To another process, or a copy: a read-only view of a dict knows neither."""
+        """Support pickle and copy, which `MappingProxyType` does not."""
         figures = self.channels, self.members, self.linked, self.clients
         return _stats, (dict(self.counters), dict(self.peers), *figures)
 
@@ -205,11 +205,11 @@ class Views:
         self._member = member_maker(runtime.codec)
         self._rosters = MemberCache[Member](scope, self)
         self.listed = self._rosters.listed
-        """Channel -> members, where they were read and nobody came or went since."""
+        """Channel -> cached members, for channels that have not changed since their last read."""
         runtime.member_caches.keep(self._rosters)
 
     def members(self, channel: str) -> tuple[Member, ...]:
-        """Everybody listed. Who has looked into `listed` and found nothing calls this."""
+        """Return the visible members. Callers try the `listed` cache first."""
         runtime = self._runtime
         runtime.check()
         check_channel(channel)
@@ -217,66 +217,66 @@ class Views:
         with runtime.core.lock:
             if (known := self.listed.get(channel)) is not None:
                 return known
-            roster = self._rosters.begin(channel)
-            if roster.members is not None:
-                return self._mended(channel, roster, roster.members)
+            entry = self._rosters.begin(channel)
+            if entry.members is not None:
+                return self._patch(channel, entry, entry.members)
             if engine.count(self._scope, channel) <= _BUILT_UNDER_LOCK:
-                return self._renewed(channel, roster, self._build(channel))
+                return self._store(channel, entry, self._build(channel))
             listings = self._listings(channel, engine.listed)
-        # Many: their tables are copied, which takes C no time, and the rest is made of the copies.
-        found = self._found(listings)
+        # A large channel: copying its tables under the lock is fast; build the list outside.
+        found = self._to_members(listings)
         with runtime.core.lock:
             kept = self._rosters.member_caches.get(channel)
-            if kept is not roster:
-                return tuple(found)  # as it was when this was asked; too much changed since
-            # Another thread may have been first: who is touched since differs from its list.
-            return self._mended(channel, kept, found if kept.members is None else kept.members)
+            if kept is not entry:
+                return tuple(found)  # the cache entry was invalidated meanwhile
+            # If another thread built the list first, `touched` is relative to that list.
+            return self._patch(channel, kept, found if kept.members is None else kept.members)
 
     def _listings(
         self, channel: str, shown: Callable[[NodeId], bool] | None
     ) -> list[tuple[NodeId, bool, Listing]]:
-        """Owner, whether it is down, and its members; of those `shown`, or of all."""
+        """Return `(owner, is down, members)` for each owner that passes the filter, if any."""
         engine = self._runtime.core.engine
         members = engine.set_of(self._scope)
         owners = sorted(filter(shown, members.by_owner(channel)))
         return [(who, not engine.listed(who), members.listing(who, channel)) for who in owners]
 
-    def _mended(
-        self, channel: str, roster: CachedMembers[Member], found: Sequence[Member]
+    def _patch(
+        self, channel: str, entry: CachedMembers[Member], found: Sequence[Member]
     ) -> tuple[Member, ...]:
-        """The list with those who were touched put right."""
+        """Apply the changes of touched members to `found`; cache and return the result."""
         engine = self._runtime.core.engine
         clients_of, extra_of = engine.set_of(self._scope).clients, engine.set_of(self._scope).extra
-        mended = list(found)
-        for key in roster.touched:
+        patched = list(found)
+        for key in entry.touched:
             owner, client = key
             seq = clients_of(owner, channel).get(client)
-            there: list[Member] = []
+            current: list[Member] = []
             if seq is not None and engine.listed(owner):
                 version, group, meta = extra_of(owner, seq)
                 if meta not in UNLISTED:
                     place = channel, client, owner
-                    there = [self._member(*place, meta, False, group, seq, version)]
-            at = bisect_left(mended, key, key=_place)
-            known = at < len(mended) and _place(mended[at]) == key
-            mended[at : at + known] = there
-        return self._renewed(channel, roster, tuple(mended))
+                    current = [self._member(*place, meta, False, group, seq, version)]
+            at = bisect_left(patched, key, key=_sort_key)
+            known = at < len(patched) and _sort_key(patched[at]) == key
+            patched[at : at + known] = current
+        return self._store(channel, entry, tuple(patched))
 
-    def _renewed(
-        self, channel: str, roster: CachedMembers[Member], members: tuple[Member, ...]
+    def _store(
+        self, channel: str, entry: CachedMembers[Member], members: tuple[Member, ...]
     ) -> tuple[Member, ...]:
-        self._rosters.renewed(channel, roster, members)
-        if self._runtime.closed:  # since this was begun: whoever asks now is to be told so
+        self._rosters.renewed(channel, entry, members)
+        if self._runtime.closed:  # closed meanwhile: later reads must raise
             self._rosters.lost()
         return members
 
     def members_with_down(self, channel: str) -> tuple[Member, ...]:
-        """The same with those whose node is down, and may come back."""
+        """Return all members, including those whose node is down."""
         self._runtime.check()
         check_channel(channel)
         with self._runtime.core.lock:
             listings = self._listings(channel, None)
-        return tuple(self._found(listings))
+        return tuple(self._to_members(listings))
 
     def _build(self, channel: str) -> tuple[Member, ...]:
         engine = self._runtime.core.engine
@@ -288,7 +288,7 @@ class Views:
             found.append(member(channel, client, owner, meta, False, group, seq, version))
         return tuple(found)
 
-    def _found(self, listings: Iterable[tuple[NodeId, bool, Listing]]) -> list[Member]:
+    def _to_members(self, listings: Iterable[tuple[NodeId, bool, Listing]]) -> list[Member]:
         member = self._member
         return [
             member(channel, client, owner, meta, down, group, seq, version)
@@ -298,7 +298,7 @@ class Views:
         ]
 
     def count(self, channel: str) -> int:
-        """How many are listed."""
+        """Return the number of visible members."""
         self._runtime.check()
         check_channel(channel)
         if (known := self.listed.get(channel)) is not None:
@@ -307,7 +307,7 @@ class Views:
             return self._runtime.core.engine.count(self._scope, channel)
 
     def channels(self, prefix: str) -> tuple[str, ...]:
-        """Channels with a listed member or declaration, sorted."""
+        """Return the channels with a visible member or declaration, sorted."""
         check_prefix(prefix)
         self._runtime.check()
         with self._runtime.core.lock:
@@ -316,7 +316,7 @@ class Views:
         return _sorted(names, prefix)
 
     def local_channels(self, prefix: str) -> tuple[str, ...]:
-        """Channels this node is in or has declared, sorted."""
+        """Return the channels that this node has joined or declared, sorted."""
         check_prefix(prefix)
         self._runtime.check()
         with self._runtime.core.lock:
@@ -325,39 +325,39 @@ class Views:
         return _sorted(names, prefix)
 
     def channels_of(self, client: str) -> tuple[str, ...]:
-        """Channels one client of this node is a member of, sorted; none once it is closed."""
+        """Return the channels of a local client, sorted; empty if the client is closed."""
         return _sorted(self._joined(client, list))
 
     def is_member(self, client: str) -> bool:
-        """Whether there are any. O(1)."""
+        """Return whether a local client is in any channel. O(1)."""
         return self._joined(client, bool)
 
-    def _joined(self, client: str, look: Callable[[Collection[str]], T]) -> T:
-        """What `look` sees there."""
+    def _joined(self, client: str, read: Callable[[Collection[str]], T]) -> T:
+        """Apply `read` to the channels of a local client, under the lock."""
         if self._runtime.closed:
-            return look(())
+            return read(())
         self._runtime.check()
         with self._runtime.core.lock:
             mailbox = self._runtime.core.mailboxes.get(client)
             if mailbox is None or mailbox.scope != self._scope:
-                return look(())
-            return look(mailbox.channels)
+                return read(())
+            return read(mailbox.channels)
 
     def peers(self) -> tuple[Peer, ...]:
-        """Every other node held, sorted by id."""
+        """Return all known peers, including unverified ones, sorted by id."""
         self._runtime.check()
         engine = self._runtime.core.engine
         with self._runtime.core.lock:
             known = engine.peers()
             found = [Peer(p.node, p.name, p.endpoint, str(p.state), p.linked) for p in known]
-            named = {info.node: info for info in engine.unmet(monotonic())}
+            unverified = {info.node: info for info in engine.unmet(monotonic())}
         for peer in known:
-            named.pop(peer.node, None)
-        found += [Peer(f.node, f.name, f.endpoint, "suspect", False) for f in named.values()]
-        return tuple(sorted(found, key=lambda peer: peer.node)) if named else tuple(found)
+            unverified.pop(peer.node, None)
+        found += [Peer(f.node, f.name, f.endpoint, "suspect", False) for f in unverified.values()]
+        return tuple(sorted(found, key=lambda peer: peer.node)) if unverified else tuple(found)
 
     def stats(self) -> Stats:
-        """Every counter, and all sizes, as they are at one moment."""
+        """Return a consistent snapshot of all counters and sizes."""
         self._runtime.check()
         core = self._runtime.core
         with core.lock as interrupted:
@@ -370,9 +370,9 @@ class Views:
 
 
 def _sorted(names: Iterable[str], prefix: str = "") -> tuple[str, ...]:
-    """Not under the lock: of a hundred thousand it takes a while."""
+    """Filter and sort names. Call this outside the lock: sorting 100,000 names is slow."""
     return tuple(sorted([name for name in names if name.startswith(prefix)] if prefix else names))
 
 
-def _place(member: Member) -> tuple[NodeId, str]:
+def _sort_key(member: Member) -> tuple[NodeId, str]:
     return member.node, member.id

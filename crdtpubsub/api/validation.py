@@ -71,7 +71,7 @@ def split_seeds(text: str) -> list[str]:
     """Return the endpoints in a text: a list with commas or spaces, or one in JSON or YAML."""
     parts = [part for part in map(str.strip, text.split(",")) if part]
     if all(is_endpoint(part) or is_dns(part) for part in parts):
-        return parts  # a path may hold what separates other endpoints
+        return parts  # an ipc path may contain the other separators
     text = unquote(text)
     with contextlib.suppress(ValueError, RecursionError):
         listed = json.loads(text) if text.startswith("[") else None
@@ -94,7 +94,7 @@ def check_choices(config: Config | None, codec: Codec | None, *, insecure: bool)
 
 
 def check_flag(name: str, flag: bool) -> None:
-    """Refuse what is neither True nor False."""
+    """Raise `ConfigError` unless `flag` is a bool."""
     unchecked: object = flag
     if not isinstance(unchecked, bool):
         raise ConfigError(f"{name} must be True or False, got {shown(flag)}")
@@ -167,14 +167,14 @@ def check_seconds(name: str, seconds: float) -> None:
 
 
 def check_interval(interval: float) -> None:
-    """Refuse what is no number of seconds to pass between two items."""
+    """Raise `ConfigError` unless `interval` is a finite number of seconds, 0 or more."""
     unchecked: object = interval
     if isinstance(unchecked, bool) or not _is_time(unchecked) or not 0 <= interval < inf:
         raise ConfigError(f"interval must be a number of seconds, 0 or more, got {shown(interval)}")
 
 
 def check_token(token: Token) -> None:
-    """Refuse what is none: its text, say, which is what travels."""
+    """Raise `ConfigError` unless `token` is a `Token`, and not, for example, its text."""
     unchecked: object = token
     writes = unchecked.writes if isinstance(unchecked, Token) else None
     if not isinstance(writes, tuple) or not all(isinstance(part, Writes) for part in writes):

@@ -1,4 +1,4 @@
-"""How a call waits for its node: for room, for answers, for what others have seen."""
+"""Waits of API calls: for outbox space, acknowledgements and replication."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ _NOT_HERE: Final = "the changes have not arrived here yet"
 _ASK_AGAIN_S: Final = 0.1
 
 
-_LEFT_S: Final = 1.0
-"""The longest time for peers to answer that they know that the clients of a node have left."""
+_LEAVE_CONFIRM_S: Final = 1.0
+"""Maximum wait of `drain` for peers to confirm that this node's clients have left."""
 
 
-_LOOK_AGAIN_S: Final = 0.02
-"""An acknowledgement that leaves something queued rings no bell."""
+_POLL_S: Final = 0.02
+"""Poll interval, because an acknowledgement that leaves data queued wakes no waiter."""
 
 
 async def next_of(
@@ -46,27 +46,27 @@ async def next_of(
     ready: Callable[[], bool],
     pause_s: float | None = None,
 ) -> None:
-    """Wait for a ring of that feed, unless `ready` already; meanwhile its node holds it.
+    """Wait for the next signal of `feed`, unless `ready()` is already true.
 
-    With `pause_s` wait so long, however often it rings, or until `ready`.
+    With `pause_s`, wait that long regardless of signals, or until `ready()`.
 
-    Nobody else might: an event loop holds its tasks weakly, and one that nobody kept was collected
-    in the middle of its wait, together with the feed.
+    The runtime references the feed during the wait. An event loop holds its tasks weakly, so an
+    otherwise unreferenced task would be garbage-collected together with its feed.
     """
-    here = feed, object()  # others may wait for the same
-    let_go = partial(runtime.waited_for.discard, here)
+    reference = feed, object()  # unique, since a feed may have several waiters
+    release = partial(runtime.waited_for.discard, reference)
     runtime.check_can_wait()
     try:
-        runtime.waited_for.add(here)
-        feed.bell.subscribe(let_go)  # the loop may be closed meanwhile: the next ring lets go
+        runtime.waited_for.add(reference)
+        feed.bell.subscribe(release)  # if the loop closes, the next signal releases the feed
         await next_signal(feed.bell, ready, pause_s, asleep=pause_s is not None)
     finally:
-        feed.bell.unsubscribe(let_go)
-        let_go()
+        feed.bell.unsubscribe(release)
+        release()
 
 
 async def wait_until_told(ticket: Ticket, timeout_s: float | None = None) -> None:
-    """Wait until something has become of it, or the time is over."""
+    """Wait until the ticket has an outcome or the timeout expires."""
     until = None if timeout_s is None else monotonic() + timeout_s
     while not ticket.told:
         left_s = None if until is None else until - monotonic()
@@ -76,7 +76,7 @@ async def wait_until_told(ticket: Ticket, timeout_s: float | None = None) -> Non
 
 
 async def wait_for_room(runtime: Runtime, endpoint: str) -> None:
-    """Wait while that outbox is above its mark; a link without progress holds nobody."""
+    """Wait while the outbox for `endpoint` is above its high-water mark, unless it stalls."""
     if runtime.cannot_wait():
         return
     config, sender = runtime.config, runtime.core.sender
@@ -97,31 +97,31 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
     """Leave every channel, and wait until the peers have acknowledged every publication.
 
     Raises:
-        DrainError: they have not; the caller closes the node.
-        ClosedError: it was closed meanwhile.
+        DrainError: acknowledgements are missing; the caller closes the node.
+        ClosedError: the node was closed meanwhile.
     """
     began_at = monotonic()
-    me = runtime.id
+    own_id = runtime.id
     for scope, listing in runtime.begin_drain():
-        rows = ((me, channel, client) for channel, client, _, _ in listing)
-        while batch_size := list(islice(rows, runtime.config.slice_births)):
+        rows = ((own_id, channel, client) for channel, client, _, _ in listing)
+        while batch := list(islice(rows, runtime.config.slice_births)):
             with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
-                runtime.write(ev.LeaveMany(scope, batch_size, by_client=True))
+                runtime.write(ev.LeaveMany(scope, batch, by_client=True))
             await give_way()
     runtime.request_acks()
     with runtime.core.lock:
         engine = runtime.core.engine
         tokens = [engine.knowing.token(scope) for scope in engine.scopes()]
     for token in filter(None, tokens):
-        # The answer of a peer comes behind all messages that it has sent to these clients.
-        left_s = max(0.0, min(_LEFT_S, began_at + timeout_s - monotonic()))
+        # A peer's answer arrives after all messages that the peer sent to these clients.
+        left_s = max(0.0, min(_LEAVE_CONFIRM_S, began_at + timeout_s - monotonic()))
         with contextlib.suppress(NotSeenError, ClosedError):
             await wait_until_seen(runtime, token, timeout_s=left_s, linked_only=True)
     left_s = max(0.0, began_at + timeout_s - monotonic())
     with contextlib.suppress(TimeoutError):
-        await wait_until(runtime.bell, runtime.drained, timeout_s=left_s, again_s=_LOOK_AGAIN_S)
+        await wait_until(runtime.bell, runtime.drained, timeout_s=left_s, again_s=_POLL_S)
     if missing := runtime.undrained():
-        runtime.core.close_max_s = 0.0  # it has waited for them: closing does not do so again
+        runtime.core.close_max_s = 0.0  # `close` must not wait for the same peers again
         raise DrainError(publications=missing, waited_s=monotonic() - began_at)
 
 
@@ -129,7 +129,7 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
     """Wait until the peers have acknowledged what was published before.
 
     Raises:
-        DrainError: they have not, or it was lost.
+        DrainError: acknowledgements are missing, or a publication was lost.
     """
     began_at = monotonic()
     backlog = runtime.backlog()
@@ -142,7 +142,7 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
 
         runtime.request_acks()
         with contextlib.suppress(TimeoutError):
-            await wait_until(runtime.bell, done, timeout_s=timeout_s, again_s=_LOOK_AGAIN_S)
+            await wait_until(runtime.bell, done, timeout_s=timeout_s, again_s=_POLL_S)
     finally:
         missing = runtime.missing(backlog)
     if missing:
@@ -170,21 +170,21 @@ async def wait_until_seen(
     def missing() -> dict[str, tuple[str, str]]:
         runtime.check()
         with runtime.core.lock:
-            runtime.core.engine.set_of(token.scope)  # raises once it is closed: nothing would come
-            said_yes, why = knowing.answers(token, number)
-            here = knowing.seen(token)
+            runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
+            confirmed, reasons = knowing.answers(token, number)
+            seen_locally = knowing.seen(token)
             names = {peer.node: peer.name for peer in runtime.core.engine.peers()}
-        if enough is not None and len(said_yes) >= enough and here:
+        if enough is not None and len(confirmed) >= enough and seen_locally:
             return {}
         lacking = {
             str(node_id): (names.get(node_id, ""), reason)
-            for node_id, reason in why.items()
+            for node_id, reason in reasons.items()
             if not (linked_only and reason == NO_LINK)
         }
-        if not here:
+        if not seen_locally:
             lacking[runtime.id] = (runtime.name, _NOT_HERE)
         if enough is not None and not lacking:
-            lacking[""] = (f"{enough - len(said_yes)} more", "fewer peers are alive than wait=")
+            lacking[""] = (f"{enough - len(confirmed)} more", "fewer peers are alive than wait=")
         return lacking
 
     try:
@@ -213,11 +213,11 @@ async def wait_until_seen_here(runtime: Runtime, token: Token, timeout_s: float 
     def seen() -> bool:
         runtime.check()
         with runtime.core.lock:
-            runtime.core.engine.set_of(token.scope)  # raises once it is closed
+            runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
             return runtime.core.engine.knowing.seen(token)
 
     try:
-        await wait_until(runtime.bell, seen, timeout_s=timeout_s, again_s=_LOOK_AGAIN_S)
+        await wait_until(runtime.bell, seen, timeout_s=timeout_s, again_s=_POLL_S)
     except TimeoutError:
         missing = {str(runtime.id): (runtime.name, _NOT_HERE)}
         raise NotSeenError(missing=missing, waited_s=timeout_s) from None

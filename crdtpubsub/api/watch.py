@@ -1,4 +1,4 @@
-"""Who is there, and then who comes and goes: `Node.watch` and what it yields."""
+"""The iterators of `Node.watch` and `Node.events`, and the items of a watch."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ class Change:
 
 
 class WatchReader:
-    """Takes from a feed and makes of it what users see, a slice at a time. Knows no event loop.
+    """Converts a feed into snapshots and changes, a slice at a time, without an event loop.
 
-    For any thread, and for several: each item goes to one of them.
+    Several threads can read at once: each item goes to one of them.
     """
 
     def __init__(self, runtime: Runtime, feed: WatchFeed, interval_s: float) -> None:
@@ -71,7 +71,7 @@ class WatchReader:
         self.runtime = runtime
         self._member = member_maker(runtime.codec)
         self._interval_s = interval_s
-        self._next_at = 0.0  # before, nothing new is taken from the feed
+        self._next_at = 0.0  # earliest time for the next read of the feed
         self._changes: deque[Changed] = deque()
         self._work: Generator[None, None, Snapshot | Change | None] | None = None
         self._working = RLock()
@@ -90,12 +90,12 @@ class WatchReader:
 
     @property
     def pause_s(self) -> float:
-        """How long nothing new is read, so that what happens meanwhile is merged."""
+        """The seconds until the next read of the feed; changes until then are merged."""
         return max(0.0, self._next_at - monotonic()) if self._interval_s else 0.0
 
     def advance(self) -> Snapshot | Change | None:
-        """Do a slice of work; the item, if that completes one."""
-        self.runtime.check_process()  # first: a thread of the parent may have been at work
+        """Do one slice of work, and return an item if the slice completes one."""
+        self.runtime.check_process()  # first: a parent's thread may have held the lock at fork
         self.runtime.check_can_wait()  # or a list would be made in the middle of a change
         if self._working._is_owned():  # type: ignore[attr-defined]  # noqa: SLF001
             raise WouldBlockError(
@@ -122,7 +122,7 @@ class WatchReader:
         return None
 
     def close(self) -> None:
-        """Take nothing more."""
+        """Close the feed, and wake its readers."""
         self.feed.closed = True
         if self.runtime.running and self.runtime.endpoint:
             core = self.runtime.core
@@ -157,21 +157,21 @@ class WatchReader:
         updated: list[Member] = []
         yield from self._members(owner, change.updated, updated)
         if left and joined:  # left and joined again in one step: it was never absent
-            gone, come = set(map(_key, left)), set(map(_key, joined))
-            updated += [member for member in joined if _key(member) in gone]
-            left = [member for member in left if _key(member) not in come]
-            joined = [member for member in joined if _key(member) not in gone]
+            left_keys, joined_keys = set(map(_key, left)), set(map(_key, joined))
+            updated += [member for member in joined if _key(member) in left_keys]
+            left = [member for member in left if _key(member) not in joined_keys]
+            joined = [member for member in joined if _key(member) not in left_keys]
         if not (joined or left or updated):
             return None
         return Change(tuple(joined), tuple(left), tuple(updated), change.cause)
 
     def _merged(self) -> Generator[None, None, Change | None]:
-        """The changes that wait, up to one of another cause, as one."""
+        """Merge the leading queued changes that have the same cause."""
         changes, cause = self._changes, self._changes[0].cause
         change = yield from self._change(changes.popleft())
         if not changes or changes[0].cause is not cause:
             return change
-        # Whether a member was listed before the first of them, whether it is now, and what it is.
+        # For each member: visible before these changes, visible now, latest value.
         state: dict[tuple[NodeId, str, str], tuple[bool, bool, Member]] = {}
         while True:
             if change is not None:
