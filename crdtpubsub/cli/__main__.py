@@ -27,7 +27,7 @@ from crdtpubsub.cli import (
     watch,
 )
 from crdtpubsub.cli.options import EXITS, Help
-from crdtpubsub.cli.output import prepare_streams, told
+from crdtpubsub.cli.output import notify, prepare_streams
 
 __all__ = ["main"]
 
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Data that is still buffered must not raise another error at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if error.errno != errno.EPIPE:  # which only says that `| head` has read enough
-            told(f"the output is incomplete: {error.strerror}")
+            notify(f"the output is incomplete: {error.strerror}")
         return 1
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from crdtpubsub.cli.options import verb_parser, whole
-from crdtpubsub.cli.output import objects, told
+from crdtpubsub.cli.output import notify, print_json
 from crdtpubsub.cli.progress import Bar
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ __all__ = ["add_parser", "run"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = verb_parser(
         subparsers,
         "bench",
@@ -49,22 +49,24 @@ def add_parser(subparsers: Subparsers) -> None:
 def run(args: argparse.Namespace) -> int:
     """Measure once; return 0 if every message arrived in order."""
     if args.output is not None and not args.output.absolute().parent.is_dir():
-        told(f"bench: the directory of --output {args.output} does not exist; nothing was measured")
+        notify(
+            f"bench: the directory of --output {args.output} does not exist; nothing was measured"
+        )
         return 2
     options = {"cluster": f"bench-{os.getpid()}", "messages": args.messages}
     with ExitStack() as stack:
         receiver = stack.enter_context(_Child(options))
-        endpoint = receiver.hear()["endpoint"]
+        endpoint = receiver.read_report()["endpoint"]
         sender = stack.enter_context(
             _Child({**options, "size_bytes": args.size, "endpoint": endpoint})
         )
         with Bar("messages", args.messages) as bar:
-            while "at" not in (heard := receiver.hear()):
-                bar.at(heard["received"])
-        sent = sender.hear()
-    lost = args.messages - heard["received"]
-    took_s = heard["at"] - sent["at"]
-    rate = heard["received"] / took_s if heard["received"] else 0.0
+            while "at" not in (result := receiver.read_report()):
+                bar.at(result["received"])
+        sent = sender.read_report()
+    lost = args.messages - result["received"]
+    took_s = result["at"] - sent["at"]
+    rate = result["received"] / took_s if result["received"] else 0.0
     record = {
         "messages": args.messages,
         "size_bytes": args.size,
@@ -73,17 +75,17 @@ def run(args: argparse.Namespace) -> int:
         "bytes_per_s": round(rate * args.size),
         "lost": lost,
         "refused": sent["refused"],
-        "disordered": heard["disordered"],
+        "disordered": result["disordered"],
     }
-    failed = bool(lost or heard["disordered"])
+    failed = bool(lost or result["disordered"])
     if args.output is not None:
         try:
             args.output.write_text(json.dumps(record) + "\n", "utf-8")
         except OSError as error:
-            told(f"bench: --output: {error}")
+            notify(f"bench: --output: {error}")
             failed = True
     if args.json:
-        objects(record)
+        print_json(record)
     else:
         print(
             f"{args.messages:,} messages of {args.size} B from one process to another: "
@@ -104,14 +106,14 @@ class _Child:
             start_new_session=True,  # Ctrl-C is for the bench, which ends them
         )
 
-    def hear(self) -> dict[str, Any]:
+    def read_report(self) -> dict[str, Any]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            told("bench: a process of the benchmark ended early")
+            notify("bench: a process of the benchmark ended early")
             raise SystemExit(1)
-        said: dict[str, Any] = json.loads(line)
-        return said
+        report: dict[str, Any] = json.loads(line)
+        return report
 
     def __enter__(self) -> Self:
         return self

@@ -1,8 +1,8 @@
-"""One of the two processes of `crdtpubsub bench`: tells JSON lines on stdout.
+"""The sender or receiver process of `crdtpubsub bench`, which reports in JSON lines on stdout.
 
-The receiver says its endpoint, then how many came, now and then, then the sum; the sender, which is
-given that endpoint, says when it began. `at` is the monotonic clock, which all processes of a
-host share. Both end when their stdin does: none outlives a bench, however that ended.
+The receiver reports its endpoint, its progress and its totals. The sender gets that endpoint, and
+reports its start time. `at` is the monotonic clock, which all processes of a host share. Both exit
+when stdin closes, so they never outlive the benchmark.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from crdtpubsub import Config, Node
 
 CHANNEL: Final = "bench"
 STALLED_S: Final = 20.0
-TELL_PARTS: Final = 50
+PROGRESS_REPORTS: Final = 50
 NUMBER_BYTES: Final = 8
 
 
-def _tell(**report: object) -> None:
+def _report(**report: object) -> None:
     print(json.dumps(report), flush=True)
 
 
@@ -31,9 +31,9 @@ async def _receive(cluster: str, messages: int) -> None:
     async with Node("tcp://127.0.0.1:*", cluster=cluster) as node:
         subscription = node.subscribe(CHANNEL, max_pending=messages + 1, max_pending_bytes=2**31)
         async with subscription as arriving:
-            _tell(endpoint=node.endpoint)
+            _report(endpoint=node.endpoint)
             received = disordered = 0
-            at, every = monotonic(), max(1, messages // TELL_PARTS)
+            at, every = monotonic(), max(1, messages // PROGRESS_REPORTS)
             try:
                 while received < messages:
                     data = (await arriving.get(timeout=STALLED_S)).data
@@ -41,15 +41,15 @@ async def _receive(cluster: str, messages: int) -> None:
                     received += 1
                     at = monotonic()
                     if received % every == 0:
-                        _tell(received=received)
+                        _report(received=received)
             except TimeoutError:
-                pass  # what did not come is lost, and the bench says so
-            _tell(at=at, received=received, disordered=disordered)
+                pass  # the parent reports missing messages as lost
+            _report(at=at, received=received, disordered=disordered)
             await asyncio.Event().wait()
 
 
 async def _send(cluster: str, messages: int, size_bytes: int, endpoint: str) -> None:
-    # Patient: a receiver that a busy machine did not schedule shall not be refused.
+    # Long limits, so that no message is refused when a busy machine delays the receiver.
     config = Config(publish_stall_s=10.0, publish_wait_max_s=20.0)
     async with Node(seeds=[endpoint], cluster=cluster, config=config) as node:
         await node.wait_for(CHANNEL, 1, timeout=STALLED_S)
@@ -58,12 +58,12 @@ async def _send(cluster: str, messages: int, size_bytes: int, endpoint: str) -> 
         for number in range(messages):
             receipt = await node.publish(CHANNEL, number.to_bytes(NUMBER_BYTES) + rest)
             refused += not receipt.members
-        _tell(at=at, refused=refused)
+        _report(at=at, refused=refused)
         await asyncio.Event().wait()
 
 
 def _end_with_stdin() -> None:
-    os.read(0, 1)  # nothing is ever said there
+    os.read(0, 1)  # blocks until the parent closes the pipe
     os._exit(0)
 
 

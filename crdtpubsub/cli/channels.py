@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from crdtpubsub.cli.output import objects, table, told
-from crdtpubsub.cli.session import add_verb, found, joined
+from crdtpubsub.cli.output import notify, print_json, table
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -15,7 +15,7 @@ __all__ = ["add_parser"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "channels", _run,
         summary="list the channels and how many members they have",
@@ -34,14 +34,14 @@ def add_parser(subparsers: Subparsers) -> None:
 
 async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "channels") as node:
-        await found(node, args)
+        await wait_for_peers(node, args)
         counts = [(channel, node.count(channel)) for channel in node.channels(args.prefix)]
     if args.json:
         for channel, members in counts:
-            objects({"channel": channel, "members": members})
+            print_json({"channel": channel, "members": members})
     elif not counts:
         which = f"no channel begins with {args.prefix!r}" if args.prefix else "there is no channel"
-        told(f"channels: {which}")
+        notify(f"channels: {which}")
     else:
         table(("channel", "members"), counts)
     return 0

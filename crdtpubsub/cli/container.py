@@ -1,6 +1,6 @@
-"""Where a verb listens beside a service whose variables it sees, as in a container.
+"""Endpoints for a command that shares the environment of a service, as in a container.
 
-It is reached at the address of the service, and takes neither its port nor its name:
+The command uses the address of the service, with its own port and name:
 
     CRDTPUBSUB_BIND=tcp://0.0.0.0:7400         tcp://0.0.0.0:*
     CRDTPUBSUB_ADVERTISE=tcp://10.0.0.5:7400   tcp://10.0.0.5:*
@@ -20,7 +20,7 @@ def own_endpoints(bind: str | None, advertise: str | None) -> tuple[str | None, 
     if bind is None or not bind.startswith("tcp://"):
         return None, None
     host, _, port = bind.rpartition(":")
-    if "/" in port:  # there is none, which `start` complains of
+    if "/" in port:  # no port, which `start` reports
         return bind, advertise
     low, _, high = port.partition("-")
     # A firewall may name the range, and the seeds of others its first port.
@@ -31,7 +31,7 @@ def own_endpoints(bind: str | None, advertise: str | None) -> tuple[str | None, 
 
 
 def service_endpoint(bind: str | None) -> str | None:
-    """Return where a service that listens there can be dialled from its own host, if that tells."""
+    """Return the local endpoint of a service bound to `bind`, or None if it is unknown."""
     if bind is None or not bind.startswith("tcp://"):
         return bind
     endpoint = next(each_port(bind))

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub import Events, Node, Peer, Unanswered
-from crdtpubsub.cli.output import objects, shown
+from crdtpubsub.cli.output import print_json, shown
 from crdtpubsub.cli.probe import Seen, probe
 from crdtpubsub.cli.session import (
     add_verb,
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
 __all__ = ["add_parser"]
 
-LOOK_EVERY_S: Final = 0.05
+POLL_S: Final = 0.05
 PROBE_S: Final = 2.0
 SETTLE_S: Final = 1.0
 """All nodes are met if no new one appears for this time. Another cluster is tried as long."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "doctor", _run,
         summary="find out why nodes do not see each other",
@@ -57,16 +57,16 @@ class _Findings:
     def __init__(self, *, as_json: bool) -> None:
         self.wrong = 0
         self._as_json = as_json
-        self._told: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, str]] = set()
 
-    def say(self, about: str, finding: str, words: str, *, ok: bool = False) -> None:
+    def report(self, about: str, finding: str, words: str, *, ok: bool = False) -> None:
         """Print a finding. `finding` is a fixed word for programs, `words` the explanation."""
-        if (about, finding) in self._told:
+        if (about, finding) in self._reported:
             return
-        self._told.add((about, finding))
+        self._reported.add((about, finding))
         self.wrong += not ok
         if self._as_json:
-            objects({"about": about, "finding": finding, "ok": ok, "words": words})
+            print_json({"about": about, "finding": finding, "ok": ok, "words": words})
         else:
             print(f"{'ok   ' if ok else 'WRONG'} {shown(about)}: {shown(words)}", flush=True)
 
@@ -75,26 +75,26 @@ async def _run(args: argparse.Namespace) -> int:
     findings = _Findings(as_json=args.json)
     args.seed = endpoints = seeds_of(args, *args.endpoints)
     secret = secret_of(args) is not None
-    looked = dict(
+    probes = dict(
         zip(endpoints, await asyncio.gather(*(probe(e, PROBE_S) for e in endpoints)), strict=True)
     )
-    candidates = [e for e, seen in looked.items() if _plainly(findings, e, seen, secret=secret)]
+    candidates = [e for e, seen in probes.items() if _check_probe(findings, e, seen, secret=secret)]
     node = make_node(args, "doctor")
     notices = node.events()
     async with node:
-        await _own(findings, node, endpoints)
+        await _check_own_endpoint(findings, node, endpoints)
         unanswered: dict[str, str] = {}
         reader = asyncio.create_task(_read(notices, unanswered))
-        await _met(node, candidates, patience_s(args))
+        await _wait_for_peers(node, candidates, patience_s(args))
         reader.cancel()
-        await _peers(findings, node)
-        _heard(findings, node)
+        await _check_peers(findings, node)
+        _check_incoming(findings, node)
         met = any(peer.linked for peer in node.peers())
         silent = [] if met else candidates
         for endpoint in silent:
-            await _silent(findings, args, node, endpoint, unanswered.get(endpoint, ""))
+            await _diagnose_silent(findings, args, node, endpoint, unanswered.get(endpoint, ""))
     if not met and not findings.wrong:
-        findings.say(
+        findings.report(
             "cluster", "nobody",
             f"no other node of cluster {cluster_of(args)!r} was met within {patience_s(args):g} s. "
             "Start one on this host, as the same user and with the same cluster name and "
@@ -103,10 +103,10 @@ async def _run(args: argparse.Namespace) -> int:
     return 1 if findings.wrong else 0
 
 
-def _plainly(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool) -> bool:
+def _check_probe(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool) -> bool:
     """Report the result of a probe; return whether that node may still answer."""
     if seen.problem:
-        findings.say(endpoint, seen.problem, seen.complaint)
+        findings.report(endpoint, seen.problem, seen.complaint)
         return False
     if (seen.mechanism == "CURVE") == secret:
         return True
@@ -117,24 +117,24 @@ def _plainly(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool) ->
             "that node uses a secret, and this one has none: pass --secret-file, or set "
             "CRDTPUBSUB_SECRET"
         )
-    findings.say(endpoint, "secret", words)
+    findings.report(endpoint, "secret", words)
     return False
 
 
-async def _own(findings: _Findings, node: Node, endpoints: list[str]) -> None:
+async def _check_own_endpoint(findings: _Findings, node: Node, endpoints: list[str]) -> None:
     """Report whether other nodes can connect to the endpoint that this node advertises."""
-    mine = node.endpoint
-    seen = await probe(mine, PROBE_S)
+    advertised = node.endpoint
+    seen = await probe(advertised, PROBE_S)
     if seen.problem:
-        findings.say(
-            mine, "advertised",
+        findings.report(
+            advertised, "advertised",
             f"this node advertises this endpoint, and not even this host can connect to it: "
             f"{seen.complaint}. Correct --advertise",
         )  # fmt: skip
     far = [e for e in endpoints if not is_for_this_host(e)]
-    if far and is_for_this_host(mine):
-        findings.say(
-            mine, "advertised",
+    if far and is_for_this_host(advertised):
+        findings.report(
+            advertised, "advertised",
             f"this node advertises this endpoint, and {far[0]} on another host cannot connect to "
             "it: pass --bind or --advertise with an address of this host",
         )  # fmt: skip
@@ -146,7 +146,7 @@ async def _read(notices: Events, unanswered: dict[str, str]) -> None:
             unanswered[notice.endpoint] = notice.about
 
 
-async def _met(node: Node, candidates: list[str], within_s: float) -> None:
+async def _wait_for_peers(node: Node, candidates: list[str], within_s: float) -> None:
     """Wait until all nodes are met and no new one appears, or the time is over."""
     until = monotonic() + within_s
     quiet_since, before = monotonic(), node.peers()
@@ -155,7 +155,7 @@ async def _met(node: Node, candidates: list[str], within_s: float) -> None:
             quiet_since, before = now, peers
         if now - quiet_since >= SETTLE_S and _all_met(node, candidates):
             return
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_S)
 
 
 def _all_met(node: Node, candidates: list[str]) -> bool:
@@ -166,16 +166,16 @@ def _all_met(node: Node, candidates: list[str]) -> bool:
     return all(endpoint in found or endpoint.startswith("dns:") for endpoint in candidates)
 
 
-async def _peers(findings: _Findings, node: Node) -> None:
+async def _check_peers(findings: _Findings, node: Node) -> None:
     """Report the nodes that were met, those that cannot be reached, and shared names."""
     peers = node.peers()
     for peer in peers:
         if peer.linked:
-            findings.say(_who(peer), "met", f"met on {peer.endpoint}", ok=True)
+            findings.report(_label(peer), "met", f"met on {peer.endpoint}", ok=True)
             continue
         seen = await probe(peer.endpoint, PROBE_S)
-        findings.say(
-            _who(peer), "peer_advertised",
+        findings.report(
+            _label(peer), "peer_advertised",
             f"this node is running, but advertises {peer.endpoint}, to which this host cannot "
             f"connect{': ' + seen.complaint if seen.complaint else ''}. Messages to it are "
             "refused. Correct its advertise=, or open the firewall",
@@ -183,50 +183,50 @@ async def _peers(findings: _Findings, node: Node) -> None:
     names = Counter([node.name, *(peer.name for peer in peers)])
     for name, times in sorted(names.items()):
         if times > 1:
-            findings.say(
+            findings.report(
                 name, "name_shared",
                 f"{times} running nodes have this name. They work, but people cannot tell them "
                 "apart in logs: give each node a name of its own",
             )  # fmt: skip
 
 
-def _heard(findings: _Findings, node: Node) -> None:
+def _check_incoming(findings: _Findings, node: Node) -> None:
     """Report nodes that connect to this one with another version, cluster or secret."""
     counters = node.stats().counters
     if counters.get("frames_malformed_version", 0):
-        findings.say(
+        findings.report(
             "version", "version",
             "a node with another wire version sends to this one: install the same version of "
             "crdtpubsub on both",
         )  # fmt: skip
     if counters.get("frames_malformed_cluster", 0):
-        findings.say(
+        findings.report(
             "cluster", "cluster",
             "a node of another cluster sends to this one: its cluster= differs from --cluster",
         )  # fmt: skip
     if counters.get("strangers_refused", 0):
-        findings.say(
+        findings.report(
             "secret",
             "secret_of_others",
             "a program connects to this node with a wrong secret, or none",
         )
 
 
-async def _silent(
+async def _diagnose_silent(
     findings: _Findings, args: argparse.Namespace, node: Node, endpoint: str, about: str
 ) -> None:
     """Report a node that accepts connections, with a secret like this one, but never answers."""
     if secret_of(args) is not None and "secret" in about:
-        findings.say(endpoint, "secret", f"the secrets differ: {about}")
+        findings.report(endpoint, "secret", f"the secrets differ: {about}")
         return
     cluster = cluster_of(args)
     if cluster != "default" and await _is_in_default(args, endpoint):
-        findings.say(
+        findings.report(
             endpoint, "cluster",
             f"that node is in another cluster: 'default', and this one is in {cluster!r}",
         )  # fmt: skip
         return
-    findings.say(
+    findings.report(
         endpoint, "silent",
         f"that node accepts connections, but does not answer: it is not in cluster {cluster!r}, "
         f"has another version, or cannot connect to {node.endpoint}, which this node advertises. "
@@ -237,15 +237,15 @@ async def _silent(
 
 async def _is_in_default(args: argparse.Namespace, endpoint: str) -> bool:
     """Return whether the node at `endpoint` is in the cluster `default`."""
-    there = {"cluster": "default", "seeds": [endpoint], "bind": None, "advertise": None}
+    options = {"cluster": "default", "seeds": [endpoint], "bind": None, "advertise": None}
     until = monotonic() + SETTLE_S
-    async with make_node(args, "doctor", **there) as node:
+    async with make_node(args, "doctor", **options) as node:
         while monotonic() < until:
             if any(peer.linked for peer in node.peers()):
                 return True
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
     return False
 
 
-def _who(peer: Peer) -> str:
+def _label(peer: Peer) -> str:
     return f"{peer.name} ({peer.node[:8]})"

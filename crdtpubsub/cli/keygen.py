@@ -18,7 +18,7 @@ SECRET_BYTES: Final = 32
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = verb_parser(
         subparsers,
         "keygen",

@@ -6,8 +6,8 @@ import argparse
 from typing import TYPE_CHECKING
 
 from crdtpubsub import Member, PayloadError
-from crdtpubsub.cli.output import objects, table, told
-from crdtpubsub.cli.session import add_verb, found, joined
+from crdtpubsub.cli.output import notify, print_json, table
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -16,7 +16,7 @@ __all__ = ["add_parser", "meta_of"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "members", _run,
         summary="list the members of a channel, on all nodes",
@@ -31,12 +31,12 @@ def add_parser(subparsers: Subparsers) -> None:
 
 async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "members") as node:
-        await found(node, args)
+        await wait_for_peers(node, args)
         names = {peer.node: peer.name for peer in node.peers()}
         members = node.members(args.channel, include_down=args.down)
     if args.json:
         for m in members:
-            objects(
+            print_json(
                 {
                     "channel": m.channel,
                     "id": m.id,
@@ -49,7 +49,7 @@ async def _run(args: argparse.Namespace) -> int:
             )
         return 0
     if not members:
-        told(f"members: {args.channel!r} has no members")
+        notify(f"members: {args.channel!r} has no members")
         return 0
     table(
         ("member", "node", "node id", "queue", "meta", "reachable"),

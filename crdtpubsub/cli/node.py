@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from crdtpubsub import LimitReached, Notice
-from crdtpubsub.cli.output import objects, shown
+from crdtpubsub.cli.output import print_json, shown
 from crdtpubsub.cli.session import add_verb, make_node
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ __all__ = ["add_parser"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     add_verb(
         subparsers, "node", _run,
         summary="run a node without members, and print the events of the cluster",
@@ -34,7 +34,7 @@ async def _run(args: argparse.Namespace) -> int:
     async with node:
         if args.json:
             record = {"event": "Started", "node": node.id, "name": node.name}
-            objects({**record, "endpoint": node.endpoint})
+            print_json({**record, "endpoint": node.endpoint})
         else:
             print(f"node {node.name} ({node.id[:8]}) on {shown(node.endpoint)}", flush=True)
         async for notice in notices:
@@ -43,12 +43,12 @@ async def _run(args: argparse.Namespace) -> int:
 
 
 def _show(notice: Notice, *, as_json: bool) -> None:
-    event, said = type(notice).__name__, asdict(notice)
+    event, fields = type(notice).__name__, asdict(notice)
     if isinstance(notice, LimitReached):
-        said["about"] = notice.about
+        fields["about"] = notice.about
     if as_json:
-        objects({"event": event, **said})
+        print_json({"event": event, **fields})
         return
-    if node_id := said.get("node"):
-        said["node"] = node_id[:8]
-    print(event, " ".join(f"{key}={shown(value)}" for key, value in said.items()), flush=True)
+    if node_id := fields.get("node"):
+        fields["node"] = node_id[:8]
+    print(event, " ".join(f"{key}={shown(value)}" for key, value in fields.items()), flush=True)

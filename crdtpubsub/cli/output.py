@@ -21,7 +21,7 @@ except ImportError:  # the extra `cli` is not installed
 else:
     _HAS_RICH = True
 
-__all__ = ["jsonable", "objects", "prepare_streams", "shown", "table", "told"]
+__all__ = ["jsonable", "notify", "prepare_streams", "print_json", "shown", "table"]
 
 STDERR: Final = 2
 DEPTH_MAX: Final = 100
@@ -29,9 +29,9 @@ DEPTH_MAX: Final = 100
 
 
 def prepare_streams() -> None:
-    """What was closed (`>&-`) leads nowhere, and what a locale cannot show is escaped."""
+    """Point closed standard streams (`>&-`) to /dev/null, and escape unencodable output."""
     while (opened := os.open(os.devnull, os.O_RDWR)) <= STDERR:
-        pass  # the lowest that is free: without this, a socket would take the place of stdin
+        pass  # fill descriptors 0 to 2, or a socket could become stdin
     os.close(opened)
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
@@ -40,13 +40,13 @@ def prepare_streams() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
-def told(text: str) -> None:
-    """To people, beside the results."""
+def notify(text: str) -> None:
+    """Print a message for the user to stderr."""
     print(f"crdtpubsub: {shown(text)}", file=sys.stderr, flush=True)
 
 
-def objects(record: dict[str, object]) -> None:
-    """One result, to a program."""
+def print_json(record: dict[str, object]) -> None:
+    """Print one result as a line of JSON."""
     print(json.dumps(jsonable(record, finite=True), allow_nan=False), flush=True)
 
 
@@ -80,7 +80,7 @@ def jsonable(data: object, *, finite: bool = False, depth: int = 0) -> object:
 
 
 def shown(data: object) -> str:
-    """Data on one line. Text as it is, but what would steer a terminal is escaped."""
+    """Format `data` on one line, with terminal control characters escaped."""
     text = data if isinstance(data, str) else json.dumps(jsonable(data), ensure_ascii=False)
     if text.isprintable():
         return text
@@ -90,14 +90,14 @@ def shown(data: object) -> str:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Rows under a header, drawn by rich on a terminal if it is there."""
+    """Print a table, with rich if it is installed and stdout is a terminal."""
     cells = [[shown(cell) for cell in row] for row in rows]
     if _HAS_RICH and sys.stdout.isatty():
         drawn = Table(header_style="bold")
         for column in columns:
             drawn.add_column(column, overflow="fold")  # an endpoint that was cut cannot be copied
         for row in cells:
-            drawn.add_row(*(Text(cell) for cell in row))  # `Text`: nobody's markup is obeyed
+            drawn.add_row(*(Text(cell) for cell in row))  # `Text` disables markup
         Console().print(drawn)
         return
     for line in plain_table(columns, cells):
@@ -106,7 +106,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 def plain_table(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> list[str]:
-    """The same as aligned lines."""
+    """Return a table as aligned lines of plain text."""
     lines = [[column.upper() for column in columns], *cells]
     widths = [max(len(line[n]) for line in lines) for n in range(len(columns))]
     return [

@@ -8,7 +8,7 @@ import json
 from crdtpubsub import ConfigError
 from crdtpubsub.cli import stdin
 
-__all__ = ["add_data", "payload", "said"]
+__all__ = ["add_data", "payload", "read_message"]
 
 
 def add_data(parser: argparse.ArgumentParser) -> None:
@@ -28,7 +28,7 @@ def add_data(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-async def said(args: argparse.Namespace) -> object:
+async def read_message(args: argparse.Namespace) -> object:
     """Return the message to send."""
     if args.data in (None, "-"):
         stdin.invite("type the message; Ctrl-D on a line of its own ends it")

@@ -6,8 +6,8 @@ import argparse
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from crdtpubsub.cli.output import objects, table
-from crdtpubsub.cli.session import add_verb, found, joined
+from crdtpubsub.cli.output import print_json, table
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -16,7 +16,7 @@ __all__ = ["add_parser"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     add_verb(
         subparsers, "peers", _run,
         summary="list the nodes of the cluster, as a new node sees them",
@@ -28,11 +28,11 @@ def add_parser(subparsers: Subparsers) -> None:
 
 async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "peers") as node:
-        await found(node, args)
+        await wait_for_peers(node, args)
         peers = node.peers()
     if args.json:
         for peer in peers:
-            objects(asdict(peer))
+            print_json(asdict(peer))
         return 0
     table(
         ("node", "node id", "endpoint", "state", "link"),

@@ -1,4 +1,4 @@
-"""How far something long has come: a bar on stderr, if that is a terminal, and else not a word."""
+"""A progress bar on stderr, shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -22,39 +22,39 @@ CLEAR_LINE: Final = "\r\x1b[K"
 
 
 class Bar:
-    """`with Bar("worlds", 100) as bar: bar.at(7)`; gone without a trace at the end.
+    """A progress bar that is erased at the end: `with Bar("worlds", 100) as bar: bar.at(7)`.
 
-    By rich where that is installed. Results go to stdout meanwhile; where that is the same
-    terminal and they are for programs (`quiet`), no bar runs into them.
+    The bar uses rich if available. With `quiet`, it is hidden when stdout is a terminal, so that it
+    does not mix with machine-readable results.
     """
 
     def __init__(self, what: str, total: int | None = None, *, quiet: bool = False) -> None:
-        """`total` None: nobody knows how many there will be."""
+        """Create a bar; `total` is None if the number of items is unknown."""
         self._what = what
         self._total = total
         self._on = sys.stderr.isatty() and not (quiet and sys.stdout.isatty())
         self._rich: Progress | None = None
         if self._on and _HAS_RICH:
             columns = (BarColumn(), MofNCompleteColumn(), TextColumn(what), LeftColumn())
-            some = (MofNCompleteColumn(), TextColumn(what)) if total is None else columns
+            used = (MofNCompleteColumn(), TextColumn(what)) if total is None else columns
             self._rich = Progress(
-                *some, console=Console(stderr=True), transient=True,
+                *used, console=Console(stderr=True), transient=True,
                 redirect_stdout=False, redirect_stderr=False,
             )  # fmt: skip
             self._task = self._rich.add_task(what, total=total)
 
     def at(self, done: int) -> None:
-        """So many are done."""
+        """Show that `done` items are complete."""
         if self._rich is not None:
             self._rich.update(self._task, completed=done)
         elif self._on:
-            said = f"{done:,} {self._what}"
+            line = f"{done:,} {self._what}"
             if self._total is not None:
                 full = WIDTH * done // max(self._total, 1)
-                said = (
+                line = (
                     f"[{'#' * full + '.' * (WIDTH - full)}] {done:,}/{self._total:,} {self._what}"
                 )
-            print(CLEAR_LINE + said, end="", file=sys.stderr, flush=True)
+            print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
 
     def __enter__(self) -> Self:
         if self._rich is not None:

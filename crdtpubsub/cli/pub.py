@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Receipt
 from crdtpubsub.cli import stdin
-from crdtpubsub.cli.output import objects, told
-from crdtpubsub.cli.payload import add_data, payload, said
+from crdtpubsub.cli.output import notify, print_json
+from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
-from crdtpubsub.cli.session import add_verb, found, joined, patience_s, warn_of_silent
+from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers, warn_of_silent
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 __all__ = ["add_parser"]
 
 SHOW_EVERY: Final = 500
-LOOK_EVERY_S: Final = 0.01
+POLL_S: Final = 0.01
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "pub", _run,
         summary="publish a message to a channel",
@@ -49,15 +49,15 @@ def add_parser(subparsers: Subparsers) -> None:
 async def _run(args: argparse.Namespace) -> int:
     if args.lines and args.data not in (None, "-"):
         raise ConfigError("--lines reads stdin, and cannot be combined with DATA")
-    data = None if args.lines else await said(args)
+    data = None if args.lines else await read_message(args)
     async with joined(args, "pub") as node:
-        left_s = await found(node, args)
+        left_s = await wait_for_peers(node, args)
         silent = warn_of_silent(node)
         until = monotonic() + left_s
         while not _has_readers(node, args.channel):
             if monotonic() >= until:
                 raise TimeoutError(f"{args.channel!r} had no members within {patience_s(args):g} s")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
         if args.lines:
             return await _lines(node, args) or int(silent > 0)
         receipt = await node.publish(
@@ -67,7 +67,7 @@ async def _run(args: argparse.Namespace) -> int:
 
 
 def _has_readers(node: Node, channel: str) -> bool:
-    """Whether a message would reach anybody, who may be in no list of members."""
+    """Return whether the channel has subscribers, including hidden and pattern subscribers."""
     core = node._runtime.core  # noqa: SLF001  (no program needs to know it)
     with core.lock:
         return core.engine.route(DEFAULT_SCOPE, check_channel(channel)).members > 0
@@ -79,7 +79,7 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
     Stop at the first line that cannot be published.
     """
     sent = refused = 0
-    wrong: ConfigError | PayloadError | PayloadTooLargeError | None = None
+    failure: ConfigError | PayloadError | PayloadTooLargeError | None = None
     stdin.invite("type messages, one a line; Ctrl-D ends the input")
     with Bar("published") as bar:
         try:
@@ -93,16 +93,16 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
                 if sent % SHOW_EVERY == 0:
                     bar.at(sent)
         except (ConfigError, PayloadError, PayloadTooLargeError) as error:
-            wrong = error
-    if wrong is not None:
-        told(f"pub: line {sent + 1}: {wrong}; only the lines before it were published")
+            failure = error
+    if failure is not None:
+        notify(f"pub: line {sent + 1}: {failure}; only the lines before it were published")
     await node.drain(timeout=patience_s(args))
     if args.json:
-        objects({"channel": args.channel, "published": sent, "refused": refused})
+        print_json({"channel": args.channel, "published": sent, "refused": refused})
     else:
         print(f"published {sent} messages to {args.channel}, {refused} refused by a node")
-    if wrong is not None:
-        return 2 if isinstance(wrong, ConfigError) else 1
+    if failure is not None:
+        return 2 if isinstance(failure, ConfigError) else 1
     return 1 if refused else 0
 
 
@@ -113,13 +113,13 @@ def _report(node: Node, args: argparse.Namespace, receipt: Receipt) -> int:
     if args.json:
         owners = {node_id: str(outcome) for node_id, outcome in sorted(receipt.owners.items())}
         groups = {group: str(outcome) for group, outcome in sorted(receipt.groups.items())}
-        said = {"channel": args.channel, "members": receipt.members, "owners": owners}
-        objects({**said, "groups": groups})
+        record = {"channel": args.channel, "members": receipt.members, "owners": owners}
+        print_json({**record, "groups": groups})
     else:
         plural = "" if receipt.members == 1 else "s"
         print(f"{args.channel}: delivered to {receipt.members} client{plural}")
     for node_id, outcome in sorted(failed.items()):
-        told(f"pub: node {names.get(node_id, node_id[:8])}: {outcome}")
+        notify(f"pub: node {names.get(node_id, node_id[:8])}: {outcome}")
     for group, outcome in sorted(missed.items()):
-        told(f"pub: queue group {group}: {outcome}")
+        notify(f"pub: queue group {group}: {outcome}")
     return 1 if failed or missed or not receipt.members else 0

@@ -7,9 +7,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub import NoMembersError, PayloadError
-from crdtpubsub.cli.output import objects, shown
-from crdtpubsub.cli.payload import add_data, said
-from crdtpubsub.cli.session import add_verb, found, joined, patience_s
+from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.payload import add_data, read_message
+from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -20,7 +20,7 @@ LEFT_MIN_S: Final = 0.05
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "request", _run,
         summary="send a request to one member of a channel, and print the answer",
@@ -34,22 +34,22 @@ def add_parser(subparsers: Subparsers) -> None:
 
 
 async def _run(args: argparse.Namespace) -> int:
-    data = await said(args)
+    data = await read_message(args)
     async with joined(args, "request") as node:
         until = monotonic() + patience_s(args)
-        await found(node, args)
+        await wait_for_peers(node, args)
         if not node.count(args.channel):
             raise NoMembersError(f"{args.channel!r} has no members; nothing was sent")
         left_s = max(LEFT_MIN_S, round(until - monotonic(), 1))
         answer = await node.request(args.channel, data, timeout=left_s, headers=dict(args.header))
         names = {peer.node: peer.name for peer in node.peers()}
     try:
-        told = answer.data
+        reply = answer.data
     except PayloadError:
-        told = answer.payload
+        reply = answer.payload
     if args.json:
-        who = {"channel": args.channel, "node": answer.sender, "name": names.get(answer.sender)}
-        objects({**who, "data": told, "headers": dict(answer.headers)})
+        source = {"channel": args.channel, "node": answer.sender, "name": names.get(answer.sender)}
+        print_json({**source, "data": reply, "headers": dict(answer.headers)})
     else:
-        print(shown(told), flush=True)
+        print(shown(reply), flush=True)
     return 0

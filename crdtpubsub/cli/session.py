@@ -19,7 +19,7 @@ from crdtpubsub.api.secret_reader import Secrets, read_secret_file
 from crdtpubsub.api.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
 from crdtpubsub.cli.options import EXITS, number, verb_parser
-from crdtpubsub.cli.output import told
+from crdtpubsub.cli.output import notify
 from crdtpubsub.transport.endpoints import is_everywhere, only_this_host
 
 if TYPE_CHECKING:
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 __all__ = [
     "add_verb",
     "cluster_of",
-    "found",
     "joined",
     "make_node",
     "patience_s",
     "run_verb",
     "secret_of",
     "seeds_of",
+    "wait_for_peers",
 ]
 
 TIMEOUT_S: Final = 5.0
@@ -113,17 +113,17 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-def make_node(args: argparse.Namespace, verb: str, **instead: Any) -> Node:
+def make_node(args: argparse.Namespace, verb: str, **overrides: Any) -> Node:
     """Create a node from the options, and from the environment where an option is not given.
 
     Args:
         args: the options.
         verb: the command.
-        instead: arguments of `Node` that replace both.
+        overrides: arguments of `Node` that replace both.
     """
     if verb != SERVICE:
         _stay_beside_service(args, verb)
-    said = {
+    options = {
         "bind": args.bind,
         "seeds": args.seed,
         "advertise": args.advertise,
@@ -131,24 +131,24 @@ def make_node(args: argparse.Namespace, verb: str, **instead: Any) -> Node:
         "cluster": args.cluster,
         "secret": _secret_file(args),
     }
-    given = {name: value for name, value in said.items() if value is not None} | instead
+    given = {name: value for name, value in options.items() if value is not None} | overrides
     if "bind" in given:
-        given.setdefault("advertise", None)  # what the environment says is of what it binds
-    if "name" not in given and _said("name") is None:
+        given.setdefault("advertise", None)  # _ADVERTISE only applies to _BIND
+    if "name" not in given and _from_env("name") is None:
         given["name"] = _name(verb)
     given["insecure"] = args.insecure
-    return make_from_environment(Node, given, lambda words: _warn(args, words))
+    return make_from_environment(Node, given, lambda warning: _warn(args, warning))
 
 
 def _stay_beside_service(args: argparse.Namespace, verb: str) -> None:
     """Fill in missing options so that a service with the same environment is not disturbed."""
-    bind, advertise = own_endpoints(_said("bind"), _said("advertise"))
+    bind, advertise = own_endpoints(_from_env("bind"), _from_env("advertise"))
     if args.bind is None:
         args.bind, args.advertise = bind, args.advertise or advertise
     elif args.advertise is None and is_everywhere(read_bind(args.bind)):
         args.advertise = advertise
     if args.name is None:
-        service = _said("name")
+        service = _from_env("name")
         args.name = _name(verb) if service is None else f"{_name(verb)} at {service}"[:NAME_MAX]
     args.seed = args.seed or seeds_of(args)
 
@@ -159,13 +159,13 @@ def _name(verb: str) -> str:
 
 def cluster_of(args: argparse.Namespace) -> str:
     """Return the name of the cluster to join."""
-    return str(args.cluster or _said("cluster") or "default")
+    return str(args.cluster or _from_env("cluster") or "default")
 
 
 def seeds_of(args: argparse.Namespace, *others: str) -> list[str]:
     """Return `others` and each --seed, or else the seeds or the service in the environment."""
-    seeds = args.seed or _said("seeds")
-    if not seeds and (service := service_endpoint(_said("bind"))) is not None:
+    seeds = args.seed or _from_env("seeds")
+    if not seeds and (service := service_endpoint(_from_env("bind"))) is not None:
         seeds = [service]
     return list(read_seeds([*others, *(seeds or ())]))
 
@@ -176,7 +176,7 @@ def secret_of(args: argparse.Namespace) -> Secrets | None:
     Raises:
         ConfigError: the secret cannot be used.
     """
-    secret: Secrets | None = _secret_file(args) or _said("secret")
+    secret: Secrets | None = _secret_file(args) or _from_env("secret")
     return secret
 
 
@@ -184,25 +184,25 @@ def _secret_file(args: argparse.Namespace) -> Secrets | None:
     """Read the file only once: it may be a pipe, as in `--secret-file <(vault read ...)`."""
     if args.secret_file is not None and "secrets" not in args:
         args.secrets = read_secret_file(
-            args.secret_file, "--secret-file", lambda words: _warn(args, words)
+            args.secret_file, "--secret-file", lambda warning: _warn(args, warning)
         )
     found: Secrets | None = getattr(args, "secrets", None)
     return found
 
 
-def _said(argument: str) -> Any:
+def _from_env(argument: str) -> Any:
     """Return an argument from the environment, read as `Node.from_env` reads it."""
     variables = (f"CRDTPUBSUB_{argument.upper()}", f"CRDTPUBSUB_{argument.upper()}_FILE")
     environ = {name: text for name, text in os.environ.items() if name in variables}
     return read_environment(environ, lambda _words: None).get(argument)
 
 
-def _warn(args: argparse.Namespace, words: str) -> None:
+def _warn(args: argparse.Namespace, warning: str) -> None:
     """Print a warning, once for each run of a command."""
     warned: set[str] = vars(args).setdefault("warned", set())
-    if words not in warned:
-        warned.add(words)
-        told(words)
+    if warning not in warned:
+        warned.add(warning)
+        notify(warning)
 
 
 def patience_s(args: argparse.Namespace) -> float:
@@ -217,12 +217,12 @@ async def joined(args: argparse.Namespace, verb: str) -> AsyncIterator[Node]:
         if args.bind:
             listens, others_dial = read_bind(args.bind), node.endpoint
             bound = listens if args.advertise else others_dial
-            if words := only_this_host(listens, bound, others_dial):
-                told(words)
+            if warning := only_this_host(listens, bound, others_dial):
+                notify(warning)
         yield node
 
 
-async def found(node: Node, args: argparse.Namespace, *, needed: bool = True) -> float:
+async def wait_for_peers(node: Node, args: argparse.Namespace, *, needed: bool = True) -> float:
     """Wait until the node has met the others and received their memberships.
 
     Returns:
@@ -237,7 +237,7 @@ async def found(node: Node, args: argparse.Namespace, *, needed: bool = True) ->
         await node.met(timeout=within_s)
     except TimeoutError as error:
         if any(peer.linked for peer in node.peers()):
-            told(f"the result may be incomplete: {error}")
+            notify(f"the result may be incomplete: {error}")
         elif needed:
             raise TimeoutError(
                 f"no other node answered within {within_s:g} s; run `crdtpubsub doctor` with the "
@@ -250,7 +250,7 @@ def warn_of_silent(node: Node) -> int:
     """Name the nodes that others know and that this one cannot reach; return how many."""
     silent = [peer for peer in node.peers() if not peer.linked and peer.state != "down"]
     for peer in silent:
-        told(f"node {peer.name!r} at {peer.endpoint} does not answer: it gets no message")
+        notify(f"node {peer.name!r} at {peer.endpoint} does not answer: it gets no message")
     return len(silent)
 
 
@@ -259,37 +259,37 @@ def run_verb(name: str, verb: Verb, args: argparse.Namespace) -> int:
     try:
         return asyncio.run(_ended_by_sigterm(verb(args)))
     except BindError as error:
-        told(f"{name}: {error}{'' if args.bind else _taken(error.endpoint)}")
+        notify(f"{name}: {error}{'' if args.bind else _port_taken_hint(error.endpoint)}")
         return 1
     except (ConfigError, InvalidNameError) as error:
-        told(f"{name}: {error}")
+        notify(f"{name}: {error}")
         return 2
     except (CrdtPubSubError, TimeoutError) as error:
-        told(f"{name}: {error}")
+        notify(f"{name}: {error}")
         return 1
 
 
-def _taken(endpoint: str) -> str:
+def _port_taken_hint(endpoint: str) -> str:
     """Explain a taken port in a container, whose environment names the port of the service."""
-    if _said("bind") is None:
+    if _from_env("bind") is None:
         return ""
     host = endpoint.rpartition(":")[0]
     return f". A running service uses the port in CRDTPUBSUB_BIND; add --bind '{host}:*'"
 
 
 async def _ended_by_sigterm(work: Awaitable[int]) -> int:
-    """SIGTERM is how a supervisor asks a process to leave: it does, and that is no failure.
+    """Run `work`; on SIGTERM or SIGHUP, cancel it and return exit code 0.
 
-    SIGHUP is how a terminal does that is closed: without a goodbye the node would be held for down.
+    A closing terminal sends SIGHUP. Without a clean leave, peers would declare this node down.
     """
     loop = asyncio.get_running_loop()
-    loop.slow_callback_duration = 60.0  # `-X dev`: a busy machine is no fault of ours
+    loop.slow_callback_duration = 60.0  # no `-X dev` warnings on a busy machine
     task = asyncio.ensure_future(work)
-    asked = False
+    signalled = False
 
     def leave() -> None:
-        nonlocal asked
-        asked = True
+        nonlocal signalled
+        signalled = True
         task.cancel()
 
     with contextlib.suppress(NotImplementedError):  # Windows
@@ -299,6 +299,6 @@ async def _ended_by_sigterm(work: Awaitable[int]) -> int:
     try:
         return await task
     except asyncio.CancelledError:
-        if asked:
+        if signalled:
             return 0
         raise

@@ -20,7 +20,7 @@ __all__ = ["add_parser", "run"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = verb_parser(
         subparsers,
         "sim",

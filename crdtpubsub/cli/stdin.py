@@ -10,26 +10,26 @@ from threading import Thread
 from typing import Final
 
 from crdtpubsub import ConfigError
-from crdtpubsub.cli.output import told
+from crdtpubsub.cli.output import notify
 
 __all__ = ["invite", "lines", "whole"]
 
 STDIN: Final = 0
 READ_BYTES: Final = 65_536
 UTF16: Final = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
-MARKS_BEGUN: Final = (b"\xef", b"\xef\xbb", b"\xfe", b"\xff")
+BOM_PREFIXES: Final = (b"\xef", b"\xef\xbb", b"\xfe", b"\xff")
 
 
 def invite(text: str) -> None:
     """Tell the user of a terminal that the command waits for input."""
     if os.isatty(STDIN):
-        told(text)
+        notify(text)
 
 
 async def whole() -> bytes:
     """Return all of standard input."""
     parts = []
-    while part := await _some():
+    while part := await _read_chunk():
         parts.append(part)
     return b"".join(parts)
 
@@ -53,35 +53,35 @@ async def lines() -> AsyncIterator[bytes]:
 
 
 async def _as_utf8() -> AsyncIterator[bytes]:
-    part = await _some()
-    while part in MARKS_BEGUN and (more := await _some()):
+    part = await _read_chunk()
+    while part in BOM_PREFIXES and (more := await _read_chunk()):
         part += more
     if (encoding := UTF16.get(part[:2])) is None:
         yield part.removeprefix(codecs.BOM_UTF8)
-        while part := await _some():
+        while part := await _read_chunk():
             yield part
         return
-    # Half a surrogate pair makes its line no text, and no other.
+    # With `surrogatepass`, a lone surrogate invalidates only its own line.
     decoder = codecs.getincrementaldecoder(encoding)("surrogatepass")
     part = part[2:]
     while True:
         yield decoder.decode(part).encode(errors="surrogatepass")
-        if not (part := await _some()):
+        if not (part := await _read_chunk()):
             break
     if decoder.getstate()[0]:
         raise ConfigError("stdin ends in the middle of a UTF-16 character")
 
 
-async def _some() -> bytes:
-    """The next bytes; none at the end.
+async def _read_chunk() -> bytes:
+    """Return the next bytes of stdin, or no bytes at the end.
 
-    In a thread that nobody waits for (asyncio waits for those of its executor until the user has
-    typed a line), and past `sys.stdin`, whose lock it would hold at the end of the process.
+    A daemon thread reads, because at exit asyncio would wait for an executor thread until the user
+    types a line. The thread bypasses `sys.stdin`, whose lock it would still hold at exit.
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[bytes] = loop.create_future()
 
-    def give(part: bytes | None, error: OSError | None) -> None:
+    def resolve(part: bytes | None, error: OSError | None) -> None:
         if done.done():
             return
         if error is not None:
@@ -96,7 +96,7 @@ async def _some() -> bytes:
         except OSError as error:
             failed = error
         if not loop.is_closed():
-            loop.call_soon_threadsafe(give, part, failed)
+            loop.call_soon_threadsafe(resolve, part, failed)
 
     Thread(target=read, daemon=True, name="crdtpubsub-stdin").start()
     return await done

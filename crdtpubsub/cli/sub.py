@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from crdtpubsub import Client, Exit, Message, PayloadError, QueueFullError
 from crdtpubsub.cli.options import whole
-from crdtpubsub.cli.output import objects, shown, told
+from crdtpubsub.cli.output import notify, print_json, shown
 from crdtpubsub.cli.session import add_verb, joined, patience_s
 
 if TYPE_CHECKING:
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 __all__ = ["add_parser"]
 
 ACKNOWLEDGED_S: Final = 0.15
-"""What was taken is acknowledged 100 ms later at the latest."""
+"""A node acknowledges a received message within 100 ms."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "sub", _run,
         summary="print the messages of channels",
@@ -59,7 +59,7 @@ async def _run(args: argparse.Namespace) -> int:
         for channel in args.channels:
             await client.join(channel, queue=args.queue, visible=not args.unlisted)
         group = f" as one of {args.queue}" if args.queue else ""
-        told(f"sub: {client.id} is in {', '.join(args.channels)}{group}, on {node.endpoint}")
+        notify(f"sub: {client.id} is in {', '.join(args.channels)}{group}, on {node.endpoint}")
         try:
             async with asyncio.timeout(args.timeout):
                 return await _read(client, args)
@@ -67,7 +67,7 @@ async def _run(args: argparse.Namespace) -> int:
             raise TimeoutError(f"stopped after --timeout, {args.timeout:g} s") from None
         finally:
             if client.dropped:
-                told(f"sub: {client.dropped} messages were lost")
+                notify(f"sub: {client.dropped} messages were lost")
 
 
 async def _read(client: Client, args: argparse.Namespace) -> int:
@@ -75,13 +75,13 @@ async def _read(client: Client, args: argparse.Namespace) -> int:
     async for item in client:
         if client.dropped and not lost:
             lost = True
-            told("sub: messages arrive faster than they are printed, and the oldest are dropped")
+            notify("sub: messages arrive faster than they are printed, and the oldest are dropped")
         _show(item, args)
         if isinstance(item, Message):
             got += 1
             _answer(item, args)
         if args.count is not None and got >= args.count:
-            await asyncio.sleep(ACKNOWLEDGED_S)  # or whoever published would be left in doubt
+            await asyncio.sleep(ACKNOWLEDGED_S)  # let the acknowledgement reach the publisher
             if args.echo or args.reply is not None:
                 await client.node.drain(timeout=patience_s(args))  # the last answer arrives
             return 0
@@ -96,16 +96,16 @@ def _answer(message: Message, args: argparse.Namespace) -> None:
     try:
         message.reply(message.data if args.echo else args.reply)
     except (PayloadError, QueueFullError) as error:
-        told(f"sub: cannot answer a request: {error}")
+        notify(f"sub: cannot answer a request: {error}")
 
 
 def _show(item: Message | Exit, args: argparse.Namespace) -> None:
     group = {"group": args.queue} if args.queue else {}
     if isinstance(item, Exit):
         if args.json:
-            objects({"channel": item.channel, "exit": item.reason, **group})
+            print_json({"channel": item.channel, "exit": item.reason, **group})
         else:
-            told(f"sub: another node ended the membership in {item.channel}: {item.reason}")
+            notify(f"sub: another node ended the membership in {item.channel}: {item.reason}")
         return
     try:
         data = item.data
@@ -114,7 +114,7 @@ def _show(item: Message | Exit, args: argparse.Namespace) -> None:
     if args.json:
         record = {"channel": item.channel, "data": data, "sender": item.sender}
         asks = {"wants_reply": True} if item.wants_reply else {}
-        objects({**record, "headers": dict(item.headers), **group, **asks})
+        print_json({**record, "headers": dict(item.headers), **group, **asks})
     else:
         print(
             f"{item.channel}: {shown(data)}" if len(args.channels) > 1 else shown(data), flush=True

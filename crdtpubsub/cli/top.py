@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub import Node
 from crdtpubsub.cli.options import number, whole
-from crdtpubsub.cli.output import objects, plain_table, shown
-from crdtpubsub.cli.session import add_verb, found, joined
+from crdtpubsub.cli.output import plain_table, print_json, shown
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -20,12 +20,12 @@ __all__ = ["add_parser"]
 
 CHANNELS_SHOWN = 20
 LAG_S = 2.0
-"""So long it is waited for equal rows, if `--every` is shorter: they may take a round of gossip."""
+"""Minimum wait for equal digests, which may take a round of gossip."""
 CLEAR = "\x1b[H\x1b[2J"
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "top", _run,
         summary="show nodes, channels, rates and lag, live",
@@ -45,14 +45,14 @@ def add_parser(subparsers: Subparsers) -> None:
 async def _run(args: argparse.Namespace) -> int:
     every_s: float = args.every
     async with joined(args, "top") as node:
-        await found(node, args, needed=False)
-        frames, at, looks = node.stats().counters.get("frames", 0), monotonic(), 0
-        while args.count is None or looks < args.count:
+        await wait_for_peers(node, args, needed=False)
+        frames, at, updates = node.stats().counters.get("frames", 0), monotonic(), 0
+        while args.count is None or updates < args.count:
             await asyncio.sleep(every_s)
             lag_ms = await _lag_ms(node, max(every_s, LAG_S))
             now, seen = monotonic(), node.stats().counters.get("frames", 0)
-            _show(_look(node, (seen - frames) / (now - at), lag_ms), as_json=args.json)
-            frames, at, looks = seen, now, looks + 1
+            _show(_sample(node, (seen - frames) / (now - at), lag_ms), as_json=args.json)
+            frames, at, updates = seen, now, updates + 1
     return 0
 
 
@@ -65,7 +65,7 @@ async def _lag_ms(node: Node, within_s: float) -> float | None:
     return round((monotonic() - began_at) * 1000, 1)
 
 
-def _look(node: Node, frames_per_s: float, lag_ms: float | None) -> dict[str, object]:
+def _sample(node: Node, frames_per_s: float, lag_ms: float | None) -> dict[str, object]:
     counts = {channel: node.count(channel) for channel in node.channels()}
     largest = sorted(counts, key=lambda channel: (-counts[channel], channel))[:CHANNELS_SHOWN]
     return {
@@ -81,16 +81,16 @@ def _look(node: Node, frames_per_s: float, lag_ms: float | None) -> dict[str, ob
     }
 
 
-def _show(look: dict[str, object], *, as_json: bool) -> None:
+def _show(sample: dict[str, object], *, as_json: bool) -> None:
     if as_json:
-        objects(look)
+        print_json(sample)
         return
-    nodes, largest, lag = look["nodes"], look["largest"], look["lag_ms"]
+    nodes, largest, lag = sample["nodes"], sample["largest"], sample["lag_ms"]
     assert isinstance(nodes, list)
     assert isinstance(largest, dict)
     lines = [
-        f"{_many(len(nodes), 'other node')}, {_many(look['channels'], 'channel')}, "
-        f"{_many(look['memberships'], 'membership')}, {look['frames_per_s']} frames/s, "
+        f"{_plural(len(nodes), 'other node')}, {_plural(sample['channels'], 'channel')}, "
+        f"{_plural(sample['memberships'], 'membership')}, {sample['frames_per_s']} frames/s, "
         + ("lag: timed out" if lag is None else f"lag {lag} ms"),
         "",
         *plain_table(
@@ -106,5 +106,5 @@ def _show(look: dict[str, object], *, as_json: bool) -> None:
     print((CLEAR if sys.stdout.isatty() else "") + "\n".join(lines), flush=True)
 
 
-def _many(number: object, what: str) -> str:
+def _plural(number: object, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 from crdtpubsub import ConfigError, Member, NodeId, Snapshot
 from crdtpubsub.cli.members import meta_of
-from crdtpubsub.cli.output import objects, shown
-from crdtpubsub.cli.session import add_verb, found, joined
+from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 __all__ = ["add_parser"]
 
 NAMES_MAX: Final = 4096
-"""Of nodes that have left, too: it is said who left, and where it was."""
+"""Limit of cached node names. Departed nodes stay cached to label the members that left."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = add_verb(
         subparsers, "watch", _run,
         summary="print members that join and leave, as it happens",
@@ -44,14 +44,14 @@ async def _run(args: argparse.Namespace) -> int:
         raise ConfigError("CHANNEL and --prefix cannot be combined")
     names: dict[NodeId, str] = {}
     async with joined(args, "watch") as node:
-        await found(node, args, needed=False)  # else all who are there would seem to join
+        await wait_for_peers(node, args, needed=False)  # or existing members would seem to join
         async for item in node.watch(args.channel, prefix=args.prefix):
             if len(names) > NAMES_MAX:
                 names.clear()
             names |= {peer.node: peer.name for peer in node.peers()}
             if isinstance(item, Snapshot):
                 if args.json:
-                    objects({"event": "snapshot", "members": len(item.members)})
+                    print_json({"event": "snapshot", "members": len(item.members)})
                 else:
                     plural = "" if len(item.members) == 1 else "s"
                     print(f"= {len(item.members)} member{plural}", flush=True)
@@ -74,10 +74,12 @@ def _show(
         name, meta = names.get(m.node), meta_of(m)
         if as_json:
             record = {"event": event, "cause": cause, "channel": m.channel, "id": m.id}
-            objects({**record, "node": m.node, "name": name, "group": m.group, "meta": meta})
+            print_json({**record, "node": m.node, "name": name, "group": m.group, "meta": meta})
             continue
         sign = {"joined": "+", "left": "-", "updated": "~"}.get(event, " ")
         why = f"  ({cause})" if cause not in ("op", "snapshot") else ""
         group = f"  [{m.group}]" if m.group else ""
-        said = "" if meta is None else f"  {shown(meta)}"
-        print(f"{sign} {m.channel}: {m.id} on {name or m.node[:8]}{group}{said}{why}", flush=True)
+        details = "" if meta is None else f"  {shown(meta)}"
+        print(
+            f"{sign} {m.channel}: {m.id} on {name or m.node[:8]}{group}{details}{why}", flush=True
+        )

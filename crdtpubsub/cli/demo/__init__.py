@@ -21,7 +21,7 @@ __all__ = ["add_parser", "run"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Add the verb."""
+    """Register this command."""
     parser = verb_parser(
         subparsers,
         "demo",
@@ -42,11 +42,13 @@ def run(args: argparse.Namespace) -> int:
     """Run the demo; return 0 if every step ended as expected."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without a tick mark is no failure
-    return 0 if asyncio.run(_tell(JsonNarrator() if args.json else StoryNarrator(NODES))) else 1
+    return (
+        0 if asyncio.run(_run_story(JsonNarrator() if args.json else StoryNarrator(NODES))) else 1
+    )
 
 
-async def _tell(narrator: Narrator) -> bool:
-    # Strictness (`-X dev`) would tell of every slow moment of a busy machine: not of interest here.
+async def _run_story(narrator: Narrator) -> bool:
+    # Avoid the slow-callback warnings of `-X dev` on a busy machine.
     asyncio.get_running_loop().slow_callback_duration = PATIENCE_S
     cluster = Cluster()
     try:

@@ -1,4 +1,4 @@
-"""How the demo is told: as a story to people, as one JSON object per step to programs."""
+"""The output of the demo: text for people, or one JSON object per step."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ _NODE_STYLES: Final = ("cyan", "green", "yellow", "magenta", "blue")
 
 
 class Narrator(Protocol):
-    """Is told what happens while it happens."""
+    """Receives the events of the demo as they happen."""
 
     def begin(self, title: str) -> None:
         """A step begins."""
 
     def say(self, text: str, *, ms: float | None = None) -> None:
-        """Something was done, or was seen `ms` after it was done."""
+        """Report an action, or an effect observed `ms` after its action."""
 
     def view(
         self, who: str, channels: Mapping[str, Iterable[str]], *, ms: float | None = None
     ) -> None:
-        """What one node lists."""
+        """Report the members that one node lists."""
 
     def end(self, record: Mapping[str, object]) -> None:
         """A step is over; the last one is called `summary`."""
@@ -69,18 +69,18 @@ class JsonNarrator:
     """One object per step, on stdout."""
 
     def begin(self, title: str) -> None:
-        """Not told."""
+        """Print nothing."""
 
     def say(self, text: str, *, ms: float | None = None) -> None:
-        """Not told."""
+        """Print nothing."""
 
     def view(
         self, who: str, channels: Mapping[str, Iterable[str]], *, ms: float | None = None
     ) -> None:
-        """Not told; it is in the record."""
+        """Print nothing: the step's record contains the view."""
 
     def end(self, record: Mapping[str, object]) -> None:
-        """Print it."""
+        """Print the record."""
         print(json.dumps(record), flush=True)
 
 
@@ -127,15 +127,15 @@ class StoryNarrator:
                 self._paint.line([("dim", f"{key:>12}  "), ("", str(record.get(key, "")))])
 
     def _summary(self, record: Mapping[str, object]) -> None:
-        held = bool(record["ok"])
-        said = ", ".join(f"{record[key]} {words}" for key, words in _COUNTS.items())
+        passed = bool(record["ok"])
+        totals = ", ".join(f"{record[key]} {words}" for key, words in _COUNTS.items())
         self._paint.line(
             [
                 (
-                    "bold green" if held else "bold red",
-                    "\n    All steps passed" if held else "\n    FAILED",
+                    "bold green" if passed else "bold red",
+                    "\n    All steps passed" if passed else "\n    FAILED",
                 ),
-                ("", f" after {record['seconds']} s: {said}."),
+                ("", f" after {record['seconds']} s: {totals}."),
             ]
         )
         for problem in _texts(record["problems"]):
@@ -159,7 +159,7 @@ class _AnsiPainter:
 
 
 class _RichPainter(_AnsiPainter):
-    """The same by rich, which knows more terminals."""
+    """Paints with rich, which supports more terminals."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,4 +178,4 @@ def _time(ms: float | None) -> tuple[str, str]:
 
 
 def _texts(found: object) -> list[str]:
-    return [str(one) for one in found] if isinstance(found, list) else []
+    return [str(item) for item in found] if isinstance(found, list) else []

@@ -21,49 +21,49 @@ __all__ = ["Cluster", "NodeProcess", "ProcessFailedError"]
 
 ANSWER_WITHIN_S: Final = 20.0
 LEAVE_WITHIN_S: Final = 0.5
-"""For those who interrupt us, and want their prompt back within a second."""
+"""Time for a clean exit; short, so that Ctrl-C ends the demo within a second."""
 START_TRIES: Final = 5
 
 
 class ProcessFailedError(Exception):
-    """A child ended by itself, or its node raised: in words."""
+    """A child process exited unexpectedly, or its node raised an error."""
 
 
 class NodeProcess:
-    """One node: a name and an address, and one process after the other that bears them."""
+    """A named node at a fixed address, whose process can be restarted."""
 
     def __init__(self, cluster: Cluster, name: str, proxy: Proxy) -> None:
         self.name = name
         self.proxy = proxy
         self.node_id = ""
         self.members: dict[str, set[tuple[str, str]]] = {}
-        """Channel -> (life, client): what it said last."""
+        """Channel -> (node id, client), as last reported."""
         self.peers: dict[str, tuple[str, str, bool]] = {}
-        """Life -> name, state, linked."""
+        """Node id -> name, state, linked."""
         self.seen_at = 0.0
-        """When that changed."""
+        """When `members` or `peers` last changed."""
         self.messages: Counter[tuple[str, str]] = Counter()
-        """(client, text): how often its clients got it, in all its lives."""
+        """(client, text) -> number of deliveries, across restarts."""
         self.arrivals: dict[str, list[float]] = {}
         """Text -> when its clients got it."""
         self.exits: Counter[tuple[str, str]] = Counter()
-        """(client, channel): how often its clients were told."""
+        """(client, channel) -> number of exits."""
         self.complaints: list[str] = []
         self._cluster = cluster
         self._process: asyncio.subprocess.Process | None = None
         self._readers: tuple[asyncio.Task[None], ...] = ()
         self._answers: dict[int, asyncio.Future[Any]] = {}
         self._serials = count(1)
-        self._leaves = False
+        self._exit_expected = False
 
     @property
     def pid(self) -> int:
-        """Of the process that bears the name now."""
+        """The id of the current process."""
         assert self._process is not None
         return self._process.pid
 
     async def start(self, *, seeds: list[str], config: dict[str, float]) -> None:
-        """Start a life at this address; returns when its node listens."""
+        """Start a process at this address, and wait until its node listens."""
         await self.proxy.listen()
         for remaining in reversed(range(START_TRIES)):
             self.proxy.target_port = _free_port()
@@ -71,7 +71,7 @@ class NodeProcess:
             try:
                 await self.ask("start")
             except ProcessFailedError as error:
-                # Somebody was given our free port first. The address the others know stays.
+                # Retry if another process took the port. The proxy's address stays the same.
                 if not remaining or "BindError" not in str(error):
                     raise
                 await self.leave()
@@ -86,7 +86,7 @@ class NodeProcess:
             "seeds": seeds,
             "config": config,
         }
-        self._leaves = False
+        self._exit_expected = False
         self.members, self.peers = {}, {}
         spawning = asyncio.ensure_future(
             asyncio.create_subprocess_exec(
@@ -114,12 +114,12 @@ class NodeProcess:
         self._process = process
         self._answers[0] = asyncio.get_running_loop().create_future()
         self._readers = (
-            asyncio.create_task(self._listen(process.stdout)),
-            asyncio.create_task(self._overhear(process.stderr)),
+            asyncio.create_task(self._read_stdout(process.stdout)),
+            asyncio.create_task(self._read_stderr(process.stderr)),
         )
 
     async def ask(self, verb: str, **arguments: object) -> Any:
-        """What the child answers to this verb of `demo_child.Child`.
+        """Call the method `verb` of `child.Child`, and return its result.
 
         Raises:
             ProcessFailedError: its node raised, it ended, or it did not answer.
@@ -131,7 +131,7 @@ class NodeProcess:
         serial = next(self._serials)
         self._answers[serial] = asyncio.get_running_loop().create_future()
         request = {"serial": serial, "do": verb, **arguments}
-        with contextlib.suppress(OSError):  # ended: `_listen` tells
+        with contextlib.suppress(OSError):  # `_read_stdout` reports an exited child
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
             await self._process.stdin.drain()
         return await self._answered(serial)
@@ -146,25 +146,25 @@ class NodeProcess:
             del self._answers[serial]
 
     async def kill(self) -> float:
-        """SIGKILL; when it was sent."""
+        """Kill the process, and return the time at which SIGKILL was sent."""
         assert self._process is not None
-        self._leaves = True
+        self._exit_expected = True
         self.proxy.refuse()  # as its own port will; its links break when the kernel closes them
         at = monotonic()
         self._kill()
-        await self._gone()
+        await self._wait_for_exit()
         return at
 
     async def leave(self) -> int:
-        """Let it say goodbye; how it ended. What it reported until then has been taken in."""
+        """Close the node, read its remaining reports, and return the exit code."""
         assert self._process is not None
         assert self._process.stdin is not None
-        self._leaves = True
+        self._exit_expected = True
         self._process.stdin.close()
-        return await self._gone()
+        return await self._wait_for_exit()
 
     async def end(self) -> None:
-        """End it, whatever state it is in, soon."""
+        """Stop the process, and kill it after `LEAVE_WITHIN_S`."""
         if self._process is None:
             return
         try:
@@ -172,7 +172,7 @@ class NodeProcess:
                 await self.leave()
         except TimeoutError:
             self._kill()
-            await self._gone()
+            await self._wait_for_exit()
 
     def _kill(self) -> None:
         # Not `Process.kill`: it polls first, and so may reap a child that just ended from under
@@ -182,29 +182,29 @@ class NodeProcess:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._process.pid, signal.SIGKILL)
 
-    async def _gone(self) -> int:
+    async def _wait_for_exit(self) -> int:
         assert self._process is not None
         if self._readers:
             await asyncio.wait(self._readers)
         return await self._process.wait()
 
-    async def _listen(self, stdout: asyncio.StreamReader) -> None:
+    async def _read_stdout(self, stdout: asyncio.StreamReader) -> None:
         while (line := await stdout.readline()).endswith(b"\n"):
-            self._take(json.loads(line))
+            self._apply(json.loads(line))
             self._cluster.news.set()
         await asyncio.wait(self._readers[1:])
-        said = "".join(f"\n    | {line}" for line in self.complaints[-10:])
-        if not self._leaves:
-            self._cluster.ended.append(f"{self.name}{said}")
+        tail = "".join(f"\n    | {line}" for line in self.complaints[-10:])
+        if not self._exit_expected:
+            self._cluster.ended.append(f"{self.name}{tail}")
             self._cluster.news.set()
         for serial in self._answers:
-            self._settle(serial, ProcessFailedError(f"{self.name} ended by itself{said}"))
+            self._settle(serial, ProcessFailedError(f"{self.name} ended by itself{tail}"))
 
-    async def _overhear(self, stderr: asyncio.StreamReader) -> None:
+    async def _read_stderr(self, stderr: asyncio.StreamReader) -> None:
         while line := await stderr.readline():
             self.complaints.append(line.decode(errors="replace").rstrip())
 
-    def _take(self, report: dict[str, Any]) -> None:
+    def _apply(self, report: dict[str, Any]) -> None:
         match report:
             case {"node_id": node_id}:
                 self.node_id = node_id
@@ -227,7 +227,7 @@ class NodeProcess:
     def _settle(self, serial: int, answer: object) -> None:
         waiting = self._answers.get(serial)
         if waiting is None or waiting.done():
-            return  # who asked was interrupted
+            return  # the caller was interrupted
         if isinstance(answer, ProcessFailedError):
             waiting.set_exception(answer)
             waiting.exception()  # now asyncio does not complain if nobody awaits it any more
@@ -243,7 +243,7 @@ class Cluster:
         self.nodes: dict[str, NodeProcess] = {}
         self.news = asyncio.Event()
         self.ended: list[str] = []
-        """Who ended without being told to."""
+        """The nodes that exited unexpectedly."""
 
     async def add(self, name: str) -> NodeProcess:
         """Make a node's address; no process yet."""
@@ -254,7 +254,7 @@ class Cluster:
     def view(self, name: str) -> dict[str, set[str]]:
         """Channel -> `client@node`, as this node reports it; channels without members left out.
 
-        A life that no process bears any more shows as `client@ghost-...`.
+        A member of an exited process shows as `client@ghost-...`.
         """
         names = {node.node_id: node.name for node in self.nodes.values()}
         return {
@@ -266,7 +266,7 @@ class Cluster:
         }
 
     def linked(self, name: str) -> set[str]:
-        """Which of the present lives this node holds up, over a link of its own."""
+        """Return the names of the current processes that this node reports alive and linked."""
         return {
             other.name
             for other in self.nodes.values()
@@ -274,10 +274,10 @@ class Cluster:
         }
 
     async def until(self, holds: Callable[[], bool], *, within_s: float) -> None:
-        """Wait until what was reported is so.
+        """Wait until `holds()` is true, checking after each report.
 
         Raises:
-            TimeoutError: it is not so in time.
+            TimeoutError: `within_s` seconds passed.
             ProcessFailedError: a child ended by itself.
         """
         async with asyncio.timeout(within_s):

@@ -1,8 +1,8 @@
 """The network of the demo: every node is dialled through a TCP proxy, which can cut its links.
 
-A proxy forwards bytes. Who dials, it learns from the first frame of a connection, which names the
-sender's life at its head; what is cut is dropped before that frame is handed on, and so is every
-later attempt. So a cut looks to both ends as if a router between them had gone.
+A proxy identifies the dialling node by the node id in the first frame of a connection. It drops a
+connection across a cut before forwarding that frame, so both ends see something like a failed
+router.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SNIFFED_BYTES_MAX: Final = 16_384
 
 
 class Network:
-    """All proxies, whose life is whose, and which nodes cannot talk."""
+    """All proxies, the names of node ids, and the current partition."""
 
     def __init__(self) -> None:
         self._proxies: dict[str, Proxy] = {}
@@ -35,7 +35,7 @@ class Network:
         return proxy
 
     def knows(self, node_id: str, name: str) -> None:
-        """This life is that node's: needed before it dials anybody."""
+        """Register the name of a node id, before that node dials any other."""
         self._names[bytes.fromhex(node_id)] = name
 
     async def cut(self, *sides: Collection[str]) -> None:
@@ -57,10 +57,10 @@ class Network:
         side = next((side for side in self._sides if one in side), None)
         return side is not None and other not in side
 
-    def who(self, said: bytearray) -> str:
-        """Whose life is named first in these bytes; nobody's yet: ''."""
+    def who(self, data: bytearray) -> str:
+        """Return the name of the first node id in these bytes, or ''."""
         found = [
-            (at, who) for node_id, who in self._names.items() if (at := said.find(node_id)) >= 0
+            (at, who) for node_id, who in self._names.items() if (at := data.find(node_id)) >= 0
         ]
         return min(found)[1] if found else ""
 
@@ -80,7 +80,7 @@ class Proxy:
         self._network = network
         self._server: asyncio.Server | None = None
         self._links: dict[asyncio.Task[None], str] = {}
-        """Who dialled; '' while it has not said so."""
+        """Connection task -> name of the dialling node, or '' until it is identified."""
 
     @property
     def endpoint(self) -> str:
@@ -100,15 +100,15 @@ class Proxy:
             self._server = None
 
     async def drop(self, others: Iterable[str]) -> None:
-        """Break the links of these, and those that cannot be told yet."""
+        """Close the connections from these nodes, and all unidentified connections."""
         wanted = {*others, ""}
-        await _ended([task for task, who in self._links.items() if who in wanted])
+        await _cancel_all([task for task, who in self._links.items() if who in wanted])
 
     async def close(self) -> None:
         """Refuse, and drop everything."""
         self.refuse()
         await asyncio.sleep(0)  # what was accepted just now gets its task
-        await _ended(list(self._links))
+        await _cancel_all(list(self._links))
 
     def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
@@ -119,12 +119,12 @@ class Proxy:
         inner: asyncio.StreamWriter | None = None
         try:
             answers, inner = await asyncio.open_connection(HOST, self.target_port)
-            there = asyncio.create_task(self._forward(reader, inner, asyncio.current_task()))
+            forward = asyncio.create_task(self._forward(reader, inner, asyncio.current_task()))
             back = asyncio.create_task(_pump(answers, writer))
             try:  # one direction that ends ends the link
-                await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((forward, back), return_when=asyncio.FIRST_COMPLETED)
             finally:
-                await _ended((there, back))
+                await _cancel_all((forward, back))
         except OSError:
             pass  # nobody listens there: the dialler sees its link close
         finally:
@@ -136,7 +136,7 @@ class Proxy:
         inner: asyncio.StreamWriter,
         link: asyncio.Task[None] | None,
     ) -> None:
-        """From the dialler to the node, until it turns out to be somebody cut off."""
+        """Forward bytes to the node, unless the dialler turns out to be across a cut."""
         sniffed = bytearray()
         who = ""
         with contextlib.suppress(OSError):
@@ -158,9 +158,9 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def _abort(writers: Collection[asyncio.StreamWriter]) -> None:
-    """End them now, all before the first wait: who calls may be cancelled once more.
+    """Abort all connections before the first await, since the caller may be cancelled again.
 
-    That one broke before, as with a killed node, asyncio would print if it was not asked.
+    `wait_closed` retrieves earlier connection errors, which asyncio would otherwise log.
     """
     for writer in writers:
         writer.transport.abort()
@@ -169,7 +169,7 @@ async def _abort(writers: Collection[asyncio.StreamWriter]) -> None:
             await writer.wait_closed()
 
 
-async def _ended(tasks: Collection[asyncio.Task[None]]) -> None:
+async def _cancel_all(tasks: Collection[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     if tasks:

@@ -1,7 +1,7 @@
-"""The stage of the demo: what can be done on it, what must be seen then, and what is seen.
+"""The actions of the demo, and the checks of their results.
 
-Every act notes what follows from it: who is a member, which message is due to whom, who must be
-told to leave. That is compared with what the nodes report, and with nothing else.
+Each action records the members, messages and exits that it should cause. The checks compare these
+expectations with the reports of the nodes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CLIENTS: Final = {
     "games": ("bob@berlin", "bea@berlin", "dan@delhi", "dee@delhi"),
 }
 PATIENCE_S: Final = float(os.environ.get("CRDTPUBSUB_DEMO_PATIENCE_S", "20"))
-"""A machine may be slow, and each step takes what it takes; tests of failures are impatient."""
+"""Timeout of each step: generous for slow machines, and lowered by tests of failures."""
 CONFIG: Final = {"probe_interval_s": 0.25, "probe_timeout_max_s": 0.2, "redial_interval_s": 0.25}
 """A silent cut is found by unanswered probes: half the usual interval, half the wait."""
 
@@ -50,7 +50,7 @@ class NotSeenError(Exception):
 
 
 class Stage:
-    """The cluster, and the script's own idea of it."""
+    """The cluster and its expected state."""
 
     def __init__(self, cluster: Cluster, narrator: Narrator) -> None:
         self.cluster = cluster
@@ -60,7 +60,7 @@ class Stage:
         self.due: Counter[tuple[str, str]] = Counter()
         """(`client@node`, text): how often it must arrive."""
         self.exits_due: Counter[tuple[str, str]] = Counter()
-        """(`client@node`, channel): how often it must be told."""
+        """(`client@node`, channel): the expected number of exits."""
         self.processes = 0
         self.published = 0
         self.problems: list[str] = []
@@ -68,7 +68,7 @@ class Stage:
     # ---------------------------------------------------------------- doing
 
     async def start_one(self, name: str, seed: str = NODES[0]) -> None:
-        """All that a node is told is one address: the first node's."""
+        """Start a node with a single seed."""
         node, began_at = self.cluster.nodes[name], monotonic()
         seeds = [] if name == seed else [self.cluster.nodes[seed].proxy.endpoint]
         await node.start(seeds=seeds, config=CONFIG)
@@ -84,18 +84,18 @@ class Stage:
         self.members.setdefault(channel, set()).add(member)
 
     async def join_own(self, name: str) -> None:
-        """All clients of this node join what is theirs to join."""
+        """Join all clients of this node to their channels in `CLIENTS`."""
         channels: dict[str, list[str]] = {}
         for channel, members in CLIENTS.items():
             for member in members:
                 if node_of(member) == name:
                     await self.joins(channel, member)
                     channels.setdefault(client_of(member), []).append(channel)
-        said = ", ".join(f"{client} joins {' and '.join(c)}" for client, c in channels.items())
-        self.narrator.say(f"{name}: {said}")
+        summary = ", ".join(f"{client} joins {' and '.join(c)}" for client, c in channels.items())
+        self.narrator.say(f"{name}: {summary}")
 
     async def deletes(self, name: str, channel: str, *, unseen: set[str]) -> int:
-        """Delete it there, where some members are not known; how many memberships it ended."""
+        """Delete the channel on a node that does not know `unseen`; return the removal count."""
         ended = self.members[channel] - unseen
         self.members[channel] &= unseen
         self.exits_due.update((member, channel) for member in ended)
@@ -108,7 +108,7 @@ class Stage:
     async def publishes(
         self, name: str, channel: str, count: int = 1, *, reach: Collection[str] = NODES
     ) -> float:
-        """Publish, and wait until every member in reach has it; ms until the last one had."""
+        """Publish, wait for delivery to all reachable members, and return the time in ms."""
         texts = [f"{channel} {self.published + n} from {name}" for n in range(1, count + 1)]
         self.published += count
         members = {m for m in self.members[channel] if node_of(m) in reach}
@@ -129,7 +129,7 @@ class Stage:
     # ---------------------------------------------------------------- seeing
 
     async def see_links(self, names: Collection[str]) -> dict[str, list[str]]:
-        """Wait until each of these nodes has a link to each other one; who has which."""
+        """Wait until each of these nodes has a link to each other one; return the links."""
 
         def missing() -> dict[str, list[str]]:
             everybody = set(names)
@@ -147,11 +147,11 @@ class Stage:
         since: float | None = None,
         expected: Mapping[str, set[str]] | None = None,
     ) -> dict[str, float]:
-        """Wait until each of these nodes lists exactly these members; ms until each did."""
+        """Wait until each of these nodes lists exactly these members; return the times in ms."""
         wanted = {c: m for c, m in (expected or self.members).items() if m}
         took_ms: dict[str, float] = {}
 
-        async def one(name: str) -> None:
+        async def check(name: str) -> None:
             await self._until(
                 lambda: self.cluster.view(name) == wanted,
                 f"the members that {name} lists",
@@ -164,19 +164,21 @@ class Stage:
                 took_ms[name] = _rounded(ms)
             self.narrator.view(name, self.cluster.view(name), ms=ms)
 
-        await all_of(one(name) for name in names)
+        await all_of(check(name) for name in names)
         return took_ms
 
     async def see_exits(self, since: float) -> None:
-        """Wait until everybody who must be told to leave was told."""
+        """Wait until each removed member has received its exit."""
         await self._until(
             lambda: not self.exits_due - self.exits(),
             "an exit for each removed member",
             lambda: sorted(self.exits()),
             sorted(self.exits_due),
         )
-        told = _clients(member for member, _ in self.exits_due)
-        self.narrator.say(f"each removed client has received an exit: {told}", ms=ms_since(since))
+        removed = _clients(member for member, _ in self.exits_due)
+        self.narrator.say(
+            f"each removed client has received an exit: {removed}", ms=ms_since(since)
+        )
 
     async def _until(
         self,
@@ -191,11 +193,11 @@ class Stage:
             raise NotSeenError(what, expected, seen()) from None
 
     def views(self, names: Collection[str]) -> dict[str, dict[str, list[str]]]:
-        """What each of them lists."""
+        """Return the members that each node lists."""
         return {name: _printable(self.cluster.view(name)) for name in names}
 
     def arrived(self) -> Counter[tuple[str, str]]:
-        """What came, as in `due`."""
+        """Return the received messages, in the format of `due`."""
         return Counter(
             {
                 (f"{client}@{node.name}", text): count
@@ -205,7 +207,7 @@ class Stage:
         )
 
     def exits(self) -> Counter[tuple[str, str]]:
-        """What came, as in `exits_due`."""
+        """Return the received exits, in the format of `exits_due`."""
         return Counter(
             {
                 (f"{client}@{node.name}", channel): count
@@ -219,7 +221,7 @@ class Stage:
         return max(at for node in nodes for text in texts for at in node.arrivals.get(text, ()))
 
     def ghosts(self) -> list[str]:
-        """Members listed anywhere whose life no process bears."""
+        """Return the listed members whose process has exited."""
         return sorted(
             f"{member} in {channel} at {name}"
             for name in self.cluster.nodes
@@ -230,8 +232,8 @@ class Stage:
 
 
 async def all_of(work: Iterable[Awaitable[object]]) -> None:
-    """Do all of it at once; when one fails, give the rest up and raise that."""
-    tasks = [asyncio.ensure_future(one) for one in work]
+    """Run all awaitables concurrently; on an error, cancel the others and raise it."""
+    tasks = [asyncio.ensure_future(job) for job in work]
     try:
         await asyncio.gather(*tasks)
     finally:
