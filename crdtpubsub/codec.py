@@ -121,7 +121,7 @@ class _Standard:
                 raise ConfigError(f"types must have different names, got two {_name(cls)!r}")
 
     def default(self, value: Any) -> Any:
-        """The plain data for that value."""
+        """Convert `value` to plain data."""
         for cls, plain in _PLAIN.items():
             if isinstance(value, cls):
                 return {TYPE: cls.__name__, "value": plain.write(value)}
@@ -133,7 +133,7 @@ class _Standard:
         return _write_numpy(value)
 
     def object_hook(self, table: dict[Any, Any]) -> Any:
-        """What that map stands for; the map itself, if it stands for nothing known here."""
+        """Decode a tagged map; return the map unchanged if its type is unknown."""
         name = table.get(TYPE)
         if not isinstance(name, str):
             return table
@@ -151,12 +151,12 @@ class _Standard:
 
 
 def _as_tuple(value: Any) -> Any:
-    """A list was a tuple: an enum can have those for values."""
+    """Turn lists back into tuples, which can be enum values."""
     return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
 
 
 def _name(cls: type) -> str:
-    """What a map calls that type."""
+    """Return the `$type` tag of a class."""
     name = cls.__qualname__.rpartition("<locals>.")[2]
     if name in _READERS or name == _ARRAY:
         raise ConfigError(f"a type must have a name that is not taken, got {name!r}")
@@ -170,7 +170,7 @@ _KINDS: Final = "biufcSUmM"
 
 
 def _write_numpy(value: Any) -> Any:
-    numpy: Any = sys.modules.get("numpy")  # whoever has a value of it has imported it
+    numpy: Any = sys.modules.get("numpy")  # already imported if `value` is a numpy object
     if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in _KINDS:
         shape, data = list(value.shape), value.tobytes()
         return {TYPE: _ARRAY, "dtype": value.dtype.str, "shape": shape, "data": data}

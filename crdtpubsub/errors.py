@@ -126,10 +126,10 @@ class DrainError(CrdtPubSubError, RuntimeError):
     def __init__(
         self, *, publications: Mapping[str, tuple[str, int]], waited_s: float, closed: bool = True
     ) -> None:
-        said = ", ".join(f"{count} by {name}" for name, count in publications.values())
+        details = ", ".join(f"{count} by {name}" for name, count in publications.values())
         state = "closed" if closed else "still running"
         super().__init__(
-            f"messages not acknowledged after {waited_s:.1f} s: {said}; the node is {state}"
+            f"messages not acknowledged after {waited_s:.1f} s: {details}; the node is {state}"
         )
         self.publications = dict(publications)
 
@@ -148,9 +148,9 @@ class NotSeenError(CrdtPubSubError, TimeoutError):
     """
 
     def __init__(self, *, missing: Mapping[str, tuple[str, str]], waited_s: float | None) -> None:
-        said = ", ".join(f"{name} ({why})" for name, why in missing.values()) or "too few peers"
+        details = ", ".join(f"{name} ({why})" for name, why in missing.values()) or "too few peers"
         within = "" if waited_s is None else f" within {waited_s:g} s"
-        super().__init__(f"not confirmed{within} by: {said}")
+        super().__init__(f"not confirmed{within} by: {details}")
         self.missing = dict(missing)
 
 

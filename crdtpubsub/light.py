@@ -1,4 +1,4 @@
-"""What every message, event and effect is made with."""
+"""The dataclass decorator for messages, events and effects."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def light(cls: type[_T]) -> type[_T]:
-    """A data class that is frozen to mypy and to the reader, and not at run time.
+    """Make a dataclass that is frozen for type checkers, but not at run time.
 
-    To make one costs less than half: `frozen=True` pays a call of `object.__setattr__` for
-    each field, and a node makes some ten of these for every frame. It compares and hashes by
-    its fields, so nobody may assign to one.
+    This more than halves the cost of construction: `frozen=True` calls `object.__setattr__` for
+    each field, and a node creates about ten such objects per frame. Instances hash by their fields,
+    and must not be mutated.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)

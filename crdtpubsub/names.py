@@ -78,7 +78,7 @@ def is_name(text: object) -> bool:
 def check_channel(text: str) -> str:
     """Return `text` if it is a valid channel name, else raise `InvalidNameError`."""
     # Asked once per publication. Long texts are not cached: they may come from a browser.
-    if text.__class__ is str and len(text) <= NAME_BYTES_MAX and _fine(text):
+    if text.__class__ is str and len(text) <= NAME_BYTES_MAX and _is_name_cached(text):
         return text
     return _check("channel", text)
 
@@ -160,7 +160,7 @@ def _unescape(match: re.Match[str]) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _fine(text: str) -> bool:
+def _is_name_cached(text: str) -> bool:
     return _complaint(text) is None
 
 

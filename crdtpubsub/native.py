@@ -2,7 +2,7 @@
 
 After `gevent.monkey.patch_all()` a `threading.Thread` is a greenlet, and one that blocks in ZeroMQ
 blocks all others. So a node runs in a real thread and takes real locks, whenever the patch came;
-only who waits for it, in `blocking`, lets the other greenlets go on.
+only blocking calls that wait for the node yield to other greenlets.
 """
 
 from __future__ import annotations
@@ -55,36 +55,36 @@ socketpair = _socket.socketpair
 
 
 def selector() -> selectors.BaseSelector:
-    """What waits for files in a real thread."""
+    """Return an unpatched selector, for use in a native thread."""
     made: selectors.BaseSelector = _original("selectors", "DefaultSelector")()
     return made
 
 
 class Thread(Protocol):
-    """What `thread` gives; a `threading.Thread` is one."""
+    """The subset of `threading.Thread` that results of `thread` support."""
 
     @property
     def ident(self) -> int | None:
-        """As `get_ident` says in it."""
+        """The value of `get_ident` inside the thread."""
 
     def start(self) -> None:
-        """Run it. RuntimeError: no thread is to be had."""
+        """Start the thread; raise `RuntimeError` if the system cannot create one."""
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait for its end."""
+        """Wait until the thread ends."""
 
     def is_alive(self) -> bool:
-        """Whether it runs."""
+        """Return whether the thread is running."""
 
 
 def thread(target: Callable[[], object], name: str) -> Thread:
-    """A real thread that does not keep the process from ending; `start` it."""
+    """Return a native daemon thread that is not started yet."""
     if has_greenlets():
-        return _Bare(target)
+        return _RawThread(target)
     return threading.Thread(target=target, name=name, daemon=True)
 
 
-class _Bare:
+class _RawThread:
     """A thread that `threading` does not know."""
 
     def __init__(self, target: Callable[[], object]) -> None:
@@ -115,7 +115,7 @@ class _Bare:
 
 
 class _Socket:
-    """The module `socket` as it was; gevent may come later than this import."""
+    """The unpatched `socket` module, resolved lazily because gevent may patch later."""
 
     def __getattr__(self, name: str) -> Any:
         return _original("socket", name)

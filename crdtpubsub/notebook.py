@@ -1,7 +1,7 @@
 """Notebooks: a cell that is run again makes a new node in the place of the one before.
 
-IPython keeps what a cell displayed, and `await node.start()` displays the node. So the nodes of
-earlier runs were never collected, and ran on where nobody saw them.
+IPython keeps the output of each cell, and `await node.start()` outputs the node. Without this
+module, the nodes of earlier runs would never be collected, and would keep running unseen.
 """
 
 from __future__ import annotations

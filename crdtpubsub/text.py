@@ -1,4 +1,4 @@
-"""Text as files and variables bring it: what stands around a value is no part of it."""
+"""Strip quotes, white space and invisible characters from values in files and variables."""
 
 from __future__ import annotations
 
