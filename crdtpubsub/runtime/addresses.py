@@ -1,4 +1,4 @@
-"""Where this node listens, and whom it dials for ever: both may change while it runs."""
+"""The listening endpoint and the seeds of this node. Both may change while the node runs."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from crdtpubsub.transport.refusal import address_of
 
 __all__ = ["Addresses"]
 
-TRIES = 5
-"""To listen in a directory that somebody deletes at the same time."""
+BIND_ATTEMPTS = 5
+"""Attempts to bind in the rendezvous directory, which another process may be deleting."""
 
-CLOSING_S = 0.05
-"""So often it is looked whether anybody still waits for the name to listen at."""
+CLOSE_POLL_S = 0.05
+"""The interval at which the wait for the resolver checks whether the node is closing."""
 
 
 class Addresses:
-    """Chosen when the node starts, in the thread that looks after it from then on."""
+    """Binds the node at startup, then keeps its endpoint and seeds current. I/O thread only."""
 
     def __init__(
         self,
@@ -50,20 +50,20 @@ class Addresses:
         config: Config,
     ) -> None:
         self._bind = bind and _absolute(bind)
-        self._listens = ""
-        self._own: OwnAddress  # from `open` on
+        self._bound = ""
+        self._own: OwnAddress  # set by `open`
         self._advertise = advertise and _absolute(advertise)
         self._cluster = cluster
         self._interval_s = config.discovery_interval_s
         self._seeds = [_absolute(seed) for seed in seeds]
         self.seeds = Seeds(self._seeds)
-        self._look_at = 0.0
-        self._failed = 0
-        self._hung = 0
-        self._complained: set[str] = set()
+        self._next_poll_at = 0.0
+        self._restore_failures = 0
+        self._hung_lookups = 0
+        self._reported_unresolved: set[str] = set()
 
     def choose_key(self, security: Security | None, closing: Callable[[], bool]) -> None:
-        """Ask the others how they read the secret, if its text has two readings."""
+        """If the secret has two readings, probe the running nodes for the reading they use."""
         if not isinstance(security, CurveSecurity) or not security.meant:
             return
         seeds = Seeds(self._seeds)
@@ -74,51 +74,51 @@ class Addresses:
             choose_listening_key(security, lambda: seeds.look(monotonic()), closing)
 
     def open(self, transport: Transport, closing: Callable[[], bool]) -> str:
-        """Listen; the endpoint that others dial.
+        """Start listening, and return the endpoint to advertise.
 
         Raises:
-            BindError: it cannot listen there.
-            ClosedError: `closing` became true while its name was looked up.
-            ConfigError: there is no place on this host that is this user's alone.
+            BindError: the endpoint cannot be bound.
+            ClosedError: `closing` became true while the host name was being resolved.
+            ConfigError: this host has no rendezvous directory that is private to this user.
         """
         self.seeds.resolve(self._interval_s, transport.wake)
         if self._bind is None:
-            self._listens = self._listen(transport)
+            self._bound = self._listen_locally(transport)
         else:
             _check_port(self._bind)
-            _look_up(self._bind, closing)
-            self._listens = _absolute(_listen_at(self._bind, transport))  # of ipc://* it is not
-            self._advertise = self._advertise and with_port_of(self._advertise, self._listens)
-            if words := only_this_host(self._bind, self._listens, self._advertise):
-                log.warning("%s", words)
-        advertised = self._advertise or self._listens
-        self._own = OwnAddress(self._bind or "", self._listens, advertised)
+            _resolve_bind_host(self._bind, closing)
+            self._bound = _absolute(_listen_at(self._bind, transport))  # ipc://* is relative
+            self._advertise = self._advertise and with_port_of(self._advertise, self._bound)
+            if warning_text := only_this_host(self._bind, self._bound, self._advertise):
+                log.warning("%s", warning_text)
+        advertised = self._advertise or self._bound
+        self._own = OwnAddress(self._bind or "", self._bound, advertised)
         return advertised
 
     @property
     def endpoint(self) -> str:
-        """What others can dial. Another one than at the start if the machine has moved."""
+        """The advertised endpoint, which follows changes of the machine's address."""
         return self._own.endpoint
 
     def name_of(self, name: str) -> str:
-        """Return `name`, with the port behind it unless this is the first of a range.
+        """Return `name`, with the port appended if this node bound a later port of a range.
 
-        Workers of one container have the same settings, and people should know them apart.
+        The workers of one container share their settings; the port lets operators tell them apart.
         """
         first = self._bind and next(each_port(self._bind))
-        port = self._listens.rpartition(":")[2]
+        port = self._bound.rpartition(":")[2]
         if first is None or first == self._bind or first.endswith(f":{port}"):
             return name
         return f"{name}:{port}" if is_name(f"{name}:{port}") else name
 
-    def _listen(self, transport: Transport) -> str:
+    def _listen_locally(self, transport: Transport) -> str:
         local = self.seeds.local = Rendezvous(self._cluster)
-        for tries in range(TRIES):
+        for attempt in range(BIND_ATTEMPTS):
             local.prepare()
             try:
                 bound = transport.bind(local.endpoint)
-            except BindError:  # the directory went between the two steps, for instance
-                if tries == TRIES - 1:
+            except BindError:  # for example, the directory was deleted after `prepare`
+                if attempt == BIND_ATTEMPTS - 1:
                     raise
             else:
                 local.clean_up()
@@ -126,32 +126,36 @@ class Addresses:
         raise AssertionError("not reached")
 
     def look(self, core: Core, now: float) -> tuple[str, ...] | None:
-        """Now and then: are our files still there, and who else is? The seeds, if they changed."""
-        if now >= self._look_at:
-            self._look_at = now + self._interval_s
+        """Refresh the seeds; return them if they changed, else None.
+
+        Once per discovery interval, also restore a deleted socket file and check the address of the
+        machine.
+        """
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + self._interval_s
             self._restore(core)
             self._follow_address(core)
         elif not self.news:
             return None
         before = self.seeds.current
         seeds = self.seeds.look(now)
-        if self.seeds.names is not None and (hung := self.seeds.names.hung) > self._hung:
-            core.counters["lookups_hung"] += hung - self._hung
-            self._hung = hung
-        self._complain(core)
+        if self.seeds.names is not None and (hung := self.seeds.names.hung) > self._hung_lookups:
+            core.counters["lookups_hung"] += hung - self._hung_lookups
+            self._hung_lookups = hung
+        self._report_unresolved(core)
         return seeds if seeds != before else None
 
     @property
     def news(self) -> bool:
-        """Whether a name was looked up."""
+        """Whether a DNS lookup has finished since the last poll."""
         return self.seeds.names is not None and self.seeds.names.news
 
-    def _complain(self, core: Core) -> None:
+    def _report_unresolved(self, core: Core) -> None:
         unresolved = self.seeds.unresolved()
-        for seed in sorted(unresolved.keys() - self._complained):
+        for seed in sorted(unresolved.keys() - self._reported_unresolved):
             about = f"{seed} cannot be resolved: {unresolved[seed]}; this node keeps trying"
             core.notes.append(ef.Noted("unresolved", about, seed))
-        self._complained = set(unresolved)
+        self._reported_unresolved = set(unresolved)
 
     def _follow_address(self, core: Core) -> None:
         with core.lock:
@@ -179,15 +183,15 @@ class Addresses:
         try:
             if self.seeds.local is not None:
                 self.seeds.local.prepare()
-            if core.transport.restore(self._listens):
-                log.warning("%s: %s was deleted, and is restored", core.name, self._listens)
+            if core.transport.restore(self._bound):
+                log.warning("%s: %s was deleted, and is restored", core.name, self._bound)
         except (BindError, ConfigError) as error:
-            self._failed += 1
-            if self._failed in LOGGED:
+            self._restore_failures += 1
+            if self._restore_failures in LOGGED:
                 log.warning("%s: new nodes may not find this node: %s", core.name, error)
 
     def close(self) -> None:
-        """It listens no more."""
+        """Leave the rendezvous directory, if this node uses one."""
         if self.seeds.local is not None:
             self.seeds.local.leave()
 
@@ -205,7 +209,7 @@ def _listen_at(bind: str, transport: Transport) -> str:
 
 
 def _absolute(endpoint: str) -> str:
-    """The same wherever it is dialled: others have another working directory, and ours changes."""
+    """Make an ipc path absolute: working directories differ between processes, and may change."""
     path = path_of(endpoint)
     return endpoint if path is None else f"ipc://{Path(path).absolute()}"
 
@@ -217,26 +221,29 @@ def _check_port(bind: str) -> None:
         raise BindError(endpoint=bind, reason=error.why) from None
 
 
-def _look_up(bind: str, closing: Callable[[], bool]) -> None:
-    """Wait for the name in `bind`, if it is one: what ZeroMQ looks up, nobody can call off."""
+def _resolve_bind_host(bind: str, closing: Callable[[], bool]) -> None:
+    """Wait until the host name in `bind`, if any, resolves.
+
+    ZeroMQ's own lookup cannot be cancelled, so a slow resolver would block closing the node.
+    """
     host = bind.removeprefix("tcp://").rpartition(":")[0]
     if not bind.startswith("tcp://") or host == "*" or address_of(f"tcp://{host}:1") is not None:
         return
     if is_interface(bind):
         return
-    why: list[str] = []
+    errors: list[str] = []
 
-    def look() -> None:
+    def run() -> None:
         try:
             resolve(host)
         except (OSError, UnicodeError) as error:
-            why.append(str(error))
+            errors.append(str(error))
 
-    looking = thread(look, f"lookup-{host:.40}")
-    looking.start()
-    while looking.is_alive():
+    resolver = thread(run, f"lookup-{host:.40}")
+    resolver.start()
+    while resolver.is_alive():
         if closing():
             raise ClosedError(f"the node was closed while it resolved the host name {host}")
-        looking.join(CLOSING_S)
-    if why:
-        raise BindError(endpoint=bind, reason=why[0])
+        resolver.join(CLOSE_POLL_S)
+    if errors:
+        raise BindError(endpoint=bind, reason=errors[0])

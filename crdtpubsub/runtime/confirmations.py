@@ -1,4 +1,4 @@
-"""What callers ask of a running node: confirmed publications, and messages to one client."""
+"""Sends confirmed publications, and messages to a single client."""
 
 from __future__ import annotations
 
@@ -23,10 +23,9 @@ __all__ = ["Confirmations"]
 
 
 class Confirmations:
-    """The calls that are not the hot path. Each hops in under the lock, and out again."""
+    """The send operations outside the hot path. They run under the lock, in the calling thread."""
 
     def __init__(self, runtime: RunningNode) -> None:
-        """For that runtime."""
         self._runtime = runtime
         self.requests = Requests(runtime)
 
@@ -40,10 +39,10 @@ class Confirmations:
         confirm_s: float,
         max_age_ms: int = 0,
     ) -> Ticket:
-        """Have it delivered and answered within that time.
+        """Send a message that its receivers must confirm within `confirm_s`; return its ticket.
 
         Raises:
-            QueueFullError: an owner has too many unanswered; nothing was sent to anybody.
+            QueueFullError: an owner has too many unanswered messages; nothing was sent.
         """
         message = Addressed(
             0,
@@ -63,8 +62,8 @@ class Confirmations:
     def _confirmed(self, to: To, message: Addressed, ticket: Ticket, confirm_s: float) -> None:
         core, me = self._runtime.core, self._runtime.id
         self._runtime.core.flush(to.scope)
-        ticket.listed = self._listed(to, message)
-        owners, mine = self._targets(to, ticket, message.exclude)
+        ticket.listed = self._expected_counts(to, message)
+        owners, local_clients = self._targets(to, ticket, message.exclude)
         now = monotonic()
         if owners:
             counter = core.engine.ask(message, owners, now + confirm_s, now)
@@ -73,23 +72,23 @@ class Confirmations:
         if to.owner is None:
             self._ask_groups(core.engine.route(to.scope, to.channel), message, ticket, confirm_s)
         core.perform()
-        if mine is not None:
-            own = core.message(to.channel, message.payload, me, message.headers)
-            core.expires(own, message.max_age_ms)
-            took, full = offer(core, own, mine, to_all=to.owner is None)
-            none = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
-            ticket.settle(me, Outcome.DELIVERED if took else none, took)
+        if local_clients is not None:
+            local_message = core.message(to.channel, message.payload, me, message.headers)
+            core.expires(local_message, message.max_age_ms)
+            accepted, full = offer(core, local_message, local_clients, to_all=to.owner is None)
+            refusal = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
+            ticket.settle(me, Outcome.DELIVERED if accepted else refusal, accepted)
         core.counters["confirmed"] += 1
 
-    def _listed(self, to: To, message: Addressed) -> dict[NodeId, int]:
-        """How many clients of each owner shall get it, but for queue groups."""
+    def _expected_counts(self, to: To, message: Addressed) -> dict[NodeId, int]:
+        """Return how many clients of each owner should get the message, without queue groups."""
         if to.owner is not None:
             return {to.owner: 1}
         engine = self._runtime.core.engine
         listed = dict(engine.route(to.scope, to.channel).counts)
-        but = plain_exclude(engine.set_of(to.scope), message)
-        if but is not None and but[0] in listed:
-            listed[but[0]] -= 1
+        excluded = plain_exclude(engine.set_of(to.scope), message)
+        if excluded is not None and excluded[0] in listed:
+            listed[excluded[0]] -= 1
         return listed
 
     def _ask_groups(
@@ -99,12 +98,12 @@ class Confirmations:
         for group, members in route.groups:
             if all((owner, client) == message.exclude for client, owner in members):
                 continue
-            one = replace(message, group=group)
+            group_message = replace(message, group=group)
             try:
-                counter = core.engine.picking.ask(one, now + confirm_s, now)
+                counter = core.engine.picking.ask(group_message, now + confirm_s, now)
             except QueueFullError:
                 if not (ticket.counter or ticket.picks or route.clients or len(route.groups) > 1):
-                    raise  # nothing was sent to anybody
+                    raise  # the only recipient, so nothing was sent
                 ticket.groups[group] = Outcome.REFUSED_LAGGING
                 ticket.owners.setdefault(members[0][1], Outcome.REFUSED_LAGGING)
                 continue
@@ -114,15 +113,15 @@ class Confirmations:
     def _targets(
         self, to: To, ticket: Ticket, exclude: tuple[NodeId, str] | None
     ) -> tuple[tuple[NodeId, ...], tuple[str, ...] | None]:
-        """The other nodes to ask, and my own clients; None if I am no owner at all."""
+        """Return the peers to send to, and the local recipients (None: this node is no target)."""
         engine, me = self._runtime.core.engine, self._runtime.id
         if to.owner is None:
             route = engine.route(to.scope, to.channel)
             ticket.maybe = route.maybe
-            but = exclude[1] if exclude is not None and exclude[0] == me else None
-            mine = tuple(client for client in route.clients if client != but)
+            excluded = exclude[1] if exclude is not None and exclude[0] == me else None
+            local_clients = tuple(client for client in route.clients if client != excluded)
             owners = (*(owner for owner, _ in route.links), *route.unlinked)
-            return owners, mine if route.clients else None
+            return owners, local_clients if route.clients else None
         if to.owner == me:
             return (), own_client(engine, to)
         if not engine.listed(to.owner):
@@ -138,7 +137,7 @@ class Confirmations:
         full: list[str],
         after: Token | None,
     ) -> Receipt:
-        """Queue it for one member of each group of the route; see `picking.pick`."""
+        """Queue `message` for one member of each queue group; see `queue_groups.pick`."""
         ahead = () if after is None else self._runtime.core.engine.knowing.deltas(after)
         receipt = pick(self._runtime.core, route, message, ahead, refused, full)
         self._runtime.tally(refused)
@@ -152,7 +151,10 @@ class Confirmations:
         full: list[str],
         max_age_ms: int = 0,
     ) -> Receipt:
-        """Queue a message for one client, unconfirmed; links above high water go to `full`."""
+        """Queue an unconfirmed message for one client.
+
+        If the link is above its high-water mark, its endpoint is appended to `full`.
+        """
         assert to.owner is not None
         owner = to.owner
 
@@ -177,7 +179,7 @@ class Confirmations:
         core.outgoing = True
         assert owner is not None
         if owner == self._runtime.id:
-            mine = tuple(
+            local_clients = tuple(
                 [
                     client
                     for client in own_client(core.engine, to)
@@ -186,16 +188,16 @@ class Confirmations:
             )
             message = core.message(to.channel, payload, owner, headers)
             core.expires(message, max_age_ms)
-            core.queue(message, mine)
-            outcome = Outcome.DELIVERED if mine else Outcome.REFUSED_NOBODY
-            return Receipt(len(mine), {owner: outcome})
+            core.queue(message, local_clients)
+            outcome = Outcome.DELIVERED if local_clients else Outcome.REFUSED_NOBODY
+            return Receipt(len(local_clients), {owner: outcome})
         self._runtime.core.flush(to.scope)
         endpoint = core.engine.link_of(owner)
         if endpoint is None:
             outcome = Outcome.REFUSED_NO_LINK
         else:
-            said = Addressed(0, to.scope, to.channel, to.client, payload, headers)
-            record = core.sender.encoder.message(said)
+            addressed = Addressed(0, to.scope, to.channel, to.client, payload, headers)
+            record = core.sender.encoder.message(addressed)
             queued = core.sender.publish(endpoint, record, full, max_age_ms)
             outcome = Outcome.QUEUED if queued else Outcome.REFUSED_LAGGING
         if outcome is not Outcome.QUEUED:

@@ -1,4 +1,4 @@
-"""Links as the engine wants them. Host names that peers advertise become numbers first."""
+"""Opens and closes connections for the engine, and resolves the host names that peers advertise."""
 
 from __future__ import annotations
 
@@ -15,88 +15,94 @@ from crdtpubsub.transport.refusal import address_of
 __all__ = ["Dialer"]
 
 NEXT_ADDRESS_S = 0.25
-"""An address that is silent for so long gives way to the next one: RFC 8305, section 5, has this
-delay between two dials."""
+"""The wait before the next address is tried: the connection attempt delay of RFC 8305, sec. 5."""
 
 
-class _Named:
-    """An endpoint whose host is a name."""
+class _NamedEndpoint:
+    """The dialling state of an endpoint that has a host name instead of an IP address."""
 
-    __slots__ = ("complained", "dialled_at", "host", "left", "port", "tries", "wanted")
+    __slots__ = (
+        "attempts",
+        "dial_pending",
+        "dialled_at",
+        "failure_reported",
+        "fallbacks_left",
+        "host",
+        "port",
+    )
 
     def __init__(self, endpoint: str) -> None:
         host, _, self.port = endpoint.removeprefix("tcp://").rpartition(":")
         self.host = host.strip("[]")
-        self.wanted = True  # is to be dialled, or dialled afresh, when its name was looked up
-        self.tries = 0
-        self.left = 0  # so many other addresses are dialled in quick succession, if need be
+        self.dial_pending = True  # dial or redial when the lookup finishes
+        self.attempts = 0
+        self.fallbacks_left = 0  # addresses still to try in this round
         self.dialled_at = 0.0
-        self.complained = False
+        self.failure_reported = False
 
 
 class Dialer:
-    """For the I/O thread. It never waits for a resolver, and ZeroMQ never asks one.
+    """Dials peers on the I/O thread. Neither that thread nor ZeroMQ ever waits for DNS.
 
-    The endpoint of a peer stays the name: the numbers are known here and in the transport only.
-    A name is looked up when it is dialled and each time it is dialled afresh, the next of its
-    addresses each time. While nobody answers for the name, the addresses it had are good.
-    An address that refuses or is silent gives way to the next at once; after a round the engine
-    has the say.
+    The endpoint of a peer keeps its host name; only this class and the transport see IP addresses.
+    Every dial and redial resolves the name again and uses its next address. While lookups fail, the
+    last known addresses stay in use. If an address refuses or stays silent, the next address is
+    tried at once. After one round through all addresses, the engine decides when to redial.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._named: dict[str, _Named] = {}
-        self._trying: dict[str, _Named] = {}  # have other addresses left, and no connection yet
-        self._dialled: set[str] = set()  # the transport knows them; one it refused is tried again
+        self._named: dict[str, _NamedEndpoint] = {}
+        self._connecting: dict[str, _NamedEndpoint] = {}  # not connected, with addresses left
+        self._dialled: set[str] = set()  # accepted by the transport; others need `connect`
         self._names = Names(
             (), core.config.discovery_interval_s, core.transport.wake, on_demand=True
         )
 
     @property
     def news(self) -> bool:
-        """Whether a name was looked up."""
+        """Whether a DNS lookup has finished since the last poll."""
         return self._names.news
 
     def do(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
-        """Dial, dial afresh, or hang up; a name when it was looked up."""
+        """Connect, redial or disconnect. A host name is dialled once it has been resolved."""
         endpoint = effect.endpoint
         match effect:
             case ef.Disconnect():
                 self._forget(endpoint)
                 self._core.transport.disconnect(endpoint)
             case _ if address_of(endpoint) is not None:
-                self._try(endpoint, None)
+                self._connect(endpoint, None)
             case ef.Connect():
                 if endpoint not in self._named:
-                    self._named[endpoint] = _Named(endpoint)
-                    self._look_up(self._named[endpoint])
+                    self._named[endpoint] = _NamedEndpoint(endpoint)
+                    self._resolve(self._named[endpoint])
             case ef.Redial():
                 if (named := self._named.get(endpoint)) is not None:
                     self._redial(endpoint, named)
 
     def look(self, now: float) -> None:
-        """Dial those whose names were found; begin the look-ups that are due.
+        """Dial the endpoints whose names were resolved, and start the lookups that are due.
 
-        What goes wrong with one is raised when the others are dialled.
+        An error for one such endpoint is raised only after the others have been dialled.
         """
         if not self._named and not self._names.news:
             return
-        for endpoint, named in list(self._trying.items()):
+        for endpoint, named in list(self._connecting.items()):
             if now - named.dialled_at >= NEXT_ADDRESS_S:
                 self.next_address(endpoint)
         hung = self._names.hung
-        told = set(self._names.look(now))
+        answered_hosts = set(self._names.look(now))
         if self._names.hung > hung:
             self._core.counters["lookups_hung"] += self._names.hung - hung
-        if not told:
+        if not answered_hosts:
             return
         failed: Exception | None = None
         for endpoint, named in list(self._named.items()):
-            if named.host in told:
-                self._complain(endpoint, named)
+            if named.host in answered_hosts:
+                self._report_unresolved(endpoint, named)
                 try:
-                    if named.wanted:
+                    if named.dial_pending:
                         self._dial(endpoint, named)
                 except Exception as error:  # noqa: BLE001
                     failed = error
@@ -104,53 +110,53 @@ class Dialer:
             raise failed
 
     def connected(self, endpoint: str) -> None:
-        """The address that was dialled is the right one."""
-        self._trying.pop(endpoint, None)
+        """Stop trying the other addresses of `endpoint`, which is now connected."""
+        self._connecting.pop(endpoint, None)
 
     def next_address(self, endpoint: str) -> bool:
-        """Dial the next address of that name; False if it has none, or all were dialled."""
-        named = self._trying.get(endpoint)
+        """Dial the next address of `endpoint`; return False if no address is left to try."""
+        named = self._connecting.get(endpoint)
         if named is None:
             return False
-        named.left -= 1
-        if not named.left:  # the round ends where it began, and stays there
-            del self._trying[endpoint]
+        named.fallbacks_left -= 1
+        if not named.fallbacks_left:  # the round ends on its first address, and stays there
+            del self._connecting[endpoint]
         self._dial_next(endpoint, named)
         return True
 
-    def _look_up(self, named: _Named) -> None:
-        named.wanted = True
+    def _resolve(self, named: _NamedEndpoint) -> None:
+        named.dial_pending = True
         self._names.ask(named.host)
         self.look(monotonic())
 
-    def _redial(self, endpoint: str, named: _Named) -> None:
-        if named.host in self._names.failed:  # it is looked up again, but not now
+    def _redial(self, endpoint: str, named: _NamedEndpoint) -> None:
+        if named.host in self._names.failed:  # the next lookup is delayed: use the old addresses
             self._dial(endpoint, named)
-        self._look_up(named)
+        self._resolve(named)
 
-    def _dial(self, endpoint: str, named: _Named) -> None:
+    def _dial(self, endpoint: str, named: _NamedEndpoint) -> None:
         addresses = self._names.addresses.get(named.host)
         if not addresses:
             return
-        named.wanted, named.left = False, len(addresses)
-        if named.left > 1:
-            self._trying[endpoint] = named
+        named.dial_pending, named.fallbacks_left = False, len(addresses)
+        if named.fallbacks_left > 1:
+            self._connecting[endpoint] = named
         self._dial_next(endpoint, named)
 
-    def _dial_next(self, endpoint: str, named: _Named) -> None:
+    def _dial_next(self, endpoint: str, named: _NamedEndpoint) -> None:
         addresses = self._names.addresses[named.host]
-        at = f"tcp://{addresses[named.tries % len(addresses)]}:{named.port}"
-        named.tries += 1
+        address = f"tcp://{addresses[named.attempts % len(addresses)]}:{named.port}"
+        named.attempts += 1
         named.dialled_at = monotonic()
-        self._try(endpoint, at)
+        self._connect(endpoint, address)
 
-    def _try(self, endpoint: str, at: str | None) -> None:
+    def _connect(self, endpoint: str, address: str | None) -> None:
         transport = self._core.transport
         try:
             if endpoint in self._dialled:
-                transport.redial(endpoint, at)
+                transport.redial(endpoint, address)
             else:
-                transport.connect(endpoint, at)
+                transport.connect(endpoint, address)
                 self._dialled.add(endpoint)
         except ConfigError as error:
             self._dialled.discard(endpoint)
@@ -164,16 +170,16 @@ class Dialer:
             if self._core.counters["dials_refused"] in LOGGED:
                 log.warning("%s: cannot connect to %.120s: %s", self._core.name, endpoint, error)
 
-    def _complain(self, endpoint: str, named: _Named) -> None:
-        why = self._names.failed.get(named.host)
-        if why is not None and not named.complained:
-            about = f"{endpoint}, which a peer advertises, cannot be resolved: {why}"
+    def _report_unresolved(self, endpoint: str, named: _NamedEndpoint) -> None:
+        reason = self._names.failed.get(named.host)
+        if reason is not None and not named.failure_reported:
+            about = f"{endpoint}, which a peer advertises, cannot be resolved: {reason}"
             self._core.notes.append(ef.Noted("unresolved", about, endpoint))
-        named.complained = why is not None
+        named.failure_reported = reason is not None
 
     def _forget(self, endpoint: str) -> None:
         self._dialled.discard(endpoint)
-        self._trying.pop(endpoint, None)
+        self._connecting.pop(endpoint, None)
         named = self._named.pop(endpoint, None)
         if named is not None and all(n.host != named.host for n in self._named.values()):
             self._names.forget(named.host)

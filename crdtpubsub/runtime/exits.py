@@ -1,4 +1,4 @@
-"""Whose `Exit` a write may bring: asked before it, and again if it was broken into."""
+"""Predicts the `Exit` messages of a write, so that `Core.recover` can deliver missing ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["ExitDue", "exits_due"]
 
 
 class ExitDue(NamedTuple):
-    """A client of this node that is a member, and would be told of its end."""
+    """A membership of a local client, which gets an `Exit` if the membership ends."""
 
     scope: str
     channel: str
@@ -24,17 +24,21 @@ class ExitDue(NamedTuple):
 def exits_due(
     engine: Engine, mailboxes: Mapping[str, Inbox], event: ev.Event
 ) -> Sequence[tuple[ExitDue, int]]:
-    """Whose `Exit` this write of mine may bring, in order, and how many come to him before it."""
+    """Return the exits that the local write `event` may cause, in delivery order.
+
+    Each exit is paired with the total number of exits that its client will have received before it.
+    After an interrupt, `Core.recover` uses that number to see whether the exit was queued.
+    """
     match event:
         case ev.Leave(by_client=False) if event.owner == engine.me:
             due = [(event.channel, event.client)]
         case ev.LeaveMany(by_client=False):
             clients_of = engine.set_of(event.scope).clients
-            mine = {row[1:] for row in event.rows if row[0] == engine.me}
-            due = sorted(mine, key=lambda row: clients_of(engine.me, row[0]).get(row[1], 0))
+            local_rows = {row[1:] for row in event.rows if row[0] == engine.me}
+            due = sorted(local_rows, key=lambda row: clients_of(engine.me, row[0]).get(row[1], 0))
         case ev.DeleteChannel():
             clients = engine.set_of(event.scope).clients(engine.me, event.channel)
-            if event.seqs is not None:  # a part: no look at the others
+            if event.seqs is not None:  # one batch of a deletion: do not scan the whole channel
                 part = dict(event.seqs).get(engine.me, ())
                 entries = engine.set_of(event.scope).delta(engine.me, part).entries
                 clients = entries.get(event.channel, {})
@@ -43,12 +47,12 @@ def exits_due(
             due = [row[:2] for row in engine.set_of(event.scope).listing(engine.me)]
         case _:
             return ()
-    members, told = engine.set_of(event.scope), Counter[str]()
+    members, earlier_exits = engine.set_of(event.scope), Counter[str]()
     found: list[tuple[ExitDue, int]] = []
     for channel, client in due:
         mailbox = mailboxes.get(client)
         if mailbox is not None and client in members.clients(engine.me, channel):
-            before = mailbox.exits_told + told[client]
+            before = mailbox.exits_told + earlier_exits[client]
             found.append((ExitDue(event.scope, channel, client), before))
-            told[client] += 1
+            earlier_exits[client] += 1
     return found

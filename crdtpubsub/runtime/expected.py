@@ -1,6 +1,7 @@
-"""What a postponed call will most likely have done: its caller is told that.
+"""Predicts the result of a postponed call, which must return before it has run.
 
-Asked in the middle of another call of the same thread, so it only reads.
+These functions run inside another call of the same thread (in a signal handler or a finalizer), so
+they only read.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ __all__ = ["expected_changes", "expected_receipt"]
 
 
 def expected_changes(engine: Engine, event: ev.Event) -> int:
-    """How many memberships that write changes, as things are now."""
+    """Return how many memberships `event` would change in the current state."""
     match event:
         case ev.Leave():
             clients = engine.set_of(event.scope).clients(event.owner, event.channel)
@@ -33,17 +34,17 @@ def expected_changes(engine: Engine, event: ev.Event) -> int:
         case ev.DeleteChannel():
             if event.seqs is None:
                 return engine.count(event.scope, event.channel)
-            return sum([count(some) for _, some in event.seqs])
+            return sum([count(ranges) for _, ranges in event.seqs])
         case _:
             return 0
 
 
 def expected_receipt(me: NodeId, route: Route, exclude: tuple[NodeId, str] | None) -> Receipt:
-    """Who is addressed along that route."""
+    """Return the receipt that a publication along `route` would most likely get."""
     refused = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
-    plain = receipt_of(me, route, refused, exclude)
-    owners, groups = dict(plain.owners), dict[str, Outcome]()
+    ungrouped = receipt_of(me, route, refused, exclude)
+    owners, groups = dict(ungrouped.owners), dict[str, Outcome]()
     for group, members in route.groups:
         groups[group] = Outcome.QUEUED
         owners.setdefault(members[0][1], Outcome.QUEUED)
-    return Receipt(plain.members + len(groups), owners, groups=groups)
+    return Receipt(ungrouped.members + len(groups), owners, groups=groups)

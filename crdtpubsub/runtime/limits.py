@@ -73,7 +73,7 @@ COUNTED: Final = (
 """Counters that exist from the start. An alarm on the growth of a counter misses the first event if
 the counter appears with it."""
 
-TRANSPORT_LIMITS: Final = tuple(what for what in LIMITS if what.startswith("transport_"))
+TRANSPORT_LIMITS: Final = tuple(limit for limit in LIMITS if limit.startswith("transport_"))
 """The limits that the transport counts."""
 
 
@@ -103,9 +103,9 @@ class LimitReached:
         return LIMITS[self.limit]
 
 
-def _told(limit: str, whom: str, times: int, _about: str) -> LimitReached:
+def _limit_notice(limit: str, whom: str, times: int, _about: str) -> LimitReached:
     return LimitReached(limit, whom, times)
 
 
-LIMIT_TOLD: Final = {limit: partial(_told, limit) for limit in LIMITS}
-"""For `Tallies`, by the limit. One object each: they are keys."""
+LIMIT_TOLD: Final = {limit: partial(_limit_notice, limit) for limit in LIMITS}
+"""The notice factory of each limit. Created once, because `Tallies` uses factories as keys."""

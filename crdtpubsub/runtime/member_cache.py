@@ -1,6 +1,6 @@
-"""Lists of members that were read: kept until something changes, then mended and not made anew.
+"""Caches the member lists that were read, and wakes the callers that wait for members.
 
-And who waits for members of a channel, to be told of the same changes.
+After a change, the next read patches the cached list instead of rebuilding it.
 """
 
 from __future__ import annotations
@@ -25,66 +25,69 @@ __all__ = [
 ]
 
 ROSTERS_MAX: Final = 65_536
-"""Channels of one scope whose lists are kept; one more, and all begin anew."""
+"""The maximum number of cached channels per scope. One more clears the whole cache."""
 
 TOUCHED_MAX: Final = 1024
-"""Members of one channel that may differ since its list was made; of more it is made anew."""
+"""The maximum number of changed members to patch into a list. With more, the list is rebuilt."""
 
 T = TypeVar("T")
 
 
 class CachedMembers(Generic[T]):
-    """One channel: its members as they were last read, and who may be another since."""
+    """The members of one channel at the last read, and the members that have changed since."""
 
     __slots__ = ("members", "touched")
 
     def __init__(self) -> None:
-        self.members: tuple[T, ...] | None = None  # None: who made this is about to say
+        self.members: tuple[T, ...] | None = None  # None while the first list is being built
         self.touched: set[tuple[NodeId, str]] = set()
 
 
 class MemberCache(Generic[T]):
-    """The lists of one scope. Under the lock, but for reads of `listed`."""
+    """The member lists of one scope. All access requires the lock, except reading `listed`."""
 
     __slots__ = ("listed", "member_caches", "reader", "scope")
 
     def __init__(self, scope: str, reader: object) -> None:
-        """Of that scope, nothing read so far; kept as long as that reader is there."""
+        """Create an empty cache, which receives changes for as long as `reader` is alive."""
         self.scope = scope
         self.reader = ref(reader)
         self.listed: dict[str, tuple[T, ...]] = {}
-        """Lists that are as they are now. Read without the lock."""
+        """The up-to-date lists, by channel. Read without the lock."""
         self.member_caches: dict[str, CachedMembers[T]] = {}
-        """All that are kept, by channel."""
+        """All entries, up to date or not, by channel."""
 
     def begin(self, channel: str) -> CachedMembers[T]:
-        """Note from now on who changes in `channel`: its list is being made."""
-        roster = self.member_caches.get(channel)
-        if roster is None:
+        """Start tracking the changes of `channel`, whose list is being built; return its entry."""
+        entry = self.member_caches.get(channel)
+        if entry is None:
             if len(self.member_caches) >= ROSTERS_MAX:
                 self.lost()
-            roster = self.member_caches[channel] = CachedMembers()
-        return roster
+            entry = self.member_caches[channel] = CachedMembers()
+        return entry
 
-    def renewed(self, channel: str, roster: CachedMembers[T], members: tuple[T, ...]) -> None:
-        """These are its members now; in this order, an interrupt leaves more to do and not less."""
-        roster.members = members
-        roster.touched = set()
-        if self.member_caches.get(channel) is roster:
+    def renewed(self, channel: str, entry: CachedMembers[T], members: tuple[T, ...]) -> None:
+        """Store `members` as the current list of `channel`.
+
+        The order of the statements matters: an interrupt causes extra work, never a stale list.
+        """
+        entry.members = members
+        entry.touched = set()
+        if self.member_caches.get(channel) is entry:
             self.listed[channel] = members
 
     def touch(self, channel: str, owner: NodeId, client: str) -> None:
-        """That member has come, gone or changed."""
-        roster = self.member_caches.get(channel)
-        if roster is None:  # nearly always: nobody reads what is written
+        """Record that a member joined, left or was updated."""
+        entry = self.member_caches.get(channel)
+        if entry is None:  # the common case: the channel was never read
             return
-        roster.touched.add((owner, client))
+        entry.touched.add((owner, client))
         self.listed.pop(channel, None)
-        if len(roster.touched) > TOUCHED_MAX:
+        if len(entry.touched) > TOUCHED_MAX:
             del self.member_caches[channel]
 
     def changed(self, effect: Changed) -> None:
-        """The same of all whom it names."""
+        """Mark the members and channels in `effect` as changed."""
         if effect.scope != self.scope or not self.member_caches:
             return
         if effect.whole:
@@ -99,54 +102,57 @@ class MemberCache(Generic[T]):
             self.listed.pop(channel, None)
 
     def lost(self) -> None:
-        """Nothing is known of anybody any more."""
+        """Discard all cached lists."""
         self.member_caches.clear()
         self.listed.clear()
 
 
 class ExpectedMembers:
-    """Who waits for members of which channel: thousands may, and a join is for few of them."""
+    """The callers that wait for members, by channel, so that a join wakes only its own waiters.
 
-    __slots__ = ("_bells", "_over", "to_wake")
+    Thousands of callers may be waiting at a time.
+    """
+
+    __slots__ = ("_bells", "_ended", "to_wake")
 
     def __init__(self) -> None:
         self.to_wake: set[Bell] = set()
-        """Where those are put that are to look again: the one of `Core`, once the node runs."""
+        """The bells to ring. Replaced by `Core.to_wake` when the node starts."""
         self._bells: dict[tuple[str, str], dict[Bell, None]] = {}
-        self._over: deque[tuple[tuple[str, str], Bell]] = deque()  # a finalizer may end one
+        self._ended: deque[tuple[tuple[str, str], Bell]] = deque()  # appended to without the lock
 
     def __bool__(self) -> bool:
         return bool(self._bells)
 
     def begin(self, scope: str, channel: str) -> Bell:
-        """From now on it is rung when somebody comes to that channel, or goes. Under the lock."""
-        self._remove_gone()
+        """Return a new bell that rings when the members of `channel` change. Requires the lock."""
+        self._remove_ended()
         bell = Bell()
         self._bells.setdefault((scope, channel), {})[bell] = None
         return bell
 
     def wants(self, scope: str, channel: str) -> bool:
-        """Whether somebody waits for that channel. Under the lock."""
-        self._remove_gone()
+        """Return whether `channel` has a waiter. Requires the lock."""
+        self._remove_ended()
         return (scope, channel) in self._bells
 
     def end(self, scope: str, channel: str, bell: Bell) -> None:
-        """Nobody waits for it any more. From any thread, at any moment."""
-        self._over.append(((scope, channel), bell))
+        """Unregister `bell`. Safe from any thread, and in a finalizer."""
+        self._ended.append(((scope, channel), bell))
 
     def touch(self, scope: str, channels: Iterable[str]) -> None:
-        """Members of these are others now. Under the lock."""
-        self._remove_gone()
+        """Schedule a wake-up for the waiters of `channels`. Requires the lock."""
+        self._remove_ended()
         for channel in channels:
             self.to_wake.update(self._bells.get((scope, channel), ()))
 
     def touch_all(self) -> None:
-        """Anything may have changed: a whole node came or went, or this one ends."""
+        """Schedule a wake-up for all waiters, as when a peer comes or goes, or this node closes."""
         self.to_wake.update(*[*self._bells.values()])
 
-    def _remove_gone(self) -> None:
-        while self._over:
-            key, bell = self._over.popleft()
+    def _remove_ended(self) -> None:
+        while self._ended:
+            key, bell = self._ended.popleft()
             bells = self._bells.get(key, {})
             bells.pop(bell, None)
             if not bells:
@@ -154,7 +160,7 @@ class ExpectedMembers:
 
 
 class MemberCaches:
-    """Those of all scopes of a node. It holds the channels that somebody has read, of any scope."""
+    """The member caches of all scopes. `in` tests whether any scope caches a channel."""
 
     __slots__ = ("_of", "expected")
 
@@ -163,37 +169,37 @@ class MemberCaches:
         self.expected = ExpectedMembers()
 
     def __contains__(self, channel: object) -> bool:
-        for member_caches in self._of:  # noqa: SIM110  (asked once a channel; a generator costs more)
-            if channel in member_caches.member_caches:
+        for cache in self._of:  # noqa: SIM110  (called per channel; a generator is slower)
+            if channel in cache.member_caches:
                 return True
         return False
 
-    def keep(self, member_caches: MemberCache[Any]) -> None:
-        """Tell these of every change from now on, and no more those that nobody can read.
+    def keep(self, cache: MemberCache[Any]) -> None:
+        """Register `cache` for changes, and drop the caches whose reader was garbage collected.
 
-        Under the lock, once the node runs.
+        Requires the lock once the node runs.
         """
-        self._of = [kept for kept in self._of if kept.reader() is not None] + [member_caches]
+        self._of = [other for other in self._of if other.reader() is not None] + [cache]
 
     def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
-        """That member has come, gone or changed. Under the lock."""
-        for member_caches in self._of:
-            if member_caches.scope == scope:
-                member_caches.touch(channel, owner, client)
+        """Record that a member joined, left or was updated. Requires the lock."""
+        for cache in self._of:
+            if cache.scope == scope:
+                cache.touch(channel, owner, client)
         if self.expected:
             self.expected.touch(scope, (channel,))
 
     def changed(self, effect: Changed, channels: Iterable[str] | None) -> None:
-        """The same of all whom it names, in these channels; None: in any. Under the lock."""
-        for member_caches in self._of:
-            member_caches.changed(effect)
+        """Apply `effect`, and wake the waiters of `channels` (None: all). Requires the lock."""
+        for cache in self._of:
+            cache.changed(effect)
         if channels is None:
             self.expected.touch_all()
         elif self.expected:
             self.expected.touch(effect.scope, channels)
 
     def lost(self) -> None:
-        """Nothing is known any more: of what was broken into, of a node that ended, in a fork."""
-        for member_caches in self._of:
-            member_caches.lost()
+        """Discard all lists and wake all waiters: after an interrupt or a fork, or on close."""
+        for cache in self._of:
+            cache.lost()
         self.expected.touch_all()

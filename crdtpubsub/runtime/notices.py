@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 FEED_MAX: Final = 1024
-"""Notices that wait in one feed. Of more, the oldest are dropped, and `Missed` has their number."""
+"""The capacity of one feed. On overflow the oldest notices are dropped; `Missed` counts them."""
 
 QUIET_S: Final = 1.0
 """The shortest time between two notices of the same kind about the same peer or client."""
@@ -297,59 +297,59 @@ Notice = (
 
 
 class NoticeFeed:
-    """The notices that one reader of `Node.events` has not read. If it is full, the oldest go."""
+    """The unread notices of one reader of `Node.events`. A full feed drops its oldest notice."""
 
     def __init__(self) -> None:
         self.bell = Bell()
         self.closed = False
         self._missed = 0
-        self._waiting: deque[Notice] = deque()
-        self._taking = RLock()  # a handler may read in the middle of a read
+        self._queue: deque[Notice] = deque()
+        self._lock = RLock()  # reentrant: a signal handler may read during a read
 
     def __bool__(self) -> bool:
-        """Whether there is something to take."""
-        return bool(self._waiting)
+        """Return whether a notice is queued."""
+        return bool(self._queue)
 
     def put(self, notice: Notice) -> None:
         """Queue a notice, and wake the reader."""
-        with self._taking:
+        with self._lock:
             if self.closed:
                 return
-            if len(self._waiting) >= FEED_MAX:
-                self._waiting.popleft()
+            if len(self._queue) >= FEED_MAX:
+                self._queue.popleft()
                 self._missed += 1
-            self._waiting.append(notice)
+            self._queue.append(notice)
         self.bell.ring()
 
     def take(self) -> Notice | None:
         """Remove and return the next notice, or None."""
-        with self._taking:
+        with self._lock:
             if self._missed:
                 missed, self._missed = self._missed, 0
                 return Missed(missed)
-            return self._waiting.popleft() if self._waiting else None
+            return self._queue.popleft() if self._queue else None
 
     def close(self) -> None:
-        """Take no more; what waits can still be read."""
+        """Stop accepting notices. Queued notices can still be read."""
         self.closed = True
         self.bell.ring()
 
 
 class NoticeBoard:
-    """Hands each notice to every feed. Safe from any thread; never under the runtime's lock.
+    """Posts each notice to every feed. Thread-safe; must not be used under the runtime's lock.
 
-    A feed that nobody holds any more is forgotten: an iterator need not be closed.
+    Feeds are weakly referenced, so an iterator need not be closed.
     """
 
     def __init__(self) -> None:
         self._feeds: list[ref[NoticeFeed]] = []
-        self._changing = RLock()
+        self._lock = RLock()
         self._closed = False
 
     def feed(self) -> NoticeFeed:
-        """A new feed: it gets what is posted from now on."""
+        """Return a new feed that receives the notices posted from now on."""
         feed = NoticeFeed()
-        with self._changing:
+        with self._lock:
             if self._closed:
                 feed.closed = True
             else:
@@ -358,94 +358,96 @@ class NoticeBoard:
 
     def post(self, notice: Notice) -> None:
         """Queue a notice in every feed."""
-        for known in self._feeds.copy():
-            if (feed := known()) is not None:
+        for feed_ref in self._feeds.copy():
+            if (feed := feed_ref()) is not None:
                 feed.put(notice)
 
     def close(self) -> None:
-        """The node ends: every feed ends when it has been read."""
-        with self._changing:
+        """Close every feed, because the node has closed."""
+        with self._lock:
             self._closed = True
-        for known in self._feeds.copy():
-            if (feed := known()) is not None:
+        for feed_ref in self._feeds.copy():
+            if (feed := feed_ref()) is not None:
                 feed.close()
 
 
-Told = Callable[[str, int, str], Notice]
-"""Makes a notice: of whom, how often, and the last words about it."""
+NoticeFactory = Callable[[str, int, str], Notice]
+"""Builds a notice for `Tallies` from the subject, the count and the latest description."""
 
 
 class Tallies:
-    """Counts under the lock what may happen often, and says who may be told of it by now."""
+    """Counts frequent events, and turns them into rate-limited notices. Requires the lock."""
 
-    __slots__ = ("_counts", "_said_at")
+    __slots__ = ("_counts", "_posted_at")
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[Told, str], tuple[int, str]] = {}
-        self._said_at: dict[tuple[Told, str], float] = {}
+        self._counts: dict[tuple[NoticeFactory, str], tuple[int, str]] = {}
+        self._posted_at: dict[tuple[NoticeFactory, str], float] = {}
 
     def __bool__(self) -> bool:
-        """Whether something waits to be told."""
+        """Return whether any events are still unreported."""
         return bool(self._counts)
 
-    def add(self, told: Told, whom: str, count: int = 1, about: str = "") -> None:
-        """It happened again."""
-        key = (told, whom)
+    def add(self, factory: NoticeFactory, subject: str, count: int = 1, about: str = "") -> None:
+        """Count events for `subject`, such as a peer or a client. Only the last `about` is kept."""
+        key = (factory, subject)
         if key not in self._counts and len(self._counts) >= TALLIES_MAX:
-            key = (told, "")
+            key = (factory, "")
         self._counts[key] = (self._counts.get(key, (0, ""))[0] + count, about)
 
     def due(self, now: float) -> list[Notice]:
-        """What may be told now."""
-        quiet = {key: at for key, at in self._said_at.items() if now - at < QUIET_S}
+        """Return the notices that the rate limit allows now, and reset their counts."""
+        quiet = {key: at for key, at in self._posted_at.items() if now - at < QUIET_S}
         due = [key for key in self._counts if key not in quiet]
-        notices = [told(whom, *self._counts.pop((told, whom))) for told, whom in due]
-        self._said_at = quiet | dict.fromkeys(due, now)
+        notices = [
+            factory(subject, *self._counts.pop((factory, subject))) for factory, subject in due
+        ]
+        self._posted_at = quiet | dict.fromkeys(due, now)
         return notices
 
 
 def slow_consumer(client: str, dropped: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `SlowConsumer` notice."""
     return SlowConsumer(client, dropped)
 
 
 def slow_watcher(watched: str, changes: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `SlowWatcher` notice."""
     return SlowWatcher(watched, changes)
 
 
 def claimed(node: str, times: int, about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Claimed` notice."""
     return Claimed(NodeId(node), times, about)
 
 
 def rejected(endpoint: str, times: int, reason: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Rejected` notice."""
     return Rejected(endpoint, reason, times)
 
 
 def refused_no_link(node: str, publications: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Refused` notice for a peer without a link."""
     return Refused(NodeId(node), publications, "no link")
 
 
 def refused_lagging(node: str, publications: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Refused` notice for a peer whose outbox is full."""
     return Refused(NodeId(node), publications, "lagging")
 
 
 def gap(node: str, publications: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Gap` notice."""
     return Gap(NodeId(node), publications)
 
 
 def lost_unsent(node: str, publications: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Lost` notice for messages that were still queued."""
     return Lost(NodeId(node), publications, "unsent")
 
 
 def lost_unknown(node: str, publications: int, _about: str) -> Notice:
-    """For `Tallies`."""
+    """Build a `Lost` notice for messages that were in flight."""
     return Lost(NodeId(node), publications, "unknown")
 
 
@@ -453,4 +455,4 @@ REFUSED: Final = {
     Outcome.REFUSED_NO_LINK: refused_no_link,
     Outcome.REFUSED_LAGGING: refused_lagging,
 }
-"""What tells of it, by what the receipt says."""
+"""The notice factory for each outcome that means "not queued for the peer"."""

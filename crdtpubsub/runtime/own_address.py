@@ -1,4 +1,4 @@
-"""The address at which others dial this node, on a machine that may get another one."""
+"""The advertised address of this node, on a machine whose IP address may change."""
 
 from __future__ import annotations
 
@@ -14,45 +14,45 @@ __all__ = ["OwnAddress"]
 
 
 class OwnAddress:
-    """Follows the machine when DHCP, a VPN or Wi-Fi gives it another address.
+    """Updates the advertised endpoint when DHCP, a VPN or Wi-Fi changes the machine's address.
 
-    Only an address that the machine had when the node started is watched: any other one belongs to
-    a proxy or a translation. If the machine gets the first address back, that one is advertised.
+    An address is monitored only if the machine had it at startup: any other address belongs to a
+    proxy or a NAT. If the initial address returns, the node advertises it again.
 
     Attributes:
-        endpoint: what others can dial.
-        lost: the machine does not have that address now, and this node listens at no other one.
+        endpoint: the endpoint to advertise.
+        lost: whether the machine has lost that address, and no replacement was found.
     """
 
-    def __init__(self, bind: str, listens: str, advertised: str) -> None:
-        """For a node that was told to listen at `bind`, and does so at `listens`."""
-        self.endpoint = self._first = advertised
+    def __init__(self, bind: str, bound: str, advertised: str) -> None:
+        """Take the configured endpoint, the endpoint actually bound, and the advertised one."""
+        self.endpoint = self._initial = advertised
         self.lost = False
         self._bind = bind
-        self._listens = [listens]
+        self._bound = [bound]
         self._watched = not is_for_this_host(advertised) and is_here(advertised)
 
     def look(self, transport: Transport, peers: Iterable[str]) -> bool:
-        """Look for the address, or for another one if it is gone; return whether that is news.
+        """Replace the address if the machine lost it; return whether an attribute changed.
 
-        `peers`: endpoints that this node has to reach.
+        `peers` are the endpoints that this node must reach from the new address.
         """
         if not self._watched:
             return False
         before = self.endpoint, self.lost
-        if is_here(self._first):
-            self.endpoint, self.lost = self._first, False
+        if is_here(self._initial):
+            self.endpoint, self.lost = self._initial, False
         elif is_here(self.endpoint):
             self.lost = False
         else:
-            host = self._another(transport, peers)
+            host = self._find_replacement(transport, peers)
             self.lost = host is None
             if host is not None:
-                self.endpoint = _with_host(self._first, host)
+                self.endpoint = _with_host(self._initial, host)
         return before != (self.endpoint, self.lost)
 
-    def _another(self, transport: Transport, peers: Iterable[str]) -> str | None:
-        """Another address of the machine at which this node listens, from now on perhaps."""
+    def _find_replacement(self, transport: Transport, peers: Iterable[str]) -> str | None:
+        """Return another local address at which this node listens, binding it if necessary."""
         if is_everywhere(self._bind):
             return source_to(peer for peer in peers if not is_for_this_host(peer))
         if not is_interface(self._bind):
@@ -60,13 +60,13 @@ class OwnAddress:
         host = address_of_interface(self._bind.removeprefix("tcp://").rpartition(":")[0])
         if host is None:
             return None
-        listens = _with_host(self._listens[0], host)
-        if listens not in self._listens:
+        bound = _with_host(self._bound[0], host)
+        if bound not in self._bound:
             try:
-                transport.bind(listens)
+                transport.bind(bound)
             except BindError:
                 return None
-            self._listens.append(listens)
+            self._bound.append(bound)
         return host
 
 

@@ -1,4 +1,4 @@
-"""One question to one node, and who waits for what comes of it."""
+"""The state of an outgoing request while its caller waits."""
 
 from __future__ import annotations
 
@@ -16,25 +16,26 @@ _NO_NODE: Final = NodeId("")
 
 
 class PendingRequest(Ticket):
-    """One question to one node. Changed under the lock; read when it is `told`, or after.
+    """A request or an invitation to one client.
 
-    `outcome` says what became of the question there; `reply` is what came back.
+    The fields change under the lock; the caller reads them when its wait has ended. `outcome` is
+    the result of the delivery, and `reply` is the client's answer.
     """
 
     __slots__ = ("channel", "client", "ended", "gone", "id", "outcome", "owner", "reply")
 
     def __init__(self) -> None:
         super().__init__()
-        self.owner = _NO_NODE  # who was asked
+        self.owner = _NO_NODE  # the recipient's node
         self.client = ""
         self.channel = ""
-        self.id = 0  # 0: no reply is asked for, only whether it was done
+        self.id = 0  # 0: only an outcome is expected, no reply
         self.outcome: Outcome | None = None
         self.reply: Message | None = None
-        self.gone = False  # the node that was asked is down, or has left
-        self.ended = False  # this node has
+        self.gone = False  # the recipient's node is down, or has left
+        self.ended = False  # this node has closed
 
     def to(self, to: To) -> None:
-        """That one is asked."""
+        """Set the recipient."""
         assert to.owner is not None
         self.owner, self.client, self.channel = to.owner, to.client, to.channel

@@ -37,7 +37,7 @@ class Receipt:
     clients: Mapping[NodeId, int] = field(default_factory=dict)
     groups: Mapping[str, Outcome] = field(default_factory=dict)
     _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
-    """With `confirm=`: who did not get it, in words."""
+    """With `confirm=`: a description of each node or queue group that lacks the message."""
 
     @property
     def complete(self) -> bool:
@@ -70,7 +70,7 @@ class Receipt:
 def receipt_of(
     me: NodeId, route: Route, refused: dict[NodeId, Outcome], exclude: tuple[NodeId, str] | None
 ) -> Receipt:
-    """What is known when an unconfirmed publication has been queued."""
+    """Build the receipt of an unconfirmed publication, without its queue groups."""
     owners = {owner: Outcome.QUEUED for owner, _ in route.links}
     if route.clients:
         owners[me] = Outcome.DELIVERED

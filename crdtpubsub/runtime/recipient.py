@@ -1,4 +1,4 @@
-"""Whom a message is for."""
+"""The recipient of a message."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ __all__ = ["To", "own_client"]
 
 
 class To(NamedTuple):
-    """Whom a message is for: every member of a channel, one member, or one client.
+    """The recipient of a message: every member of a channel, one member, or one client.
 
-    `owner` None: every member. `channel` '': that client, whatever it is a member of.
+    If `owner` is None, the message is for every member. If `channel` is empty, the message is for
+    `client`, regardless of its memberships.
     """
 
     scope: str
@@ -23,6 +24,6 @@ class To(NamedTuple):
 
 
 def own_client(engine: Engine, to: To) -> tuple[str, ...]:
-    """Return the client of this node that is meant, if it is a member where it must be."""
-    there = engine.set_of(to.scope).clients(engine.me, to.channel)
-    return (to.client,) if not to.channel or to.client in there else ()
+    """Return `(to.client,)`, or () if `to` names a channel that the local client is not in."""
+    local_members = engine.set_of(to.scope).clients(engine.me, to.channel)
+    return (to.client,) if not to.channel or to.client in local_members else ()

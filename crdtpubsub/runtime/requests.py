@@ -1,4 +1,4 @@
-"""What was asked and not answered: requests, and clients of others that shall join."""
+"""Requests and replies, and invitations that make a client of another node join a channel."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from crdtpubsub.wire.payload import ObjectHook, pack
 __all__ = ["OpenRequest", "Question", "Requests"]
 
 REQUESTS_MAX: Final = 16_384
-"""Requests of this node that are open at a time."""
+"""The maximum number of outgoing requests that are open at a time."""
 
-REPLY_TRIED_S: Final = 1.0
-"""A reply is tried for at least so long, also when the time for it is nearly over."""
+REPLY_RETRY_MIN_S: Final = 1.0
+"""A reply is retried for at least this long, even if its request is about to expire."""
 
 
 class OpenRequest:
-    """A request that a client of this node may answer once, by its message or a copy of that.
+    """A received request. Copies of its message share this object, so only one can reply.
 
-    In another process nobody can answer it: a copy that is taken there refuses to.
+    A pickled copy cannot reply, because it may be in another process.
     """
 
     __slots__ = ("_requests", "id", "replied", "scope", "sender", "until")
@@ -44,7 +44,7 @@ class OpenRequest:
     def __init__(
         self, id: int, scope: str, sender: NodeId, until: float, requests: Requests | None
     ) -> None:
-        """`until`: when nobody waits any more, on this host's clock."""
+        """Create a request whose sender waits until `until`, on this host's monotonic clock."""
         self.id = id
         self.scope = scope
         self.sender = sender
@@ -66,7 +66,7 @@ class OpenRequest:
 
 
 class Question(CodedMessage):
-    """A request, as the client that was asked gets it."""
+    """The message that delivers a request to a client."""
 
     __slots__ = ("request",)
 
@@ -97,89 +97,90 @@ class Question(CodedMessage):
 
 
 class Requests:
-    """The table of what is open, the requests that come, and the replies to them.
+    """Tracks outgoing requests, and handles incoming requests and replies.
 
-    Made before its node runs; `serve` tells it the core. What has no other word is under the lock.
+    The object is created before the node runs; `serve` attaches the core. `reply` and the public
+    methods under "outgoing requests" take the lock themselves. The others run under the lock.
     """
 
     def __init__(self, runtime: RunningNode) -> None:
-        """For that runtime."""
         self._runtime = runtime
         self._core: Core
         self._open: dict[int, PendingRequest] = {}
         self._by_counter: dict[int, PendingRequest] = {}
-        self._last = 0
+        self._last_id = 0
 
     def serve(self, core: Core) -> None:
-        """From now on it runs."""
+        """Attach to the core of the starting node."""
         self._core = core
         core.at_end.append(self.give_up)
         core.engine.inviting.has_client = self.has_client
         core.engine.inviting.takes_messages = lambda client: core.reader(client) is not None
 
     def has_client(self, scope: str, client: str) -> bool:
-        """Whether others may have that client join."""
+        """Return whether peers may invite `client` to a channel of `scope`."""
         mailbox = self._core.mailboxes.get(client)
         if mailbox is None or mailbox.closed or self._core.lost_in_drain is not None:
             return False
         return mailbox.scope == scope
 
-    # ---------------------------------------------------------------- asking; for callers
+    # ---------------------------------------------------------------- outgoing requests
 
     def ask(
         self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         to: To,
         payload: bytes,
         headers: dict[str, str],
         timeout_s: float,
     ) -> None:
-        """Ask that client for a reply. `forget` it, whatever comes.
+        """Send a request to one client. The caller must call `forget`, whatever the result.
 
         Raises:
-            QueueFullError: too much is open; nothing was sent.
+            QueueFullError: too many requests are open; nothing was sent.
         """
-        self._runtime.locked(lambda: self._ask(asked, to, payload, headers, timeout_s))
+        self._runtime.locked(lambda: self._ask(pending, to, payload, headers, timeout_s))
 
     def ask_one(
         self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         to: To,
-        but: Container[InGroup],
+        excluded: Container[InGroup],
         payload: bytes,
         headers: dict[str, str],
         timeout_s: float,
     ) -> int | None:
-        """Ask the member of that channel whose turn it is, but for those; then as `ask`.
+        """Send a request, like `ask`, to the channel's next member outside `excluded`.
 
         Returns:
-            None: `asked` says who it is. Else how many members there are, but for those: none of
-            them can be reached.
+            None if a member was chosen; `pending` names that member. Otherwise the number of
+            members outside `excluded`, none of which is reachable.
 
         Raises:
-            QueueFullError: too much is open, here or at each that can be asked; nothing was sent.
+            QueueFullError: too many requests are open, in total or to every candidate; nothing was
+                sent.
         """
         return self._runtime.locked(
-            lambda: self._ask_one(asked, to, but, payload, headers, timeout_s)
+            lambda: self._ask_one(pending, to, excluded, payload, headers, timeout_s)
         )
 
     def _ask_one(
         self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         to: To,
-        but: Container[InGroup],
+        excluded: Container[InGroup],
         payload: bytes,
         headers: dict[str, str],
         timeout_s: float,
     ) -> int | None:
         picking, full = self._core.engine.picking, None
-        turns, everybody = picking.turns(to.scope), picking.everybody(to.scope, to.channel)
-        for member in turns.order(to.channel, NO_GROUP, everybody):
-            if member in but:
+        turns, members = picking.turns(to.scope), picking.everybody(to.scope, to.channel)
+        for member in turns.order(to.channel, NO_GROUP, members):
+            if member in excluded:
                 continue
-            one = to._replace(client=member[0], owner=member[1])
+            recipient = to._replace(client=member[0], owner=member[1])
             try:
-                self._ask(asked, one, payload, headers, timeout_s)
+                self._ask(pending, recipient, payload, headers, timeout_s)
             except QueueFullError as error:
                 if len(self._open) >= REQUESTS_MAX:
                     raise
@@ -189,18 +190,18 @@ class Requests:
             return None
         if full is not None:
             raise full
-        return sum([member not in but for member in everybody])
+        return sum([member not in excluded for member in members])
 
     def _ask(
         self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         to: To,
         payload: bytes,
         headers: dict[str, str],
         timeout_s: float,
     ) -> None:
         core = self._core
-        asked.to(to)
+        pending.to(to)
         if len(self._open) >= REQUESTS_MAX:
             core.counters["requests_full"] += 1
             core.limit("requests_full", "", 1)
@@ -210,71 +211,73 @@ class Requests:
             )
         core.flush(to.scope)
         within_ms = int(min(timeout_s * 1000 + 1, U32_MAX))
-        number = self._last = self._last + 1  # first: what is broken into has used it up
-        said = Request(
-            0, to.scope, to.channel, to.client, payload, headers, id=number, within_ms=within_ms
+        request_id = self._last_id = self._last_id + 1  # first, so an interrupt cannot reuse the id
+        record = Request(
+            0, to.scope, to.channel, to.client, payload, headers, id=request_id, within_ms=within_ms
         )
-        if asked.owner == self._runtime.id:
-            took, full = offer(core, self._question(said, asked.owner), own_client(core.engine, to))
-            none = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
-            asked.outcome = Outcome.DELIVERED if took else none
-        elif core.engine.link_of(asked.owner) is None:
-            asked.outcome = Outcome.REFUSED_NO_LINK
+        if pending.owner == self._runtime.id:
+            took, full = offer(
+                core, self._question(record, pending.owner), own_client(core.engine, to)
+            )
+            refusal = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
+            pending.outcome = Outcome.DELIVERED if took else refusal
+        elif core.engine.link_of(pending.owner) is None:
+            pending.outcome = Outcome.REFUSED_NO_LINK
         else:
             now = monotonic()
-            asked.counter = core.engine.ask(said, (asked.owner,), now + timeout_s, now)
-            self._by_counter[asked.counter] = asked
-        asked.id = number
-        self._open[number] = asked
+            pending.counter = core.engine.ask(record, (pending.owner,), now + timeout_s, now)
+            self._by_counter[pending.counter] = pending
+        pending.id = request_id
+        self._open[request_id] = pending
         core.counters["requests"] += 1
         core.perform()
 
     def invite(
-        self, asked: PendingRequest, to: To, meta: bytes | None, group: str, timeout_s: float
+        self, pending: PendingRequest, to: To, meta: bytes | None, group: str, timeout_s: float
     ) -> None:
-        """Have that client, of whichever node, join. `forget` it, whatever comes.
+        """Ask the owner of a client to join it to a channel. The caller must call `forget`.
 
         Raises:
-            QueueFullError: too much is open; nothing was sent.
+            QueueFullError: too many requests are open; nothing was sent.
         """
-        self._runtime.locked(lambda: self._invite(asked, to, meta, group, timeout_s))
+        self._runtime.locked(lambda: self._invite(pending, to, meta, group, timeout_s))
 
     def _invite(
-        self, asked: PendingRequest, to: To, meta: bytes | None, group: str, timeout_s: float
+        self, pending: PendingRequest, to: To, meta: bytes | None, group: str, timeout_s: float
     ) -> None:
         core, now = self._core, monotonic()
-        asked.to(to)
+        pending.to(to)
         core.flush(to.scope)
-        if core.engine.link_of(asked.owner) is None:
-            asked.outcome = Outcome.REFUSED_NO_LINK
+        if core.engine.link_of(pending.owner) is None:
+            pending.outcome = Outcome.REFUSED_NO_LINK
             return
-        said = Invite(0, to.scope, to.channel, to.client, meta, group)
-        asked.counter = core.engine.ask(said, (asked.owner,), now + timeout_s, now)
-        self._by_counter[asked.counter] = asked
+        record = Invite(0, to.scope, to.channel, to.client, meta, group)
+        pending.counter = core.engine.ask(record, (pending.owner,), now + timeout_s, now)
+        self._by_counter[pending.counter] = pending
         core.perform()
 
-    def forget(self, asked: PendingRequest) -> None:
-        """Nobody waits for it any more: a reply that comes now is late. Not under the lock."""
-        if not asked.id and not asked.counter:
-            return  # it was refused: in the child of a fork nobody may let go of that lock
+    def forget(self, pending: PendingRequest) -> None:
+        """Stop tracking `pending`. A reply that arrives afterwards is counted as late."""
+        if not pending.id and not pending.counter:
+            return  # never registered; skip the lock, which may stay held forever after a fork
         with self._core.lock:
-            self._open.pop(asked.id, None)
-            self._by_counter.pop(asked.counter, None)
+            self._open.pop(pending.id, None)
+            self._by_counter.pop(pending.counter, None)
 
     def name_of(self, node_id: NodeId) -> str:
-        """What an error calls that node."""
+        """Return the name of a node for an error message."""
         [name] = self.names_of([node_id])
         return name
 
     def names_of(self, node_ids: Iterable[NodeId]) -> list[str]:
-        """The same for several."""
+        """Return the names of several nodes for an error message."""
         with self._core.lock:
             names = {peer.node: f"node {peer.name!r}" for peer in self._core.engine.peers()}
         names[self._runtime.id] = f"{self._runtime.name!r} (this node)"
         return [names.get(node_id, f"node {node_id[:8]!r}") for node_id in node_ids]
 
     def membership(self, to: To) -> tuple[int, int, str, bytes] | None:
-        """Birth, version, group and metadata of a membership, as this node knows it."""
+        """Return a member's sequence number, version, group and metadata; None if unknown here."""
         assert to.owner is not None
         with self._core.lock:
             members = self._core.engine.set_of(to.scope)
@@ -283,74 +286,74 @@ class Requests:
                 return None
             return seq, *members.extra(to.owner, seq)  # noqa: S610  (no Django)
 
-    # ---------------------------------------------------------------- what becomes of it
+    # ---------------------------------------------------------------- outcomes and replies
 
     def settled(self, effect: ef.Settled) -> None:
-        """What became of the question itself; who was asked may have more to say."""
-        asked = self._by_counter.pop(effect.counter, None)
-        if asked is None:
+        """Record the outcome of a delivery, and wake the caller unless a reply may still come."""
+        pending = self._by_counter.pop(effect.counter, None)
+        if pending is None:
             return
-        asked.outcome = effect.outcome
-        if not asked.id or effect.outcome.refused:
-            self._core.tell(asked)
-        elif effect.outcome is Outcome.UNKNOWN and not self._core.engine.listed(asked.owner):
-            asked.gone = True
-            self._core.tell(asked)
+        pending.outcome = effect.outcome
+        if not pending.id or effect.outcome.refused:
+            self._core.tell(pending)
+        elif effect.outcome is Outcome.UNKNOWN and not self._core.engine.listed(pending.owner):
+            pending.gone = True
+            self._core.tell(pending)
 
     def moved(self, peer: ef.PeerChanged) -> None:
-        """A node came, or went: who waits for one that went need not wait longer."""
+        """Fail the unanswered requests to a peer that is down or has left."""
         if peer.state not in (PeerState.DOWN, PeerState.LEFT):
             return
-        for asked in {**self._open, **{-n: a for n, a in self._by_counter.items()}}.values():
-            if asked.owner == peer.node and asked.reply is None:
-                asked.gone = True
-                self._core.tell(asked)
+        for pending in {**self._open, **{-n: a for n, a in self._by_counter.items()}}.values():
+            if pending.owner == peer.node and pending.reply is None:
+                pending.gone = True
+                self._core.tell(pending)
 
     def on_reply(self, effect: ef.Replied) -> None:
-        """A reply came over the wire."""
+        """Pass a peer's reply to the waiting caller, and confirm it to the peer."""
         took = self._take(effect.sender, effect.reply)
         self._core.engine.answered(effect.sender, effect.reply.counter, took=int(took), full=0)
 
     def _take(self, sender: NodeId, reply: Reply) -> bool:
-        asked = self._open.get(reply.id)
-        if asked is None or asked.owner != sender or asked.reply is not None:
+        pending = self._open.get(reply.id)
+        if pending is None or pending.owner != sender or pending.reply is not None:
             self._core.counters["replies_late"] += 1
             return False
-        asked.reply = self._core.message(asked.channel, reply.payload, sender, reply.headers)
+        pending.reply = self._core.message(pending.channel, reply.payload, sender, reply.headers)
         self._core.counters["replies"] += 1
-        self._core.tell(asked)
+        self._core.tell(pending)
         return True
 
     def give_up(self) -> None:
-        """This node ends: nobody will answer."""
-        for asked in {*self._open.values(), *self._by_counter.values()}:
-            asked.ended = True
-            self._core.tell(asked)
+        """Fail all open requests, because this node is closing."""
+        for pending in {*self._open.values(), *self._by_counter.values()}:
+            pending.ended = True
+            self._core.tell(pending)
 
-    # ---------------------------------------------------------------- answering
+    # ---------------------------------------------------------------- incoming requests
 
-    def question(self, said: Request, sender: NodeId) -> Message:
-        """A request came from another node: what the client gets."""
+    def question(self, record: Request, sender: NodeId) -> Message:
+        """Count a peer's request, and build the message that the client receives."""
         self._core.counters["requests_received"] += 1
-        return self._question(said, sender)
+        return self._question(record, sender)
 
-    def _question(self, said: Request, sender: NodeId) -> Question:
-        until = monotonic() + said.within_ms / 1000
-        request = OpenRequest(said.id, said.scope, sender, until, self)
+    def _question(self, record: Request, sender: NodeId) -> Question:
+        until = monotonic() + record.within_ms / 1000
+        request = OpenRequest(record.id, record.scope, sender, until, self)
         codec = self._runtime.codec
         hook = None if codec is None else codec.object_hook
-        return Question(hook, said.channel, said.payload, sender, said.headers, request)
+        return Question(hook, record.channel, record.payload, sender, record.headers, request)
 
     def reply(
         self, request: OpenRequest, data: object, headers: Mapping[str, str] | None
     ) -> Replied:
-        """See `Message.reply`. For callers."""
+        """Send the reply to `request`; see `Message.reply`."""
         runtime = self._runtime
         default = None if runtime.codec is None else runtime.codec.default
         payload = pack(data, runtime.config.payload_bytes_max, default=default)
-        said = check_headers(headers) if headers else {}
+        checked_headers = check_headers(headers) if headers else {}
         sent = self._runtime.locked(
-            lambda: self._reply(request, payload, said),
+            lambda: self._reply(request, payload, checked_headers),
             draining=True,
             expected=lambda: None if request.replied else monotonic() < request.until,
         )
@@ -371,7 +374,7 @@ class Requests:
             return self._take(owner, reply)
         if request.scope in core.engine.scopes():
             core.flush(request.scope)
-        until = max(request.until, now + REPLY_TRIED_S)
+        until = max(request.until, now + REPLY_RETRY_MIN_S)
         counter = core.engine.ask(reply, (owner,), until, now)
         ticket = core.tickets[counter] = Ticket()
         ticket.ask((owner,), counter)

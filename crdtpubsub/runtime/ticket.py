@@ -1,4 +1,4 @@
-"""Confirmed publications on their way, and who waits for what became of them."""
+"""The state of a confirmed publication while its publisher waits."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from crdtpubsub.runtime.receipts import Receipt
 __all__ = ["Ticket"]
 
 
-_WEIGHT: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
-"""Of several parts that one owner was sent, the heaviest outcome says what became of it there."""
+_PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
+"""If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
 
 
 class Ticket:
-    """One confirmed publication: changed under the lock, read when nobody is waited for."""
+    """Collects the outcomes of one confirmed publication.
+
+    The fields change under the lock; the publisher reads them once all outcomes are known.
+    """
 
     __slots__ = (
         "bell",
@@ -36,64 +39,64 @@ class Ticket:
 
     def __init__(self) -> None:
         self.bell = Bell()
-        self.told = False  # there is something to look at, and from now on the bell is rung for it
-        self.counter = 0  # under which the owners of members without a group were asked
-        self.waiting: set[NodeId] = set()  # those of them that have not answered
-        self.picks: dict[int, str] = {}  # counter -> queue group of which one member was asked
+        self.told = False  # the result is ready; set before the bell rings
+        self.counter = 0  # of the message sent to the owners of ungrouped members
+        self.waiting: set[NodeId] = set()  # the owners that have not answered
+        self.picks: dict[int, str] = {}  # counter -> queue group that has not answered
         self.owners: dict[NodeId, Outcome] = {}
         self.clients: dict[NodeId, int] = {}
         self.groups: dict[str, Outcome] = {}
-        self.listed: dict[NodeId, int] = {}  # members without a group when it was sent, by owner
-        self.maybe: frozenset[NodeId] = frozenset()  # owners that may have none, see `Route`
-        self.took: dict[NodeId, int] = {}  # how many of these took it
+        self.listed: dict[NodeId, int] = {}  # ungrouped members at the time of sending, by owner
+        self.maybe: frozenset[NodeId] = frozenset()  # owners that may lack members, see `Route`
+        self.took: dict[NodeId, int] = {}  # ungrouped members that got the message, by owner
 
     def ask(self, owners: Iterable[NodeId], counter: int) -> None:
-        """These were asked."""
+        """Record that the message was sent to `owners` under `counter`."""
         self.counter = counter
         self.waiting.update(owners)
 
     @property
     def open(self) -> bool:
-        """Whether something is not settled."""
+        """Whether any outcome is still missing."""
         return bool(self.waiting or self.picks)
 
     def waits_for(self, counter: int) -> bool:
-        """Whether something that was asked under that counter is not settled."""
+        """Return whether an outcome is still missing for the message sent under `counter`."""
         return counter in self.picks or (counter == self.counter and bool(self.waiting))
 
     def settle(self, owner: NodeId, outcome: Outcome, clients: int, counter: int = 0) -> None:
-        """What became of it at one owner, or at the one member of a group."""
+        """Record the outcome for an owner's ungrouped members, or for one queue group."""
         group = self.picks.pop(counter, None)
         if group is None:
             self.waiting.discard(owner)
             self.took[owner] = clients
             if outcome is Outcome.REFUSED_NOBODY and owner in self.maybe:
-                self.listed.pop(owner, None)  # so nobody is missing there
+                self.listed.pop(owner, None)  # the owner has no members, so none missed it
                 return
         else:
             self.groups[group] = outcome
-        known = self.owners.get(owner)
-        if known is None or _WEIGHT.get(outcome, 0) > _WEIGHT.get(known, 0):
+        previous = self.owners.get(owner)
+        if previous is None or _PRECEDENCE.get(outcome, 0) > _PRECEDENCE.get(previous, 0):
             self.owners[owner] = outcome
         if clients:
             self.clients[owner] = self.clients.get(owner, 0) + clients
 
     def give_up(self) -> None:
-        """Nobody will answer any more."""
+        """Set all missing outcomes to `UNKNOWN`."""
         for owner in list(self.waiting):
             self.settle(owner, Outcome.UNKNOWN, 0)
         self.groups.update(dict.fromkeys(self.picks.values(), Outcome.UNKNOWN))
         self.picks.clear()
 
     def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
-        """What became of it everywhere. `names_of` says how an error calls these nodes."""
+        """Build the receipt. `names_of` returns the names of nodes for error messages."""
         missing = [owner for owner, count in self.listed.items() if self.took.get(owner, 0) < count]
-        said = [*map(self._shortfall, names_of(missing), missing)] if missing else []
+        failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
         for group, outcome in self.groups.items():
             if outcome is not Outcome.DELIVERED:
-                said.append(f"queue group {group!r}: {_reason(outcome)}")
+                failures.append(f"queue group {group!r}: {_reason(outcome)}")
         clients = self.clients
-        return Receipt(sum(clients.values()), self.owners, clients, self.groups, tuple(said))
+        return Receipt(sum(clients.values()), self.owners, clients, self.groups, tuple(failures))
 
     def _shortfall(self, name: str, owner: NodeId) -> str:
         if took := self.took.get(owner):

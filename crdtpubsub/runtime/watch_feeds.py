@@ -16,17 +16,17 @@ from crdtpubsub.names import NodeId
 __all__ = ["CHANGES_MAX", "ROWS_MAX", "WatchFeed", "Watchers"]
 
 CHANGES_MAX: Final = 1024
-"""Changes that wait for one watcher; one more, and it begins again with a snapshot."""
+"""The maximum number of changes queued for a watcher. On overflow it restarts with a snapshot."""
 
 ROWS_MAX: Final = 65_536
-"""The same in members that came, left or changed. A change of any size finds room alone."""
+"""The maximum number of member rows in a watcher's queue. An empty queue accepts any change."""
 
 
 class WatchFeed:
-    """The changes of some channels that one watcher has not read. Used under the lock.
+    """The unread changes of one watcher. Requires the lock.
 
-    A watcher that reads too slowly loses all of them, is fed no more, and begins again with a
-    snapshot. So it differs from `NoticeFeed`, which drops the oldest and has a lock of its own.
+    A slow watcher loses its whole backlog, and receives nothing until it takes a new snapshot. In
+    contrast, `NoticeFeed` drops only its oldest entry, and has its own lock.
     """
 
     __slots__ = (
@@ -45,7 +45,7 @@ class WatchFeed:
     def __init__(
         self, scope: str, channel: str | None, prefix: str, changes_max: int = CHANGES_MAX
     ) -> None:
-        """Feed changes of one channel of that scope, or of all that begin with `prefix`."""
+        """Create a feed for `channel`, or, if that is None, for all channels with `prefix`."""
         self.changes_max = changes_max
         self.scope = scope
         self.channel = channel
@@ -73,7 +73,7 @@ class WatchFeed:
         return channel.startswith(self.prefix)
 
     def put(self, change: Changed) -> int:
-        """Queue a change. If too much waits, drop all, and return how many changes that were."""
+        """Queue a change; return the number of changes dropped. An overflow drops all of them."""
         rows = len(change.joined) + len(change.left) + len(change.updated)
         waiting = self._waiting
         if waiting and (len(waiting) >= self.changes_max or self._rows + rows > ROWS_MAX):
@@ -90,7 +90,7 @@ class WatchFeed:
         return taken
 
     def lose(self) -> int:
-        """Drop all changes and feed it no more; return how many there were."""
+        """Drop all changes and require a new snapshot; return the number of changes dropped."""
         lost = len(self.take())
         self.fed = False
         return lost
@@ -100,8 +100,8 @@ class WatchFeed:
         self.bell.ring()
 
 
-class _Known(ref[WatchFeed]):
-    """A feed that may be gone, and which table it is in."""
+class _FeedRef(ref[WatchFeed]):
+    """A weak reference to a feed, which keeps its table key after the feed is collected."""
 
     __slots__ = ("channel", "prefix")
 
@@ -109,162 +109,170 @@ class _Known(ref[WatchFeed]):
     prefix: str
 
     def __new__(cls, feed: WatchFeed, gone: Callable[[ref[WatchFeed]], object]) -> Self:
-        known = super().__new__(cls, feed, gone)
-        known.channel, known.prefix = feed.channel, feed.prefix
-        return known
+        feed_ref = super().__new__(cls, feed, gone)
+        feed_ref.channel, feed_ref.prefix = feed.channel, feed.prefix
+        return feed_ref
 
 
-_Table = dict[str, dict[ref[WatchFeed], _Known]]
-"""Channel or prefix -> who watches it. Of these one goes at the price of one: thousands may be
-forgotten at the same time, under the lock. A reference that is kept is found also when its feed is
-gone, and by any other to the same feed."""
+_Table = dict[str, dict[ref[WatchFeed], _FeedRef]]
+"""Channel or prefix -> the feeds that watch it.
+
+The inner dict makes removal O(1): thousands of feeds may be removed at once, under the lock. A
+stored reference is found by identity after its feed is collected, and before that by any reference
+to the same feed.
+"""
 
 
 class Watchers:
-    """Hands every change to the feeds it concerns. Under the lock, all of it.
+    """Dispatches each change to the feeds that watch its channels. Requires the lock.
 
-    A change of one channel looks at the watchers of that channel, and of what it begins with:
-    once for each length that a watched prefix has, however many there are. A feed that nobody
-    holds any more is forgotten.
+    A changed channel costs one lookup by name and one per distinct prefix length, regardless of the
+    number of prefixes. Feeds are weakly referenced.
     """
 
-    def __init__(self, engine: Engine, behind: Callable[[WatchFeed, int], object]) -> None:
-        """`behind` is called with each feed that lost changes, and how many."""
+    def __init__(self, engine: Engine, on_overflow: Callable[[WatchFeed, int], object]) -> None:
+        """Create empty tables. `on_overflow` gets each feed that lost changes, and their number."""
         self._engine = engine
-        self._behind = behind
-        self._of_channel: _Table = {}
-        self._of_prefix: dict[int, _Table] = {}  # by length
-        self._gone: deque[ref[WatchFeed]] = deque()  # a finalizer may come at any moment
-        self._read: Container[str] = ()  # of these the members are named, though nobody watches
-        self._watching(False)
+        self._on_overflow = on_overflow
+        self._by_channel: _Table = {}
+        self._by_prefix: dict[int, _Table] = {}  # by length
+        self._collected: deque[ref[WatchFeed]] = deque()  # appended to without the lock
+        self._cached_channels: Container[str] = ()
+        self._set_watching(False)
 
     def __len__(self) -> int:
         return len(self._refs())
 
-    def _watching(self, watched: bool) -> None:
+    def _set_watching(self, watched: bool) -> None:
         self.any = watched
         self._engine.watch(watched, self)
 
     def __contains__(self, channel: object) -> bool:
         """Return whether each change must name the members of `channel`."""
-        return channel in self._read or (self.any and self.see(str(channel)))
+        return channel in self._cached_channels or (self.any and self.see(str(channel)))
 
     def see(self, channel: str) -> bool:
-        """Return whether somebody may watch `channel`, in any scope."""
-        if channel in self._of_channel:
+        """Return whether `channel` may have a watcher, in any scope."""
+        if channel in self._by_channel:
             return True
-        for length, table in self._of_prefix.items():  # noqa: SIM110  (a generator costs more)
+        for length, table in self._by_prefix.items():  # noqa: SIM110  (a generator costs more)
             if channel[:length] in table:
                 return True
         return False
 
     def read(self, channels: Container[str]) -> None:
-        """Name the members of these in every change, though nobody watches."""
-        self._read = channels
+        """Make changes name the members of the cached `channels`, even without a watcher."""
+        self._cached_channels = channels
 
     def begin(self, feed: WatchFeed) -> list[tuple[NodeId, Listing]]:
-        """Feed it from now on; return the members that it begins with, by owner."""
+        """Register `feed`; return the members of its initial snapshot, by owner."""
         members, listed = self._engine.set_of(feed.scope), self._engine.listed
         listings = [
             (owner, members.listing(owner, feed.channel, feed.prefix))
             for owner in sorted(members.owners())
             if listed(owner)
         ]
-        self._remove_gone()
+        self._remove_collected()
         if not feed.fed:
-            known = _Known(feed, self._gone.append)
-            table, key = self._place(known)
-            table.setdefault(key, {})[known] = known
+            feed_ref = _FeedRef(feed, self._collected.append)
+            table, key = self._locate(feed_ref)
+            table.setdefault(key, {})[feed_ref] = feed_ref
             feed.fed = True
-            self._watching(True)
+            self._set_watching(True)
         return listings
 
     def end(self, feed: WatchFeed) -> None:
-        """NoticeFeed it no more."""
-        self._drop([_Known(feed, self._gone.append)])
+        """Unregister `feed`, and drop its unread changes."""
+        self._drop([_FeedRef(feed, self._collected.append)])
         feed.lose()
 
     def tell(self, change: Changed, channels: set[str] | None) -> list[WatchFeed]:
         """Queue a change for the watchers of `channels`; return the feeds whose readers to wake.
 
-        `channels` None: the channels are in the change.
+        If `channels` is None, the channels are taken from the listings in `change`.
         """
-        if not self.any:  # nearly always
+        if not self.any:  # the common case
             return []
-        self._remove_gone()
-        told: list[WatchFeed] = []
-        lost: list[_Known] = []
-        for known in self._concerned(change, channels):
-            if (feed := known()) is None or feed.scope != change.scope:
+        self._remove_collected()
+        to_wake: list[WatchFeed] = []
+        lost: list[_FeedRef] = []
+        for feed_ref in self._affected(change, channels):
+            if (feed := feed_ref()) is None or feed.scope != change.scope:
                 continue
-            told.append(feed)
+            to_wake.append(feed)
             if changes := feed.put(change):
-                lost.append(known)
-                self._behind(feed, changes)
+                lost.append(feed_ref)
+                self._on_overflow(feed, changes)
         self._drop(lost)
-        return told
+        return to_wake
 
     def wants(self, scope: str, channel: str) -> bool:
-        """Return whether that channel is watched."""
-        feeds = [known() for known in self._of_channel.get(channel, {}).values()]
+        """Return whether `channel` is watched by name, not just by prefix, in `scope`."""
+        feeds = [feed_ref() for feed_ref in self._by_channel.get(channel, {}).values()]
         return any(feed is not None and feed.scope == scope for feed in feeds)
 
     def lose(self) -> None:
-        """Have all watchers begin again with a snapshot, after an interrupt."""
+        """Make all watchers restart with a snapshot, after an interrupt."""
         for feed in self.feeds():
             feed.lose()
-        self._of_channel.clear()  # last: one that is in no table, and does not know, waits in vain
-        self._of_prefix.clear()
-        self._watching(False)
+        # Clear the tables last: a feed that is in no table, but was not reset, would wait forever.
+        self._by_channel.clear()
+        self._by_prefix.clear()
+        self._set_watching(False)
 
     def feeds(self) -> list[WatchFeed]:
         """Return all feeds."""
-        return [feed for known in self._refs() if (feed := known()) is not None]
+        return [feed for feed_ref in self._refs() if (feed := feed_ref()) is not None]
 
     # ---------------------------------------------------------------- tables
 
-    def _concerned(self, change: Changed, channels: set[str] | None) -> Iterator[_Known]:
+    def _affected(self, change: Changed, channels: set[str] | None) -> Iterator[_FeedRef]:
         if channels is None:
             channels = set()
             for rows in (change.joined, change.left):
                 if isinstance(rows, Listing):
                     channels.update(rows.channels)
-        if len(channels) <= len(self._of_channel):
+        if len(channels) <= len(self._by_channel):
             for channel in channels:
-                yield from self._of_channel.get(channel, {}).values()
+                yield from self._by_channel.get(channel, {}).values()
         else:
-            for channel in self._of_channel:
+            for channel in self._by_channel:
                 if channel in channels:
-                    yield from self._of_channel[channel].values()
-        for length, table in self._of_prefix.items() if channels else ():
+                    yield from self._by_channel[channel].values()
+        for length, table in self._by_prefix.items() if channels else ():
             for prefix in {channel[:length] for channel in channels} if length else ("",):
                 yield from table.get(prefix, {}).values()
 
-    def _refs(self) -> list[_Known]:
-        tables = [*self._of_prefix.values(), self._of_channel]
-        return [known for table in tables for some in table.values() for known in some.values()]
+    def _refs(self) -> list[_FeedRef]:
+        tables = [*self._by_prefix.values(), self._by_channel]
+        return [
+            feed_ref
+            for table in tables
+            for bucket in table.values()
+            for feed_ref in bucket.values()
+        ]
 
-    def _place(self, known: _Known) -> tuple[_Table, str]:
-        if known.channel is None:
-            return self._of_prefix.setdefault(len(known.prefix), {}), known.prefix
-        return self._of_channel, known.channel
+    def _locate(self, feed_ref: _FeedRef) -> tuple[_Table, str]:
+        if feed_ref.channel is None:
+            return self._by_prefix.setdefault(len(feed_ref.prefix), {}), feed_ref.prefix
+        return self._by_channel, feed_ref.channel
 
-    def _remove_gone(self) -> None:
-        gone: list[_Known] = []
-        while self._gone:
-            known = self._gone.popleft()
-            if isinstance(known, _Known):
-                gone.append(known)
+    def _remove_collected(self) -> None:
+        gone: list[_FeedRef] = []
+        while self._collected:
+            feed_ref = self._collected.popleft()
+            if isinstance(feed_ref, _FeedRef):
+                gone.append(feed_ref)
         self._drop(gone)
 
-    def _drop(self, gone: list[_Known]) -> None:
-        for known in gone:
-            table, key = self._place(known)
-            some = table.get(key, {})
-            some.pop(known, None)
-            if not some:
+    def _drop(self, gone: list[_FeedRef]) -> None:
+        for feed_ref in gone:
+            table, key = self._locate(feed_ref)
+            bucket = table.get(key, {})
+            bucket.pop(feed_ref, None)
+            if not bucket:
                 table.pop(key, None)
-            if not table and known.channel is None:
-                del self._of_prefix[len(known.prefix)]
-        if gone and not self._of_prefix and not self._of_channel:
-            self._watching(False)
+            if not table and feed_ref.channel is None:
+                del self._by_prefix[len(feed_ref.prefix)]
+        if gone and not self._by_prefix and not self._by_channel:
+            self._set_watching(False)
