@@ -1,4 +1,4 @@
-"""The driver on real sockets and real time: performs effects, feeds events, owns the clock."""
+"""The running node: drives the engine with real sockets and a real clock."""
 
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.runtime.exitbox import ExitBox

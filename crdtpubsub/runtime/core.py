@@ -1,4 +1,4 @@
-"""What callers and the I/O thread share: the engine, its lock, and what its effects change here."""
+"""State shared by callers and the I/O thread: the engine, its lock, and the mailboxes."""
 
 from __future__ import annotations
 
@@ -40,25 +40,25 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 CLOSE_MAX_S: Final = 8.0
-"""The longest a closing node waits for peers that are slow but go on taking messages.
+"""Maximum time that a closing node waits for slow peers that still make progress.
 
 Less than the 10 s that `docker stop` and supervisord give a process.
 """
 
 
 class LossObserver(Protocol):
-    """Somebody who waits until messages are acknowledged."""
+    """A caller that waits for publications to be acknowledged."""
 
     def on_loss(self, node_id: NodeId, publications: int) -> None:
-        """Take note that these messages to a node are lost."""
+        """Record that `publications` messages to `node_id` were lost."""
         ...
 
 
 class Core:
-    """The engine under its lock, and the effects of what it decides.
+    """The engine, its lock, and the local state that its effects change.
 
-    Under the lock: no user code, no log, no payload codec, no wake-up, no blocking call. What
-    an effect asks of these is noted, and done by `run_deferred` once the lock is free.
+    No user code, logging, payload codec, wake-up or blocking call may run under the lock. Wake-ups
+    are queued for `run_deferred`, and log lines for `report_notes`.
     """
 
     def __init__(
@@ -74,54 +74,52 @@ class Core:
         self.transport = transport
         self.lock = lock
         lock.run_postponed = self._run_postponed
-        self.caught_up = False  # postponed operations ran: the I/O thread sees to what they caused
-        self._sends_here = fast.enabled
-        self.outgoing = (
-            False  # something may have been queued for peers since the last `send_queued`
-        )
-        self.exits_owed: Sequence[tuple[ExitDue, int]] = ()  # by the write under way, see `recover`
+        self.ran_postponed = False  # postponed operations ran: the I/O thread must not sleep yet
+        self._direct_send = fast.enabled
+        self.outgoing = False  # records may have been queued since the last `send_queued`
+        self.exits_owed: Sequence[tuple[ExitDue, int]] = ()  # by the current write; see `recover`
         self.config = config
         self.name = engine.info.name
-        sender.sent.on_loss = self._lost
+        sender.sent.on_loss = self._on_loss
         sender.sent.on_limit = self.limit
         self.performer: Performer  # set by `Runtime`
         self.tickets: dict[int, Ticket] = {}
         self.counters: Counter[str] = Counter()
         self.mailboxes: dict[str, Inbox] = {}
-        self.message: MakeMessage = Message  # with a codec it makes a `CodedMessage`
+        self.message: MakeMessage = Message  # creates a `CodedMessage` if there is a codec
         self.dials: list[ef.Connect | ef.Redial | ef.Disconnect] = []  # for the I/O thread
-        self.partly = False  # the I/O thread may have taken part of a frame: that is not told
-        self.overflowed: list[str] = []  # clients closed by a full queue or a finalizer: they leave
-        self.lost_in_drain: dict[NodeId, int] | None = None  # from the begin of a drain on
+        self.mid_frame = False  # a frame may be half processed: do not acknowledge
+        self.overflowed: list[str] = []  # to remove: clients closed by overflow or a finalizer
+        self.lost_in_drain: dict[NodeId, int] | None = None  # None until a drain begins
         self.at_end: list[Callable[[], object]] = []  # called under the lock
-        self.backlogs: list[LossObserver] = []  # that somebody waits for
+        self.backlogs: list[LossObserver] = []
         self.close_max_s = CLOSE_MAX_S
-        self.sleeping = False  # the I/O thread polls, and would like to be woken
+        self.sleeping = False  # the I/O thread is blocked in poll; new work must wake it
         self.sleep_until = 0.0
         self.member_caches = MemberCaches()
         self.bell = Bell()
-        self.pulse = False
+        self.ring_due = False  # `run_deferred` must ring `bell`
         self.to_wake: set[Bell] = set()
         self.notes: deque[ef.PeerChanged | ef.Noted] = deque()
         self.reporter = Reporter(self.name, self.counters, lock)
         self.tallies = self.reporter.tallies
         self.fan_out = FanOut(self, partial(self.tallies.add, notices.slow_consumer))
         self.watchers = Watchers(engine, self._watcher_behind)
-        self.read(self.member_caches)
-        engine.serve_readers(self._is_read)
+        self.attach_caches(self.member_caches)
+        engine.serve_readers(self._is_observed)
 
     # ---------------------------------------------------------------- for callers
 
     def transaction(
         self, operation: Callable[[*Ts], T], expected: Callable[[*Ts], T], *args: *Ts
     ) -> T:
-        """Run `operation(*args)` under the lock, and then the wake-ups that it caused.
+        """Run `operation(*args)` under the lock, then the wake-ups that it caused.
 
-        What it raises of our own errors, it raises before it changes anything. If anything else
-        breaks in, a KeyboardInterrupt say, derived state is made anew before the lock is free.
+        The operation may raise `CrdtPubSubError` only before it changes anything. After any other
+        exception, such as KeyboardInterrupt, derived state is rebuilt before the lock is released.
 
-        In the middle of another call of the same thread (in a signal handler, in a finalizer) the
-        operation is postponed until that call ends, and this returns `expected(*args)`.
+        A reentrant call (from a signal handler or a finalizer) postpones the operation until the
+        interrupted call ends, and returns `expected(*args)`.
         """
         try:
             with self.lock as interrupted:
@@ -137,7 +135,7 @@ class Core:
                 except BaseException:
                     self.recover()
                     raise
-            if wake or self.to_wake or self.pulse:
+            if wake or self.to_wake or self.ring_due:
                 self.run_deferred(wake=wake)
         except CrdtPubSubError:
             raise
@@ -147,15 +145,15 @@ class Core:
         return result
 
     def postpone(self, operation: Callable[[], object]) -> None:
-        """Have the next thread that takes the lock run it; the I/O thread does, if no other."""
+        """Queue `operation` for the next holder of the lock, at the latest the I/O thread."""
         self.lock.postponed.append(operation)
         self.transport.wake()
 
     def _run_postponed(self) -> None:
-        """Under the lock, before anything else is done there."""
+        """Run the postponed operations. The lock calls this as soon as it is acquired."""
         postponed = self.lock.postponed
         while postponed:
-            self.caught_up = True
+            self.ran_postponed = True
             operation = postponed.popleft()
             try:
                 operation()
@@ -163,7 +161,7 @@ class Core:
                 pass  # the node or the client was closed meanwhile
             except CrdtPubSubError as error:
                 self.notes.append(ef.Noted("postponed_call_failed", str(error), ""))
-            except Exception as error:  # noqa: BLE001  (who takes the lock now did not ask for it)
+            except Exception as error:  # noqa: BLE001  (not the error of the lock's holder)
                 self.recover()
                 self.notes.append(ef.Noted("postponed_call_failed", repr(error), ""))
             except BaseException:
@@ -173,21 +171,21 @@ class Core:
     # ---------------------------------------------------------------- under the lock
 
     def perform(self) -> None:
-        """Do what the engine has asked for, or note it for later."""
+        """Perform the pending effects of the engine, or queue them for the I/O thread."""
         self.outgoing = True
         self.performer.perform()
 
     def send_taken(self) -> None:
-        """Tell each peer how much of its frames was taken. Not under the lock."""
-        if self.performer.taken and not self.partly:
+        """Acknowledge the processed frames of each peer. Call without the lock."""
+        if self.performer.taken and not self.mid_frame:
             with self.lock:
                 self.performer.send_taken()
 
-    def limit(self, what: str, whom: str, times: int) -> None:
-        """Something reached its limit; it is counted elsewhere. Under the lock."""
-        self.tallies.add(LIMIT_TOLD[what], whom, times)
+    def limit(self, what: str, subject: str, times: int) -> None:
+        """Tally a notice that the limit `what` was reached. The caller updates the counter."""
+        self.tallies.add(LIMIT_TOLD[what], subject, times)
 
-    def _lost(self, node_id: NodeId, unsent: int, unknown: int) -> None:
+    def _on_loss(self, node_id: NodeId, unsent: int, unknown: int) -> None:
         if self.lost_in_drain is not None:
             self.lost_in_drain[node_id] = self.lost_in_drain.get(node_id, 0) + unsent + unknown
         for backlog in self.backlogs:
@@ -198,53 +196,53 @@ class Core:
             self.tallies.add(notices.lost_unknown, node_id, unknown)
 
     def queue(self, message: Message, clients: tuple[str, ...]) -> None:
-        """Queue one message for each of these clients of this node."""
+        """Queue `message` for each of the local `clients`."""
         self.fan_out.put(clients, message)
 
     def flush(self, scope: str) -> None:
-        """What I wrote before goes out before what I say."""
+        """Queue the pending membership changes of `scope`, so that they precede a publication."""
         if self.engine.pending(scope):
             self.engine.handle(ev.Flush(scope), monotonic())
             self.perform()
 
     def expires(self, message: Message | Run, max_age_ms: int, waited_ms: int = 0) -> None:
-        """That one has waited so long elsewhere, and may wait so long in all; 0: for ever."""
-        message._grow(waited_ms, max_age_ms)  # noqa: SLF001  (users have messages, too)
+        """Add `waited_ms` to the age of `message`, and set its age limit (0 for none)."""
+        message._set_age(waited_ms, max_age_ms)  # noqa: SLF001  (hidden from users)
         if max_age_ms:
             self.fan_out.ages = True
 
     def tell(self, ticket: Ticket) -> None:
-        """Wake who waits for it, once the lock is free."""
-        ticket.told = True  # first: who begins to wait looks at it
+        """Schedule a wake-up for the waiters of `ticket`."""
+        ticket.told = True  # first, because a new waiter checks this flag
         if ticket.bell.wakers:
             self.to_wake.add(ticket.bell)
 
     def reader(self, client: str) -> Mailbox | None:
-        """The queue of that client; None if it is not here, or gets no messages."""
+        """Return the mailbox of `client`, or None if it is unknown or receives no messages."""
         mailbox = self.mailboxes.get(client)
         return mailbox if isinstance(mailbox, Mailbox) else None
 
     def abandon(self, mailbox: Inbox) -> None:
-        """Have the I/O thread end the memberships of that client, which nobody can read any more.
+        """Close an unreferenced client's mailbox, and have the I/O thread end its memberships.
 
-        For finalizers, which run in the middle of anything: it takes no lock of this node.
+        Takes no lock of this node, because the calling finalizer can interrupt any code.
         """
         mailbox.closed = True
         self.overflowed.append(mailbox.client)
         self.transport.wake()
 
     def remove_closed(self, client: str) -> None:
-        """A client that was closed for its user is no member any more: nobody shall count on it."""
-        while not self.remove_some(client):
+        """End all memberships of a closed client, and unregister it."""
+        while not self.remove_batch(client):
             pass
 
-    def remove_some(self, client: str) -> bool:
-        """End some hundred of its memberships; whether that was all."""
+    def remove_batch(self, client: str) -> bool:
+        """End one batch of a closed client's memberships; return whether none remain."""
         mailbox = self.mailboxes.get(client)
         if mailbox is None or not mailbox.closed:
-            return True  # closed by its user meanwhile
+            return True  # the application closed the client meanwhile
         channels = sorted(islice(mailbox.channels, self.config.transfer_births))
-        if channels:  # else its scope may be closed
+        if channels:  # without memberships, the scope may already be closed
             rows = [(self.engine.me, channel, client) for channel in channels]
             self.engine.handle(ev.LeaveMany(mailbox.scope, rows, by_client=True), monotonic())
             self.perform()
@@ -255,13 +253,13 @@ class Core:
         return True
 
     def forget(self, client: str) -> None:
-        """That client is closed, and its id is free."""
+        """Unregister a closed client, which frees its id."""
         self.engine.replacing.discard(client)
         self.mailboxes[client].forget()
         del self.mailboxes[client]
 
     def give_up(self) -> None:
-        """This node ends: nobody will answer."""
+        """Fail all open tickets and run the `at_end` callbacks, because this node is closing."""
         for ticket in dict.fromkeys(self.tickets.values()):
             ticket.give_up()
             self.tell(ticket)
@@ -269,13 +267,13 @@ class Core:
         for end in self.at_end:
             end()
 
-    def read(self, member_caches: MemberCaches) -> None:
-        """Keep these as the members are."""
+    def attach_caches(self, member_caches: MemberCaches) -> None:
+        """Attach `member_caches`, so that membership changes keep them current."""
         self.member_caches, member_caches.expected.to_wake = member_caches, self.to_wake
         self.watchers.read(member_caches)
 
-    def _is_read(self, scope: str, channel: str) -> bool:
-        """Whether somebody watches that channel, or waits for its members."""
+    def _is_observed(self, scope: str, channel: str) -> bool:
+        """Return whether the channel has a watcher, or a caller that waits for its members."""
         expected = self.member_caches.expected
         return self.watchers.wants(scope, channel) or expected.wants(scope, channel)
 
@@ -284,7 +282,7 @@ class Core:
         self.tallies.add(notices.slow_watcher, feed.watched, changes)
 
     def snapshot(self, *, settle: bool = True) -> dict[str, int]:
-        """Every counter there is. Under the lock; in the middle of another call do not `settle`."""
+        """Return all counters. Requires the lock; pass `settle=False` in a reentrant call."""
         if settle:
             self.fan_out.settle()
         publications, gossip = self.sender.dropped()
@@ -309,10 +307,10 @@ class Core:
         counters["dropped_urgent"] = self.sender.dropped_urgent()
         return dict(counters)
 
-    def answer(self) -> bool:
-        """Tell publishers what became of confirmed messages; whether to wake the I/O thread for it.
+    def send_answers(self) -> bool:
+        """Answer confirmed messages; return whether the I/O thread must be woken.
 
-        Before their readers are woken, who may take milliseconds. Not under the lock.
+        Call without the lock, and before waking the readers, which may run for milliseconds.
         """
         with self.lock:
             self.engine.answer()
@@ -320,39 +318,38 @@ class Core:
             return self.send_queued()
 
     def send_queued(self) -> bool:
-        """Say what is queued, from this thread if it may; whether to wake the I/O thread for it."""
+        """Send queued frames directly if possible; return whether to wake the I/O thread."""
         self.outgoing = False
         if not self.sleeping:
             return False
-        if self._sends_here and self.sender.ready:
+        if self._direct_send and self.sender.ready:
             self.sender.send_here(monotonic())
         return self.must_wake()
 
     def must_wake(self) -> bool:
-        """Whether the I/O thread sleeps longer than what was just queued allows."""
+        """Return whether the I/O thread would sleep longer than the queued work allows."""
         if not self.sleeping:
             return False
         return self.busy or self.engine.next_flush() < self.sleep_until
 
     @property
     def busy(self) -> bool:
-        """Whether there is something for the I/O thread to do at once."""
+        """Whether the I/O thread has work to do immediately."""
         work = self.dials or self.sender.lagging or self.overflowed or self.notes
         return bool(self.sender.ready or work)
 
-    # ---------------------------------------------------------------- when it was broken into
+    # ---------------------------------------------------------------- recovery from interrupts
 
     def exits_due(self, event: ev.Event) -> Sequence[tuple[ExitDue, int]]:
-        """Whose `Exit` this write of mine may bring, and how many come to him before it."""
+        """Return each exit that `event` may cause, with its client's count of earlier exits."""
         return exits_due(self.engine, self.mailboxes, event)
 
     def recover(self) -> None:
-        """An exception, a KeyboardInterrupt say, broke into a write: make good what it kept undone.
+        """Restore consistency after an exception, such as KeyboardInterrupt, interrupted a write.
 
-        The set mends itself (`MemberSet._rebuild`). All that is derived from it is dropped or
-        counted anew, peers are told where this node stands, and who is owed an `Exit` gets it.
-        What a caller sees is an operation that was done, or not, or for some of the members.
-        Broken into itself, by the second Ctrl-C of who is in a hurry, it begins again.
+        The set repairs itself (`MemberSet._rebuild`). This method drops or rebuilds the derived
+        state, updates the peers, and queues every `Exit` that is owed. The caller finds the write
+        applied to all, some or none of its members. A second interrupt restarts the recovery.
         """
         try:
             self._recover()
@@ -365,9 +362,9 @@ class Core:
         self.fan_out.forget()
         self.engine.recover()
         self.perform()
-        self._index()
+        self._reindex_channels()
         for counter, ticket in list(self.tickets.items()):
-            if not self.engine.picking.is_open(counter):  # settled, and the word of it is lost
+            if not self.engine.picking.is_open(counter):  # settled, but the effect was lost
                 ticket.give_up()
                 self.tell(ticket)
                 del self.tickets[counter]
@@ -384,8 +381,8 @@ class Core:
             if closed or client not in self.engine.set_of(scope).clients(self.engine.me, channel):
                 mailbox.put_exit(Exit(channel, "closed" if closed else "removed"))
 
-    def _index(self) -> None:
-        """The channels of each client of mine, made anew."""
+    def _reindex_channels(self) -> None:
+        """Rebuild `Inbox.channels` of every local client from the member sets."""
         mailboxes, me = self.mailboxes, self.engine.me
         for mailbox in mailboxes.values():
             mailbox.leave([*mailbox.channels])
@@ -397,37 +394,37 @@ class Core:
                         mailboxes[client].enter(channel)
 
     def wake_all(self) -> None:
-        """Wake all waiters: an interrupted `run_deferred` may have forgotten some.
+        """Wake every waiter, in case an interrupted `run_deferred` missed some.
 
-        Not under the lock.
+        Call without the lock.
         """
         self.to_wake.update([box.bell for box in [*self.mailboxes.values()] if box.made])
         self.to_wake.update([feed.bell for feed in self.watchers.feeds()])
         self.member_caches.expected.touch_all()
-        self.pulse = True
+        self.ring_due = True
         self.run_deferred(wake=True)
 
     # ---------------------------------------------------------------- after the lock
 
     def run_deferred(self, *, wake: bool) -> None:
-        """What had to wait for the lock to be free: wake-ups."""
+        """Run the wake-ups queued under the lock. If `wake` is true, wake the I/O thread too."""
         if wake:
             self.sleeping = False
             self.transport.wake()
         while self.to_wake:
             self._ring()
-        if self.pulse:
-            self.pulse = False
+        if self.ring_due:
+            self.ring_due = False
             self.bell.ring()
 
     def _ring(self) -> None:
         bells, failed = [*self.to_wake], list[Exception]()
         try:
-            self.to_wake.difference_update(bells)  # first: what comes from now on rings them again
+            self.to_wake.difference_update(bells)  # first, so that a concurrent add is not lost
             for bell in bells:
                 try:
                     bell.ring()
-                except Exception as error:  # noqa: BLE001  (who waits elsewhere is woken first)
+                except Exception as error:  # noqa: BLE001  (wake the other waiters first)
                     failed.append(error)
         except BaseException:  # an interrupt
             self.to_wake.update(bells)
@@ -436,14 +433,16 @@ class Core:
             raise failed[0]
 
     def report_notes(self) -> None:
-        """Log them, and give them to who reads `events`. By the I/O thread alone: a handler of logs
-        may wait for the event loop in which somebody joins or publishes.
+        """Log the queued notes, and pass them to the readers of `events`.
+
+        Only the I/O thread may call this: a log handler may wait for the event loop that a joining
+        or publishing caller is running in.
         """
         while self.notes:
             self.reporter.report(self.notes.popleft())
 
     def close_clients(self) -> None:
-        """They take nothing more, and whoever reads them is woken."""
+        """Close all mailboxes, and wake their readers."""
         with self.lock:
             self.fan_out.settle()
             for mailbox in self.mailboxes.values():
@@ -453,11 +452,11 @@ class Core:
         self.run_deferred(wake=False)
 
     def end(self) -> None:
-        """The node has ended: whoever waits hears of it, and all is told that was to be told."""
+        """Finish the shutdown: wake all waiters, and report the remaining notices."""
         self.close_clients()
         with self.lock:
             self.to_wake.update([feed.bell for feed in self.watchers.feeds()])
-            self.pulse = True
+            self.ring_due = True
             self.give_up()
         self.run_deferred(wake=False)
         self.report_notes()

@@ -1,4 +1,4 @@
-"""Publications on the last step: into the queues of this node's clients. Under the lock."""
+"""Delivery of publications to the mailboxes of local clients. All functions require the lock."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ __all__ = ["deliver_one", "deliver_publication", "deliver_run", "offer"]
 
 
 def deliver_publication(
-    core: Core, effect: Deliver, question: Callable[[Request, NodeId], Message]
+    core: Core, effect: Deliver, make_request: Callable[[Request, NodeId], Message]
 ) -> None:
-    """Queue what came for these clients of mine, and answer if an answer is wanted."""
-    said = effect.publication
-    message = core.message(said.channel, said.payload, effect.sender, said.headers)
-    if isinstance(said, Request):
-        message = question(said, effect.sender)
+    """Queue a received publication for local clients, and confirm it if the sender asked."""
+    publication = effect.publication
+    message = core.message(
+        publication.channel, publication.payload, effect.sender, publication.headers
+    )
+    if isinstance(publication, Request):
+        message = make_request(publication, effect.sender)
     if (age := effect.age) is not None:
         core.expires(message, age.max_ms, age.waited_ms)
-    elif isinstance(said, Addressed) and said.max_age_ms:
-        core.expires(message, said.max_age_ms)
-    if not isinstance(said, Addressed):
+    elif isinstance(publication, Addressed) and publication.max_age_ms:
+        core.expires(message, publication.max_age_ms)
+    if not isinstance(publication, Addressed):
         core.queue(message, effect.clients)
-    elif said.counter:
-        if said.group:
+    elif publication.counter:
+        if publication.group:
             took, full = _offer_one(core, message, effect.clients)
         else:
-            took, full = offer(core, message, effect.clients, to_all=not said.client)
-        core.engine.answered(effect.sender, said.counter, took=took, full=full)
-    elif said.group:
+            took, full = offer(core, message, effect.clients, to_all=not publication.client)
+        core.engine.answered(effect.sender, publication.counter, took=took, full=full)
+    elif publication.group:
         deliver_one(core, message, effect.clients)
     else:
         core.queue(message, effect.clients)
 
 
 def deliver_run(core: Core, effect: DeliverRun) -> None:
-    """Queue several for the same clients; each is asked once where it has room for all."""
+    """Queue consecutive publications for the same clients, as one item where they all fit."""
     if len(effect.payloads) == 1 and not effect.headers:
         message = core.message(effect.channel, effect.payloads[0], effect.sender, {})
         if (age := effect.age) is not None:
@@ -52,8 +54,8 @@ def deliver_run(core: Core, effect: DeliverRun) -> None:
     if core.message is Message:
         run = Run(effect.channel, effect.sender, effect.payloads, effect.headers)
     else:
-        said = zip(effect.payloads, effect.headers or repeat({}), strict=False)
-        run = Run.of([core.message(effect.channel, one, effect.sender, h) for one, h in said])
+        pairs = zip(effect.payloads, effect.headers or repeat({}), strict=False)
+        run = Run.of([core.message(effect.channel, p, effect.sender, h) for p, h in pairs])
     if (age := effect.age) is not None:
         core.expires(run, age.max_ms, age.waited_ms)
     core.fan_out.put_run(effect.clients, run)
@@ -62,10 +64,10 @@ def deliver_run(core: Core, effect: DeliverRun) -> None:
 def offer(
     core: Core, message: Message, clients: Iterable[str], *, to_all: bool = False
 ) -> tuple[int, int]:
-    """Queue a confirmed message, which evicts nothing: how many took it, and had no room.
+    """Queue a confirmed message without evicting; return the counts (accepted, mailbox full).
 
-    `to_all`: it is for a whole channel. Who is a member there and gets no messages lacks none, and
-    counts as if it had it; else no receipt of a channel with such members would be complete.
+    `to_all` means that the message is for a whole channel. Members that receive no messages then
+    count as accepting, or a receipt for their channel could never be complete.
     """
     took = full = 0
     core.fan_out.settle()
@@ -88,7 +90,7 @@ def offer(
 
 
 def _offer_one(core: Core, message: Message, clients: Iterable[str]) -> tuple[int, int]:
-    """The same for the first of them that has room."""
+    """Offer `message` to each client until one accepts; return the counts as `offer` does."""
     full = 0
     for client in clients:
         took, no_room = offer(core, message, (client,))
@@ -99,13 +101,13 @@ def _offer_one(core: Core, message: Message, clients: Iterable[str]) -> tuple[in
 
 
 def deliver_one(core: Core, message: Message, clients: tuple[str, ...]) -> bool:
-    """Queue a message for the first of these that has room; if none has, for the first there is.
+    """Queue `message` for the first client with room; return False if no client is open.
 
-    False: none of them is there. What a full queue does with it, its client has chosen.
+    If all mailboxes are full, the first one applies its overflow policy.
     """
     first = None
     core.fan_out.settle()
-    for client in clients:  # nearly always it is the first of thousands
+    for client in clients:  # there may be thousands, but the first usually has room
         mailbox = core.mailboxes.get(client)
         if not isinstance(mailbox, Mailbox) or mailbox.closed:
             continue

@@ -1,4 +1,4 @@
-"""What the effects of the engine change on a real node: connections, clients, reports."""
+"""The driver that applies the engine's effects to real connections, clients and reports."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _CLAIMS = ("claimed", "foreign_claim")
 
 
 class NodeDriver:
-    """The `Driver` of a real node. Under the lock, all of it."""
+    """The `Driver` of a real node. All methods require the lock."""
 
     def __init__(self, core: Core, requests: Requests) -> None:
         self._core = core
         self._requests = requests
 
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
-        """Have the I/O thread dial, or hang up."""
+        """Have the I/O thread connect, reconnect or disconnect."""
         if isinstance(effect, ef.Connect):
             if not is_endpoint(effect.endpoint):
                 self._core.counters["endpoints_refused"] += 1
@@ -33,11 +33,11 @@ class NodeDriver:
         self._core.dials.append(effect)
 
     def deliver(self, effect: ef.Deliver) -> None:
-        """Queue a message of another node for clients of this one."""
+        """Queue a remote message for local clients."""
         deliver_publication(self._core, effect, self._requests.question)
 
     def deliver_run(self, effect: ef.DeliverRun) -> None:
-        """Queue several messages of another node for the same clients of this one."""
+        """Queue consecutive remote messages for the same local clients."""
         deliver_run(self._core, effect)
 
     def on_reply(self, effect: ef.Replied) -> None:
@@ -56,10 +56,10 @@ class NodeDriver:
         """Wake callers that wait for peers."""
         waits = self._core.backlogs or self._core.lost_in_drain is not None
         if waits or not isinstance(effect, ef.Release):
-            self._core.pulse = True
+            self._core.ring_due = True
 
     def report(self, effect: ef.Gap | ef.Limited | ef.Noted | ef.PeerChanged) -> None:
-        """Count it, or note it for the log and for `events`."""
+        """Tally `effect`, or queue it for the log and for `events`."""
         match effect:
             case ef.Gap():
                 self._core.tallies.add(notices.gap, effect.node, effect.publications)
@@ -73,11 +73,11 @@ class NodeDriver:
                 self._core.tallies.add(notices.claimed, effect.whom, 1, effect.about)
             case ef.Noted(what) if what in LIMIT_TOLD:
                 self._core.limit(what, effect.whom, 1)
-        self._core.pulse = True
+        self._core.ring_due = True
         self._core.notes.append(effect)
 
     def on_settled(self, effect: ef.Settled) -> None:
-        """Write the outcome into the receipt that somebody waits for."""
+        """Record the outcome of a confirmed message in its ticket or request."""
         ticket = self._core.tickets.get(effect.counter)
         if ticket is None:
             self._requests.settled(effect)
@@ -89,12 +89,12 @@ class NodeDriver:
             self._core.tell(ticket)
 
     def on_changed(self, effect: ef.Changed) -> None:
-        """Wake those who watch, wait for or have cached these members."""
+        """Pass a membership change to watchers, waiters and member caches."""
         core = self._core
-        core.pulse = True
+        core.ring_due = True
         channels: set[str] | None = None
         if effect.owner == core.engine.me:
-            self._mine_changed(effect)
+            self._update_client_channels(effect)
         if not effect.whole:
             channels = {row[0] for row in effect.joined}
             channels.update(row[0] for row in effect.left)
@@ -103,14 +103,14 @@ class NodeDriver:
         core.to_wake.update([feed.bell for feed in core.watchers.tell(effect, channels)])
         core.member_caches.changed(effect, channels)
 
-    def _mine_changed(self, effect: ef.Changed) -> None:
+    def _update_client_channels(self, effect: ef.Changed) -> None:
         mailboxes = self._core.mailboxes
         if effect.whole:  # the scope was closed
             for mailbox in mailboxes.values():
                 if mailbox.scope == effect.scope:
                     mailbox.leave([*mailbox.channels])
             return
-        for channel, client, _, _ in effect.left:  # first: it may be back in the same breath
+        for channel, client, _, _ in effect.left:  # first: the same effect may hold a rejoin
             if client in mailboxes:
                 mailboxes[client].leave((channel,))
         for channel, client, _, _ in effect.joined:

@@ -1,4 +1,4 @@
-"""What a client has that gets no messages: a third of the memory of a `Mailbox`."""
+"""An inbox for exits only, which takes a third of the memory of a `Mailbox`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from crdtpubsub.runtime.message import Exit, Message, Run
 
 __all__ = ["ExitBox"]
 
-_making: Final = RLock()
+_allocation_lock: Final = RLock()
 
 
 class ExitBox(Inbox):
-    """The inbox of a client that is only listed.
+    """The inbox of a client that is listed as a member but receives no messages.
 
-    Thousands of browser tabs have one each, and most are never told anything. So its queue, a
-    `Mailbox`, is made when the first exit comes, or when somebody waits for one.
+    Thousands of browser tabs may have one each, and most never receive an exit. So the underlying
+    `Mailbox` is created for the first exit or the first waiter.
     """
 
     __slots__ = ("_queue",)
@@ -37,28 +37,28 @@ class ExitBox(Inbox):
 
     @property
     def made(self) -> bool:
-        """Whether there is a queue: an exit came, or somebody waited."""
+        """Whether the underlying mailbox exists."""
         return self._queue is not None
 
-    def _made(self) -> Mailbox:
+    def _ensure_queue(self) -> Mailbox:
         if self._queue is None:
-            with _making:  # a reader and the runtime may come at the same time
+            with _allocation_lock:  # a reader may race with the runtime
                 if self._queue is None:
                     self._queue = Mailbox(max_pending=1, overflow="drop_newest")
         return self._queue
 
     @property
-    def bell(self) -> Bell:  # type: ignore[override]  # nobody sets it
-        """Rung after each exit."""
-        return self._made().bell
+    def bell(self) -> Bell:  # type: ignore[override]  # never assigned
+        """The bell that rings after each exit."""
+        return self._ensure_queue().bell
 
     @property
-    def exits_told(self) -> int:  # type: ignore[override]  # the same
-        """How many exits came, ever."""
+    def exits_told(self) -> int:  # type: ignore[override]  # never assigned
+        """The total number of exits queued so far."""
         return 0 if self._queue is None else self._queue.exits_told
 
     def ready(self) -> bool:
-        """Return whether a reader need not wait."""
+        """Return whether a reader can proceed without waiting."""
         return self.closed or len(self) > 0
 
     def take(self) -> Message | Exit | None:
@@ -66,14 +66,14 @@ class ExitBox(Inbox):
         return None if self._queue is None else self._queue.take()
 
     def take_many(self, at_most: int) -> list[Message | Exit]:
-        """Return what there is, at most so many."""
+        """Remove and return up to `at_most` exits."""
         return [] if self._queue is None else self._queue.take_many(at_most)
 
     def give_back(self, taken: Sequence[Message | Run | Exit]) -> None:
-        """Put back what an interrupt kept from its reader."""
-        self._made().give_back(taken)
+        """Put `taken` back at the head of the queue, after an interrupted read."""
+        self._ensure_queue().give_back(taken)
 
     def put_exit(self, notice: Exit) -> None:
         """Queue an exit."""
         if not self.closed:
-            self._made().put_exit(notice)
+            self._ensure_queue().put_exit(notice)

@@ -1,8 +1,8 @@
-"""Errors in the I/O thread: each costs one item of work, and never the node.
+"""Error isolation in the I/O thread: an error costs one item of work, not the node.
 
-What peers, resolvers and callbacks cause there is dealt with by code that may have bugs, on a
-machine that may run out of memory. So each item is attempted on its own. One that fails is dropped,
-counted as `internal_errors`, logged with its traceback, and the thread goes on.
+The code that handles peers, resolvers and callbacks may have bugs or run out of memory. So each
+item is attempted separately. A failed item is dropped, counted as `internal_errors` and logged with
+its traceback, and the thread continues.
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ __all__ = ["PAUSE_S", "Failures"]
 P = ParamSpec("P")
 
 PAUSE_S: Final = 0.01
-"""After a failure the thread sleeps for so long: work that fails again and again costs a hundred
-attempts a second, and not a whole core."""
+"""Sleep after a failure, so that a persistent one costs 100 attempts a second, not a whole core."""
 
 
 class Failures:
@@ -34,12 +33,12 @@ class Failures:
         self._unlogged: deque[tuple[str, int, Exception]] = deque()
 
     def attempt(
-        self, what: str, do: Callable[P, object], *args: P.args, **kwargs: P.kwargs
+        self, what: str, action: Callable[P, object], *args: P.args, **kwargs: P.kwargs
     ) -> bool:
-        """Call `do` and return whether it went well. The counter and the log name it by `what`."""
+        """Call `action`; return whether it succeeded. `what` labels it in counters and logs."""
         try:
-            do(*args, **kwargs)
-        except Exception as error:  # noqa: BLE001  (that is the point)
+            action(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001  (no error may end the thread)
             self.note(what, error)
             return False
         return True
@@ -54,7 +53,7 @@ class Failures:
             self._unlogged.append((what, times, error))
 
     def report(self) -> None:
-        """Log what failed; and wake all who wait, since a wake-up may have been lost with it."""
+        """Log the failures, and wake all waiters in case a failure lost a wake-up."""
         while self._unlogged:
             what, times, error = self._unlogged.popleft()
             text = "%s: internal error in %s, number %d; the node keeps running. Please report it"

@@ -1,4 +1,4 @@
-"""What every client has: the channels it is in, and a place where it is told of exits."""
+"""The base class of client queues: tracks a client's channels, and receives its exits."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from crdtpubsub.runtime.message import Exit, Message, Run
 
 __all__ = ["Inbox"]
 
-FEW: Final = 8
-"""So many names are kept in a tuple; more in a set, which takes 160 bytes more to begin with."""
+TUPLE_CHANNELS_MAX: Final = 8
+"""Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
 
 
 class Inbox:
-    """`Mailbox` is one, and `ExitBox`, that of a client which is only listed."""
+    """The common interface of `Mailbox` and `ExitBox`."""
 
     __slots__ = ("channels", "client", "closed", "scope")
 
@@ -29,14 +29,14 @@ class Inbox:
 
     def __init__(self, scope: str, client: str) -> None:
         self.client = client
-        self.scope = scope  # its client is a member there
+        self.scope = scope
         self.closed = False
         self.channels: tuple[str, ...] | set[str] = ()
-        """Those of which its client is a member; derived from the set of members."""
+        """The channels that the client has joined; derived from the member set."""
 
     @property
     def made(self) -> bool:
-        """Whether anybody may wait for it, or has something to read."""
+        """Whether `bell` exists. If not, the inbox has neither waiters nor items."""
         return True
 
     @abstractmethod
@@ -44,64 +44,64 @@ class Inbox:
 
     @property
     def pending_bytes(self) -> int:
-        """What the queued messages count."""
+        """The size of the unread messages."""
         return 0
 
-    # ---------------------------------------------------------------- the channels of its client
+    # ---------------------------------------------------------------- the client's channels
 
     def enter(self, channel: str) -> None:
-        """Note that its client is a member of `channel`."""
+        """Record that the client has joined `channel`."""
         channels = self.channels
         if channels.__class__ is set:
             channels.add(channel)
         elif channel not in channels:
             more = (*channels, channel)
-            self.channels = more if len(more) <= FEW else set(more)
+            self.channels = more if len(more) <= TUPLE_CHANNELS_MAX else set(more)
 
     def leave(self, channels: Iterable[str]) -> None:
-        """Note that its client is no member of these."""
+        """Record that the client has left `channels`."""
         if isinstance(self.channels, set):
             self.channels.difference_update(channels)
         else:
             gone = {*channels}
             self.channels = tuple([channel for channel in self.channels if channel not in gone])
 
-    # ---------------------------------------------------------------- for its reader
+    # ---------------------------------------------------------------- for the reader
 
     @abstractmethod
     def ready(self) -> bool:
-        """Whether a reader need not wait."""
+        """Return whether a reader can proceed without waiting."""
 
     def look(self) -> None:
-        """What was put is here. Not under the runtime's lock, unless nothing is underway."""
+        """Deliver the pending batch if it has messages for this inbox. Takes the node's lock."""
 
     def shut(self) -> None:
-        """Take nothing more. Not under the runtime's lock."""
+        """Deliver the pending batch, then refuse further items. Call without the node's lock."""
         self.look()
         self.closed = True
 
     def wake(self) -> None:
-        """Wake every waiter. Not under the runtime's lock."""
+        """Wake every waiter. Call without the node's lock."""
         if self.made:
             self.bell.ring()
 
     @abstractmethod
     def take(self) -> Message | Exit | None:
-        """The next item, or None. An interrupt loses none: it is the next one's."""
+        """Remove and return the next item, or None. An interrupt leaves the item queued."""
 
     @abstractmethod
     def take_many(self, at_most: int) -> list[Message | Exit]:
-        """What there is, or so many of it; maybe nothing. An interrupt loses none."""
+        """Remove and return up to `at_most` items. An interrupt leaves them queued."""
 
     @abstractmethod
     def give_back(self, taken: Sequence[Message | Run | Exit]) -> None:
-        """An interrupt came: nobody has them."""
+        """Put `taken` back at the head of the queue, after an interrupted read."""
 
     # ---------------------------------------------------------------- for the runtime
 
     def forget(self) -> None:
-        """Its client is closed, and its node has forgotten it."""
+        """Detach from the node, which has unregistered the closed client."""
 
     @abstractmethod
     def put_exit(self, notice: Exit) -> None:
-        """Queue an exit, whatever else is there."""
+        """Queue an exit, even if the queue is full."""

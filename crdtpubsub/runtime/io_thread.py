@@ -1,4 +1,4 @@
-"""The I/O thread at work: what happens on the transport becomes events, outboxes become frames."""
+"""The I/O thread: feeds transport events to the engine, and sends the outboxes as frames."""
 
 from __future__ import annotations
 
@@ -37,25 +37,23 @@ from crdtpubsub.wire.messages import Goodbye
 __all__ = ["GOODBYE_S", "IOThread"]
 
 GOODBYE_S = 0.25
-"""How long a closing node lets its last frames leave."""
+"""How long a closing node waits for its last frames to be sent."""
 
 NAP_S = 0.001
 TURN_S = 0.001
-"""After so long it looks after all else, and then goes on with what came: answers to probes wait
-for that."""
+"""Time budget for transport events in one iteration. Other work, such as probe replies, waits."""
 BULK_BYTES = 4096
-"""Longer frames that are no publications bring members by the hundred."""
+"""A longer frame carries hundreds of members, unless it carries publications."""
 STREAM_RECORDS = 1
-"""More records than this in one turn: callers write faster than one wake-up at a time."""
-TICK_AGAIN_MAX_S = 1.0
-"""What is due by the clock is tried again after `PAUSE_S` if it fails, then after twice as long
-each time, up to this."""
+"""More records than this in one iteration mean that callers write faster than the thread wakes."""
+TICK_BACKOFF_MAX_S = 1.0
+"""Upper bound of the exponential backoff for a failed tick, which starts at `PAUSE_S`."""
 POLLS_FAILED_MAX = 10
-"""So many failures to poll in a row are no accident: the sockets are gone, and the node ends."""
+"""After more consecutive poll failures than this, the sockets count as lost and the node closes."""
 
 
 class IOThread:
-    """One turn after the other, in a thread of its own."""
+    """The loop body and the shutdown sequence of a node's I/O thread."""
 
     def __init__(self, core: Core, decoder: Decoder, place: Addresses) -> None:
         self.core = core
@@ -70,44 +68,44 @@ class IOThread:
             held=engine.listed,
             count=self._count,
         )
-        self.lead = LoopReceiver(core, self._deal_at_once)
+        self.lead = LoopReceiver(core, self._process_frame_now)
         self.failures = Failures(core)
         self._polls_failed = 0  # in a row
-        self._tick_at = self._tick_again_s = 0.0  # not before; and how long that was put off
+        self._tick_at = self._tick_backoff_s = 0.0  # retry time and backoff of a failed tick
         self._next_link = 0
         self._streaming = False
-        self._malformed: list[str] = []  # to be logged, by this thread
-        self._rest: Iterator[None] | None = None  # of what came, left by the last turn
+        self._malformed: list[str] = []  # errors for the I/O thread to log
+        self._rest: Iterator[None] | None = None  # events left by the last iteration
 
     def turn(self) -> None:
-        """Wait for something to happen, and deal with it. What fails is passed over: `Failures`."""
+        """Run one iteration: wait for events and handle them. `Failures` isolates each step."""
         core, attempt = self.core, self.failures.attempt
         try:
             deadline, happened = self._wait()
-        except Exception as error:  # noqa: BLE001  (see there)
+        except Exception as error:  # noqa: BLE001  (see `_poll_failed`)
             self._poll_failed(error)
             return
         self._polls_failed = 0
-        self._work(TURN_S)
-        if core.engine.owes_answers:  # first: whom this wakes may keep this thread waiting
-            attempt("answers", core.answer)
+        self._process_for(TURN_S)
+        if core.engine.owes_answers:  # before waking readers, which may delay this thread
+            attempt("answers", core.send_answers)
             attempt("send", self._send)
-        woke = bool(core.to_wake or (core.pulse and core.bell))
-        if woke:  # first: who waits for what came goes on meanwhile
+        woke = bool(core.to_wake or (core.ring_due and core.bell))
+        if woke:  # early, so that readers run during the rest of the iteration
             attempt("wake", core.run_deferred, wake=False)
         now = monotonic()
         attempt("lead", self.lead.look, now, happened=happened, woke=woke)
-        # While there is a rest, answers that came in time may be in it: nobody is judged before.
+        # Unprocessed events may contain answers that arrived in time, so timeouts wait for them.
         due = self._rest is None and now >= deadline
         if due:
             self._tick(now)
         if due or self.place.news:
-            attempt("seeds", self._look_for_seeds, now)
+            attempt("seeds", self._refresh_addresses, now)
         while core.sender.lagging:
             attempt("lagging", self._lagging, core.sender.lagging.pop())
         if core.fan_out.messages:
             attempt("fan_out", core.fan_out.look)
-        if core.overflowed:  # one a turn: some have thousands of memberships
+        if core.overflowed:  # one batch per iteration: a client may have thousands of memberships
             attempt("overflowed", self._remove_overflowed)
         if due or self.dialler.news:
             attempt("names", self.dialler.look, now)
@@ -118,8 +116,8 @@ class IOThread:
         self._streaming = False
         if core.sender.ready:
             attempt("send", self._send)
-        core.caught_up = False
-        if core.to_wake or core.pulse:
+        core.ran_postponed = False
+        if core.to_wake or core.ring_due:
             attempt("wake", core.run_deferred, wake=False)
         if core.notes:
             attempt("notes", core.report_notes)
@@ -130,7 +128,7 @@ class IOThread:
             self.failures.report()
 
     def _poll_failed(self, error: Exception) -> None:
-        """Try again a little later, but not for ever."""
+        """Back off after a failed poll. Re-raise `error` beyond `POLLS_FAILED_MAX` in a row."""
         self._polls_failed += 1
         if self._polls_failed > POLLS_FAILED_MAX:
             raise error
@@ -139,15 +137,15 @@ class IOThread:
         sleep(PAUSE_S * self._polls_failed)
 
     def _tick(self, now: float) -> None:
-        """Do what is due by the clock. The engine goes on asking for it until it went well."""
+        """Run the engine's timers. Back off on failure, because the deadline stays due."""
         if self.failures.attempt("tick", self._handle, ev.Tick()):
-            self._tick_again_s = 0.0
+            self._tick_backoff_s = 0.0
         else:
-            self._tick_again_s = min(max(PAUSE_S, 2 * self._tick_again_s), TICK_AGAIN_MAX_S)
-            self._tick_at = now + self._tick_again_s
+            self._tick_backoff_s = min(max(PAUSE_S, 2 * self._tick_backoff_s), TICK_BACKOFF_MAX_S)
+            self._tick_at = now + self._tick_backoff_s
         self.failures.attempt("assemblies", self.assemblies.sweep)
 
-    def _look_for_seeds(self, now: float) -> None:
+    def _refresh_addresses(self, now: float) -> None:
         if (seeds := self.place.look(self.core, now)) is not None:
             self._handle(ev.SeedsChanged(seeds))
         if self.place.endpoint != self.core.engine.info.endpoint:
@@ -159,7 +157,7 @@ class IOThread:
             if self.core.overflowed:
                 client = self.core.overflowed.pop()
                 try:
-                    if not self.core.remove_some(client):
+                    if not self.core.remove_batch(client):
                         self.core.overflowed.append(client)
                 except Exception:
                     self.core.recover()
@@ -170,14 +168,14 @@ class IOThread:
         emptied = sender.drain()
         self._streaming = sender.drained_records > STREAM_RECORDS
         for endpoint in emptied:
-            self._emptied(endpoint)
-        while sender.failed:  # what was queued there is lost and counted with the link
+            self._on_emptied(endpoint)
+        while sender.failed:  # the records queued on a failed link are counted as lost
             endpoint, error = sender.failed.pop()
             self.failures.note("send", error)
             self.core.dials.append(ef.Redial(endpoint))
 
     def _wait(self) -> tuple[float, int]:
-        """Unless something is left to do; until when at most, and how much happened."""
+        """Poll unless events are left over; return the next deadline and the new event count."""
         core = self.core
         if self.failures.fresh:
             self.failures.fresh = False
@@ -186,9 +184,9 @@ class IOThread:
             deadline = core.sleep_until = max(core.engine.next_deadline(), self._tick_at)
             if self._rest is not None:
                 return deadline, 0
-            busy = core.busy or core.caught_up
-            # Callers wake a sleeping thread. While they come in a stream, a nap nobody cuts
-            # short gathers a batch: a wake-up a message is what would limit them otherwise.
+            busy = core.busy or core.ran_postponed
+            # Callers wake a sleeping thread, and one wake-up per message would limit their
+            # throughput. So while they stream, take a short nap without wake-ups to gather a batch.
             nap = fast.enabled and not busy and self._streaming
             core.sleeping = not busy and not nap
         pause_s = 0.0 if busy else max(0.0, deadline - monotonic())
@@ -196,33 +194,33 @@ class IOThread:
             happened = self.lead.poll(min(pause_s, NAP_S) if nap else pause_s)
         finally:
             core.sleeping = False
-        core.partly = True
-        self._rest = self._deal(happened)
+        core.mid_frame = True
+        self._rest = self._process_events(happened)
         return deadline, len(happened)
 
-    def _work(self, for_s: float) -> None:
-        """Deal with what happened; when so much time is over, leave the rest to the next turn."""
-        until = monotonic() + for_s
+    def _process_for(self, budget_s: float) -> None:
+        """Process transport events for `budget_s` seconds; leave the rest to the next iteration."""
+        until = monotonic() + budget_s
         for _ in self._rest or ():
             if monotonic() >= until:
                 return
-        self._rest, self.core.partly = None, False
+        self._rest, self.core.mid_frame = None, False
 
-    def _deal_at_once(self, frame: Happening) -> None:
-        """For the event loop. What fails there the I/O thread tries again, and reports."""
+    def _process_frame_now(self, frame: Happening) -> None:
+        """Process a whole frame in the event loop. The I/O thread retries and reports failures."""
         assert isinstance(frame, FrameIn)
         for _ in self._frame(frame.data):
             pass
 
-    def _deal(self, happened: list[Happening]) -> Iterator[None]:
-        """With one after the other, and with much in one frame in slices."""
+    def _process_events(self, happened: list[Happening]) -> Iterator[None]:
+        """Process `happened` in order, yielding after each event and each slice of a frame."""
         for happening in happened:
             try:
                 if isinstance(happening, FrameIn):
                     yield from self._frame(happening.data)
                 else:
-                    self._happened(happening)
-            except Exception as error:  # noqa: BLE001  (the others came from others)
+                    self._on_link_event(happening)
+            except Exception as error:  # noqa: BLE001  (must not affect other peers' events)
                 what = "frame" if isinstance(happening, FrameIn) else "link"
                 self.failures.note(what, error)
             yield
@@ -230,21 +228,21 @@ class IOThread:
     def _lagging(self, endpoint: str) -> None:
         self._handle(ev.LinkLagging(endpoint))
         line = self.core.sender.line(endpoint)
-        if line is None or not line.outbox.lagging:  # it drained before anybody heard of it
+        if line is None or not line.outbox.lagging:  # drained before the engine was notified
             self._handle(ev.LinkDrained(endpoint))
 
-    def _emptied(self, endpoint: str) -> None:
+    def _on_emptied(self, endpoint: str) -> None:
         line = self.core.sender.line(endpoint)
         if line is None:
             return
         if line.outbox.lagging and not line.outbox.queued_bytes:
             line.outbox.lagging = False
             self._handle(ev.LinkDrained(endpoint))
-            self.core.pulse = True
-        # Only when there is room, or who waits for news would be bothered by every frame.
+            self.core.ring_due = True
+        # Ring only when there is room, or every frame would wake all waiters of the node.
         if line.awaited and self.core.sender.room_at(endpoint) is None:
             line.awaited = False
-            self.core.pulse = True
+            self.core.ring_due = True
 
     def _handle(self, event: ev.Event) -> None:
         core = self.core
@@ -253,10 +251,10 @@ class IOThread:
                 core.engine.handle(event, monotonic())
                 core.perform()
             except Exception:
-                core.recover()  # before anybody else sees what is half done
+                core.recover()  # before another thread sees the partial update
                 raise
 
-    def _happened(self, happening: Happening) -> None:
+    def _on_link_event(self, happening: Happening) -> None:
         match happening:
             case Connected(endpoint):
                 with self.core.lock:
@@ -322,21 +320,21 @@ class IOThread:
         with self.core.lock:
             self.core.tallies.add(notices.rejected, endpoint, 1, reason)
 
-    def _count(self, what: str, whom: str) -> None:
+    def _count(self, what: str, subject: str) -> None:
         if what in LIMITS:
-            self._limit(what, whom)
+            self._limit(what, subject)
         else:
             self.core.counters[what] += 1
 
-    def _limit(self, what: str, whom: str) -> None:
+    def _limit(self, what: str, subject: str) -> None:
         with self.core.lock:
             self.core.counters[what] += 1
-            self.core.limit(what, whom, 1)
+            self.core.limit(what, subject, 1)
 
     def leave(self) -> None:
-        """Wait until peers have taken what was published, and say goodbye to each that has.
+        """Wait for peers to acknowledge all publications, and send each peer a goodbye.
 
-        A step that fails costs no other: peers shall hear the goodbye.
+        Every step runs even if an earlier one fails, so that peers still receive the goodbye.
         """
         attempt, flush = self.failures.attempt, Flush(self.core, monotonic())
         attempt("close", self.core.close_clients)
@@ -346,23 +344,23 @@ class IOThread:
         attempt("close", flush.give_up)
 
     def _wait_for_peers(self, flush: Flush) -> None:
-        """Go on as long as one of them takes what was published to it."""
+        """Keep iterating while any peer makes progress on its unacknowledged publications."""
         while flush.goes_on(monotonic()):
-            # Before a goodbye, a peer hears what was taken of its frames: when all of them is.
+            # Acknowledgements must precede a goodbye, and they need fully processed frames.
             if self._rest is None and (done := flush.done()):
                 self._handle(ev.SayGoodbye(done))
             self.turn()
 
     def _say_goodbye(self) -> None:
-        """Tell the peers that are left."""
-        self._work(GOODBYE_S)  # that a link has room again may be among the rest
+        """Send a goodbye to the remaining peers."""
+        self._process_for(GOODBYE_S)  # the leftover events may include a `Writable`
         self.lead.take_back()
         self._handle(ev.SayGoodbye())
         self.core.send_taken()
         self._send_last()
 
     def _send_last(self) -> None:
-        """Let what is queued leave, for a moment; where it cannot, the goodbye goes before it."""
+        """Send queued frames for up to `GOODBYE_S`; then the goodbye overtakes any that remain."""
         sender, until = self.core.sender, monotonic() + GOODBYE_S
         while sender.ready and monotonic() < until:
             sender.drain()

@@ -1,4 +1,4 @@
-"""The nodes that run in this process: what becomes of them in a fork, and at its exit."""
+"""Fork and exit hooks for the nodes of this process."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import sys
 import weakref
 from typing import Final, Protocol
 
-__all__ = ["ManagedNode", "began"]
+__all__ = ["ManagedNode", "register_created", "register_started"]
 
 
 class ManagedNode(Protocol):
-    """A node that is closed at the exit of its process, and told of a fork."""
+    """A node that is closed when its process exits, and notified of a fork."""
 
     def stop(self) -> None:
         """Begin to close, and return at once."""
@@ -21,59 +21,59 @@ class ManagedNode(Protocol):
         """Close, and return when that is done."""
 
     def forked(self) -> None:
-        """Take note that this is the child process of a fork."""
+        """Handle a fork, in the child process."""
 
 
-_made: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
+_created: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
 _running: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
-_closed_at_exit = False  # see `_close_at_exit_of_worker`
+_worker_hooks_installed = False  # see `_install_worker_hooks`
 
-LAST: Final = -100
+EXIT_PRIORITY: Final = -100
 """Exit priority: after the queues and children of `multiprocessing`, which may need a node."""
 
 
-def made(node: ManagedNode) -> None:
-    """Register a new node, so that it is told of a fork."""
-    _made.add(node)
+def register_created(node: ManagedNode) -> None:
+    """Register a new node, so that it is notified of a fork."""
+    _created.add(node)
 
 
-def began(node: ManagedNode) -> None:
+def register_started(node: ManagedNode) -> None:
     """Register a started node, so that it is closed at the exit of the process."""
     _running.add(node)
-    _close_at_exit_of_worker()
+    _install_worker_hooks()
 
 
-def _close_all(**_said: object) -> None:
+def _close_all(**_signal_args: object) -> None:
     nodes = list(_running)
-    for node in nodes:  # all at once: twenty of them take no longer than one
+    for node in nodes:  # stop all first, so that they close in parallel
         node.stop()
     for node in nodes:
         node.close()
 
 
-def _close_at_exit_of_worker() -> None:
-    """Close the nodes of a forked worker, too: it ends by `os._exit`, and that skips `atexit`.
+def _install_worker_hooks() -> None:
+    """Install exit hooks for forked workers, which end with `os._exit` and so skip `atexit`.
 
-    `multiprocessing` runs its own finalizers before it, and Celery sends a signal. Where neither
-    is imported, this process is no such worker. Whatever else calls `os._exit`, and a process that
-    is killed, cannot say goodbye.
+    Before a worker exits, `multiprocessing` runs its finalizers and Celery sends a signal. If
+    neither is imported, this process is not their worker. A process that is killed, or calls
+    `os._exit` in any other way, sends no goodbye.
     """
-    global _closed_at_exit  # noqa: PLW0603  (one for the process)
-    if _closed_at_exit:
+    global _worker_hooks_installed  # noqa: PLW0603  (process-wide state)
+    if _worker_hooks_installed:
         return
-    _closed_at_exit = True
+    _worker_hooks_installed = True
     if (util := sys.modules.get("multiprocessing.util")) is not None:
-        util.Finalize(None, _close_all, exitpriority=LAST)
+        util.Finalize(None, _close_all, exitpriority=EXIT_PRIORITY)
     if (signals := sys.modules.get("celery.signals")) is not None:
         signals.worker_process_shutdown.connect(_close_all, weak=False)
 
 
 def _forget_in_child() -> None:
-    global _closed_at_exit  # noqa: PLW0603
-    for node in list(_made):
+    global _worker_hooks_installed  # noqa: PLW0603
+    for node in list(_created):
         node.forked()
-    _running.clear()  # what runs is the parent's to close
-    _closed_at_exit = False
+    _running.clear()  # the parent closes its own nodes
+    _worker_hooks_installed = False
 
 
 atexit.register(_close_all)

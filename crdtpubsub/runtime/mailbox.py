@@ -1,4 +1,10 @@
-"""The bounded queue of a client."""
+"""The bounded queue of a client.
+
+A section marked "atomic" contains no calls and no loops, except as its last step. CPython runs
+signal handlers and switches threads only at calls and backward jumps, so neither can split such a
+section. That is why the code uses operators: `items += (x,)` for `append`, `items *= 0` for
+`clear`.
+"""
 
 from __future__ import annotations
 
@@ -21,80 +27,87 @@ Overflow = Literal["drop_oldest", "drop_newest", "close"]
 """What a full queue does: lose its oldest message, refuse the newest, or close its client."""
 
 MAX_PENDING_BYTES: Final = 16 * 1024 * 1024
-"""What a client's queue holds unless told otherwise: one payload of the longest, or many."""
+"""Default size limit of a mailbox: enough for one payload of the maximum size."""
 
-BYTES_A_MESSAGE: Final = 128
-"""By default a queue holds one message for so many of its `max_pending_bytes`, 131,072 in all: room
-for a burst. Beside its payload a message of another node takes 60 bytes here, one of this node 190.
+BYTES_PER_MESSAGE: Final = 128
+"""The default `max_pending` is `max_pending_bytes` divided by this: 131,072, enough for a burst.
+
+Besides its payload, a queued message takes 60 bytes if it is remote, and 190 if it is local.
 """
 
 MESSAGES_MIN: Final = 1024
-"""But no fewer than these, however few bytes they may have."""
+"""Lower bound of the default `max_pending`."""
 
 
 @lru_cache(maxsize=64)
 def messages_max(max_pending_bytes: int) -> int:
-    """How many messages a queue of that size holds unless told otherwise."""
-    return max(MESSAGES_MIN, max_pending_bytes // BYTES_A_MESSAGE)
+    """Return the default `max_pending` for a mailbox of `max_pending_bytes`."""
+    return max(MESSAGES_MIN, max_pending_bytes // BYTES_PER_MESSAGE)
 
 
 class Pending:
-    """What is meant for queues of this node and not in them yet: here, nothing. See `FanOut`."""
+    """State shared by the mailboxes of a node: totals, and the batch awaiting delivery.
 
-    __slots__ = ("ages", "dropped", "expired", "on_drop", "queued_bytes", "run", "took")
+    This base class never has a batch; `FanOut` adds batching.
+    """
+
+    __slots__ = ("ages", "delivered", "dropped", "expired", "on_drop", "queued_bytes", "run")
 
     def __init__(
         self, on_drop: Callable[[str, int], object] = lambda _client, _messages: None
     ) -> None:
-        """Who puts calls `on_drop`, under its lock, with a client and how many messages it lost."""
+        """Start with zero totals. `on_drop(client, count)` is called under the node's lock."""
         self.on_drop = on_drop
-        self.run: Run | None = None  # which a reader may take from here, if his queue is empty
-        self.took = 0  # how many messages were, or were queued
-        self.dropped = 0  # how many were lost in full queues, ever
-        self.expired = 0  # how many were too old when somebody read, ever
+        self.run: Run | None = None  # the batch, if readers with empty queues may take it directly
+        self.delivered = 0  # messages queued or taken directly, and not yet in the counters
+        self.dropped = 0  # total messages lost to overflow
+        self.expired = 0  # total messages discarded as too old
         self.queued_bytes = 0  # in all queues of this node
-        self.ages = False  # some message or queue of this node has an age limit
+        self.ages = False  # true once any message or queue has an age limit
 
     def settle(self) -> None:
-        """Put it there. Under the runtime's lock."""
+        """Move the batch into the mailboxes. Requires the node's lock."""
 
     def look(self) -> None:
-        """The same for those who do not hold it."""
+        """Take the node's lock, and move the batch into the mailboxes."""
 
     def offer(self) -> None:
-        """Let readers take it from here. For those who do not hold the lock."""
+        """Let readers take the batch directly from `run`. Call without the node's lock."""
 
 
-HELD_UP_S: Final = 0.1
-"""A read takes microseconds; a longer one is interrupted, by a handler of a signal, say."""
+READER_TIMEOUT_S: Final = 0.1
+"""How long a writer waits for the reader lock.
 
-_NOTHING: Final = Pending()
+A read takes microseconds unless it is interrupted, for example by a signal handler.
+"""
+
+_NO_FAN_OUT: Final = Pending()
 _NO_ITEMS: Final[Any] = ()
 
-_TAKEN_HERE: Final = "nothing was read: the same thread is inside a call that reads this queue"
+_REENTRANT_READ: Final = "nothing was read: the same thread is inside a call that reads this queue"
 
 
 class Mailbox(Inbox):
     """The queue of one client: filled by the runtime under its lock, emptied by the reader.
 
-    Bounded in messages and in bytes; one that is empty takes a message of any size. An `Exit`
-    queues behind the messages before it, counts for nothing, and is never dropped.
-    Nothing is handed to a waiter: waiters are only woken, and take for themselves, so that a
-    cancelled one, or one whose event loop was closed, loses nothing.
+    The queue is bounded in messages and bytes, but an empty queue accepts a message of any size. An
+    `Exit` keeps its place in the order, does not count towards the limits, and is never dropped.
+    Waiters are only woken and then take items themselves, so a cancelled waiter or a closed event
+    loop loses nothing.
     """
 
     __slots__ = (
+        "_added",
+        "_added_bytes",
         "_busy",
-        "_came",
-        "_came_bytes",
         "_exits",
-        "_held_up",
+        "_fan_out",
         "_items",
-        "_passed",
+        "_leading_exits",
+        "_reader_stalled",
+        "_removed",
+        "_removed_bytes",
         "_taking",
-        "_underway",
-        "_went",
-        "_went_bytes",
         "bell",
         "dropped",
         "due",
@@ -110,16 +123,15 @@ class Mailbox(Inbox):
         self,
         scope: str = DEFAULT_SCOPE,
         client: str = "",
-        underway: Pending = _NOTHING,
+        underway: Pending = _NO_FAN_OUT,
         max_pending: int | None = None,
         max_pending_bytes: int = MAX_PENDING_BYTES,
         overflow: Overflow = "drop_oldest",
     ) -> None:
-        """Whatever is asked of it, what is `underway` to it is in it before.
+        """Create an empty mailbox whose reads include the pending batch of `underway`.
 
-        A program may have a hundred thousand of these, most of them empty. So `_open` makes what
-        only a message needs, and none of the arguments is for keywords only, which costs twice as
-        much.
+        A program may have 100,000 mailboxes, mostly empty. So `_allocate` creates the deque and the
+        lock on first use, and no argument is keyword-only, which would double the cost.
         """
         super().__init__(scope, client)
         if max_pending is None:
@@ -129,124 +141,128 @@ class Mailbox(Inbox):
         self.overflow: Overflow = overflow
         self.dropped = 0
         self.max_age_s = inf
-        self.expired = 0  # messages that were too old when somebody read
-        self.exits_told = 0  # ever: `Core.recover` asks whether one came
-        self.due = False  # something is underway to it
+        self.expired = 0  # messages discarded as too old
+        self.exits_told = 0  # running total; shows `Core.recover` whether an exit was queued
+        self.due = False  # the pending batch has messages for this mailbox
         self.bell = Bell()
-        self._underway = underway
+        self._fan_out = underway
         self._items: deque[Message | Run | Exit] = _NO_ITEMS
         self._exits = 0
-        self._passed = 0  # at least so many of the oldest are exits; who takes one counts anew
-        self._came = self._came_bytes = 0  # messages; and each number has one kind of writer,
-        self._went = self._went_bytes = 0  # who puts or who takes
-        self._held_up = False  # the last time that somebody asked
-        self._taking: Any = None  # the reader's lock: it takes while others put
-        self._busy = False  # who holds that lock is in the middle of something
+        self._leading_exits = 0  # lower bound of the exits at the head; each read resets it
+        self._added = self._added_bytes = 0  # message totals; only writers change these two
+        self._removed = self._removed_bytes = 0  # only reads and evictions change these two
+        self._reader_stalled = False  # the last attempt to take the reader lock timed out
+        self._taking: Any = None  # excludes readers and eviction, but not appends
+        self._busy = False  # the holder of the reader lock is changing the queue
 
-    def _open(self) -> None:
-        """Make the queue and the lock of its readers, before anything is put there."""
+    def _allocate(self) -> None:
+        """Create the deque and the reader lock, before the first item is queued."""
         items, taking = deque[Message | Run | Exit](), RLock()
-        if self._taking is None:  # from here to the end no signal is looked for, see `_take_some`
+        if self._taking is None:  # atomic from here to the end
             self._items = items
             self._taking = taking
 
     def __len__(self) -> int:
         self.look()
-        return self._came - self._went + self._exits
+        return self._added - self._removed + self._exits
 
     def forget(self) -> None:
-        """Count no more in the totals of its node. What is there can still be read."""
-        alone = Pending()
-        alone.ages = self._underway.ages
-        # From here to the end no signal is looked for, and no other thread reads.
-        self._underway.queued_bytes -= self._came_bytes - self._went_bytes
-        self._underway = alone
+        """Detach from the totals of the node. Queued items stay readable."""
+        detached = Pending()
+        detached.ages = self._fan_out.ages
+        # Atomic from here to the end.
+        self._fan_out.queued_bytes -= self._added_bytes - self._removed_bytes
+        self._fan_out = detached
 
     def ready(self) -> bool:
-        """Whether a reader need not wait."""
+        """Return whether a reader can proceed without waiting."""
         return bool(self._items or self.due or self.closed)
 
     def look(self) -> None:
-        """What was put is here. Not under the runtime's lock, unless nothing is underway."""
+        """Deliver the pending batch if it has messages for this mailbox. Takes the node's lock."""
         if self.due:
-            self._underway.look()
+            self._fan_out.look()
 
     @property
     def pending_bytes(self) -> int:
-        """What the queued messages count."""
+        """The size of the unread messages, including the pending batch."""
         self.look()
         return self.queued_bytes
 
     @property
     def queued_bytes(self) -> int:
-        """The same without what is underway."""
-        return self._came_bytes - self._went_bytes
+        """The size of the unread messages, excluding the pending batch."""
+        return self._added_bytes - self._removed_bytes
 
     def _has_space(self, size_bytes: int) -> bool:
-        """Whether it fits, if need be in the place of expired messages."""
+        """Return whether `size_bytes` fit, discarding expired messages if necessary."""
         if self._fits(size_bytes):
             return True
-        return self._underway.ages and self._with_reader_locked(self._expire, size_bytes)
+        return self._fan_out.ages and self._with_reader_locked(self._expire, size_bytes)
 
     def _fits(self, size_bytes: int) -> bool:
-        queued = self._came - self._went
+        queued = self._added - self._removed
         return queued <= 0 or (
             queued < self.max_pending
-            and self._came_bytes - self._went_bytes + size_bytes <= self.max_pending_bytes
+            and self._added_bytes - self._removed_bytes + size_bytes <= self.max_pending_bytes
         )
 
     def put(self, message: Message) -> bool:
-        """Queue a message; False if it was refused. A full queue does what `overflow` says."""
-        self._underway.settle()
+        """Deliver the pending batch, then queue `message`; return False if it was refused."""
+        self._fan_out.settle()
         return self.queue(message)
 
     def queue(self, message: Message) -> bool:
-        """The same, whatever is underway."""
-        if self.closed:
-            return False
-        if self._taking is None:
-            self._open()
-        size_bytes = message.size_bytes
-        if self._has_space(size_bytes):
-            self._came += 1
-            self._came_bytes += size_bytes
-            self._underway.queued_bytes += size_bytes
-            self._items.append(message)
-            return True
-        if self.overflow != "drop_oldest" or not self._evict(1, size_bytes):
-            self.dropped += 1
-            self._underway.dropped += 1
-            self.closed = self.overflow == "close"
-            self._underway.on_drop(self.client, 1)
-            return False
-        self._came += 1
-        self._came_bytes += size_bytes
-        self._underway.queued_bytes += size_bytes
-        self._items.append(message)
-        return True
+        """Queue `message`, applying `overflow` if full; return False if it was refused.
 
-    def has_room(self, size_bytes: int) -> bool:
-        """Whether a message of that size would be taken now, and nothing lost for it."""
-        self._underway.settle()
-        return not self.closed and self._has_space(size_bytes)
-
-    def put_run(self, run: Run) -> bool:
-        """Queue all of it, if an empty queue has room for it; else none: put them one by one.
-
-        That it is due no more is known when it is there, and not before.
+        The caller must deliver the pending batch first.
         """
         if self.closed:
             return False
         if self._taking is None:
-            self._open()
+            self._allocate()
+        size_bytes = message.size_bytes
+        if self._has_space(size_bytes):
+            self._added += 1
+            self._added_bytes += size_bytes
+            self._fan_out.queued_bytes += size_bytes
+            self._items.append(message)
+            return True
+        if self.overflow != "drop_oldest" or not self._evict(1, size_bytes):
+            self.dropped += 1
+            self._fan_out.dropped += 1
+            self.closed = self.overflow == "close"
+            self._fan_out.on_drop(self.client, 1)
+            return False
+        self._added += 1
+        self._added_bytes += size_bytes
+        self._fan_out.queued_bytes += size_bytes
+        self._items.append(message)
+        return True
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Return whether a message of `size_bytes` would be accepted without overflow."""
+        self._fan_out.settle()
+        return not self.closed and self._has_space(size_bytes)
+
+    def put_run(self, run: Run) -> bool:
+        """Queue `run` as one item, evicting older messages if `overflow` allows.
+
+        Return False if nothing was queued; the caller then uses `put_singly`. `due` is cleared
+        atomically with the append, so that an interrupted delivery can resume.
+        """
+        if self.closed:
+            return False
+        if self._taking is None:
+            self._allocate()
         if (
-            self._came - self._went + run.count <= self.max_pending
-            and self._came_bytes - self._went_bytes + run.size_bytes <= self.max_pending_bytes
+            self._added - self._removed + run.count <= self.max_pending
+            and self._added_bytes - self._removed_bytes + run.size_bytes <= self.max_pending_bytes
         ):
             items = self._items
-            self._came += run.count  # from here to the end no signal is looked for
-            self._came_bytes += run.size_bytes
-            self._underway.queued_bytes += run.size_bytes
+            self._added += run.count  # atomic from here to the return
+            self._added_bytes += run.size_bytes
+            self._fan_out.queued_bytes += run.size_bytes
             items += (run,)
             self.due = False
             return True
@@ -258,108 +274,108 @@ class Mailbox(Inbox):
             return False
         try:
             return self._evict(run.count, run.size_bytes) and self.put_run(run)
-        except BaseException:  # an interrupt: it is raised behind this run
+        except BaseException:  # an interrupt: queue the run, then re-raise
             if self._evict(run.count, run.size_bytes):
-                self._underway.took += run.count * self.put_run(run)
+                self._fan_out.delivered += run.count * self.put_run(run)
             else:
                 self.put_singly(run)
             raise
 
     def put_singly(self, run: Run) -> None:
-        """Queue them one by one: some may go, see `overflow`. An interrupt is raised behind all."""
-        messages, came, dropped = run.messages(read=False), self._came, self.dropped
-        self.due = False  # from here on all of them are dealt with
+        """Queue the messages of `run` one by one. If interrupted, finish before re-raising."""
+        messages, added, dropped = run.messages(prefetch=False), self._added, self.dropped
+        self.due = False  # from here on, every message is either queued or dropped
         try:
             for message in messages:
                 self.queue(message)
         except BaseException:
             refused = 0 if self.overflow == "drop_oldest" else self.dropped - dropped
-            for message in messages[self._came - came + refused :]:
+            for message in messages[self._added - added + refused :]:
                 self.queue(message)
             raise
         finally:
-            self._underway.took += self._came - came
+            self._fan_out.delivered += self._added - added
 
     def offer(self, message: Message) -> bool:
-        """Queue a message if there is room: nothing is evicted for it, and nobody is closed.
+        """Queue `message` only if it fits, ignoring `overflow`; return whether it was queued.
 
-        The caller has settled what is underway: it does so once for many clients.
+        The caller must deliver the pending batch first, which it does once for many clients.
         """
         if self._taking is None:
-            self._open()
+            self._allocate()
         size_bytes = message.size_bytes
         if self.closed or not (self._fits(size_bytes) or self._has_space(size_bytes)):
             return False
-        self._came += 1
-        self._came_bytes += size_bytes
-        self._underway.queued_bytes += size_bytes
+        self._added += 1
+        self._added_bytes += size_bytes
+        self._fan_out.queued_bytes += size_bytes
         self._items.append(message)
         return True
 
     def put_exit(self, notice: Exit) -> None:
-        """Queue an exit, whatever else is there."""
-        self._underway.settle()
+        """Queue an exit, even if the queue is full."""
+        self._fan_out.settle()
         if self.closed:
             return
         if self._taking is None:
-            self._open()
+            self._allocate()
         items = self._items
-        self._exits += 1  # from here to the end no signal is looked for, and no other thread reads
+        self._exits += 1  # atomic from here to the end
         self.exits_told += 1
         items += (notice,)
 
     def take(self) -> Message | Exit | None:
-        """The next item, or None. An interrupt loses none: it is the next one's."""
+        """Remove and return the next item, or None. An interrupt leaves the item queued."""
         while True:
-            taken = self._take_one()  # from here to the `try` no signal is looked for
-            if taken is None or not self._underway.ages:
+            taken = self._take_one()  # atomic from here to the `try`
+            if taken is None or not self._fan_out.ages:
                 return taken
             try:
                 if is_fresh(taken, self.max_age_s):
                     return taken
                 self.expired += 1
-                self._underway.expired += 1
+                self._fan_out.expired += 1
             except BaseException:
                 self.give_back([taken])
                 raise
 
     def _take_one(self) -> Message | Exit | None:
-        underway = self._underway
+        underway = self._fan_out
         if self.due:
             underway.look()
         items = self._items
-        # From here to the return no signal is looked for, and no other thread runs: see
-        # `_take_some`. So a message needs no lock, unless who has it is in the middle of something.
+        # Atomic from here to `return first`, so taking a plain message needs no lock unless the
+        # holder of the lock is changing the queue.
         if not items:
             return None
         if not self._busy and (first := items[0]).__class__ is Message:
             size_bytes = first.size_bytes
             del items[0]
-            self._passed = 0
-            self._went += 1
-            self._went_bytes += size_bytes
+            self._leading_exits = 0
+            self._removed += 1
+            self._removed_bytes += size_bytes
             underway.queued_bytes -= size_bytes
             return first
         if self._taking._is_owned():  # noqa: SLF001
-            raise WouldBlockError(_TAKEN_HERE)
+            raise WouldBlockError(_REENTRANT_READ)
         taken: Message | Exit | None = None
         try:
             with self._taking:
-                self._busy, self._passed = True, 0
+                self._busy, self._leading_exits = True, 0
                 if not items:
                     self._busy = False
                     return None
                 if items[0].__class__ is Run:
-                    self._unfold()
+                    self._expand_run()
                 item: Message | Exit = items[0]  # type: ignore[assignment]  # no `Run` any more
                 if isinstance(item, Exit):
-                    del items[0]  # from here to the end of the block no signal is looked for
+                    del items[0]  # atomic from here to the end of the `with` block
                     self._exits -= 1
                 else:
                     size_bytes = item.size_bytes
-                    del items[0]  # the same
-                    self._went += 1
-                    self._went_bytes += size_bytes
+                    del items[0]  # atomic from here to the end of the `with` block
+                    self._removed += 1
+                    self._removed_bytes += size_bytes
                     underway.queued_bytes -= size_bytes
                 self._busy = False
                 taken = item
@@ -370,47 +386,46 @@ class Mailbox(Inbox):
         return taken
 
     def take_many(self, at_most: int) -> list[Message | Exit]:
-        """What there is, or so many of it; maybe nothing. An interrupt loses none."""
-        return self._take_fresh(at_most) if self._underway.ages else self._take_some(at_most)
+        """Remove and return up to `at_most` items. An interrupt leaves them queued."""
+        return self._take_fresh(at_most) if self._fan_out.ages else self._take_some(at_most)
 
     def _take_fresh(self, at_most: int) -> list[Message | Exit]:
-        """The same without what is too old, where anything can be."""
+        """Take up to `at_most` items, discarding expired messages."""
         while True:
             if not (taken := self._take_some(at_most)):
                 return taken
             try:
-                young = [item for item in taken if is_fresh(item, self.max_age_s)]
-                gone = len(taken) - len(young)
-                self.expired += gone
-                self._underway.expired += gone
+                fresh = [item for item in taken if is_fresh(item, self.max_age_s)]
+                lost = len(taken) - len(fresh)
+                self.expired += lost
+                self._fan_out.expired += lost
             except BaseException:
                 self.give_back(taken)
                 raise
-            if young:
-                return young
+            if fresh:
+                return fresh
 
     def _take_some(self, at_most: int) -> list[Message | Exit]:
         if self.due:
-            if (direct := self._take_underway(at_most)) is not None:
+            if (direct := self._take_batch(at_most)) is not None:
                 return direct
-            self._underway.look()
-        items = self._items  # now: it may have been opened for what was underway
+            self._fan_out.look()
+        items = self._items  # only now: delivering the batch may have allocated the deque
         taken: list[Message | Run | Exit] = []
         if not items:
             return []
         if self._taking._is_owned():  # noqa: SLF001
-            raise WouldBlockError(_TAKEN_HERE)
+            raise WouldBlockError(_REENTRANT_READ)
         try:
             with self._taking:
-                self._busy, self._passed = True, 0
-                if self._came - self._went + self._exits <= at_most:
-                    # From here to the end of the block no signal is looked for, and no other
-                    # thread puts: CPython does both after calls, and operators are none.
+                self._busy, self._leading_exits = True, 0
+                if self._added - self._removed + self._exits <= at_most:
+                    # Atomic from here to the end of the `with` block.
                     taken = [*items]
                     items *= 0
-                    self._underway.queued_bytes -= self._came_bytes - self._went_bytes
-                    self._went = self._came
-                    self._went_bytes = self._came_bytes
+                    self._fan_out.queued_bytes -= self._added_bytes - self._removed_bytes
+                    self._removed = self._added
+                    self._removed_bytes = self._added_bytes
                     self._exits = 0
                 else:
                     # CPython 3.13 skips the handlers around a `while` with a condition if it is
@@ -420,26 +435,26 @@ class Mailbox(Inbox):
                             break
                         first = items[0]
                         if isinstance(first, Run) and first.count > at_most:
-                            self._unfold()
-                        at_most -= self._shift(taken)
+                            self._expand_run()
+                        at_most -= self._move_oldest(taken)
                 self._busy = False
-            return _flat(taken)
+            return _flatten(taken)
         except BaseException:
             self.give_back(taken)
             raise
 
-    def _take_underway(self, at_most: int) -> list[Message | Exit] | None:
-        """What is underway to an empty queue, which it would only pass through; None: look there.
+    def _take_batch(self, at_most: int) -> list[Message | Exit] | None:
+        """Take the pending batch directly, or return None if the reader must use the queue.
 
-        It is only for who takes all of it, and if the queue would have had room for all.
+        The queue must be empty, and the whole batch must fit both the queue and `at_most`.
         """
-        underway = self._underway
+        underway = self._fan_out
         if underway.run is None:
             underway.offer()
         if (run := underway.run) is None:
             return None
-        taken: list[Message | Exit] = [*run.made]
-        # From here to the end no signal is looked for, and no other thread puts: see `take_many`.
+        taken: list[Message | Exit] = [*run.built]
+        # Atomic from here to the end.
         if (
             underway.run is not run
             or not self.due
@@ -451,51 +466,51 @@ class Mailbox(Inbox):
         ):
             return None
         self.due = False
-        underway.took += run.count
+        underway.delivered += run.count
         return taken
 
-    def _shift(self, taken: list[Message | Run | Exit]) -> int:
-        """Move the oldest over; how many that are. Who reads holds the lock of readers."""
+    def _move_oldest(self, taken: list[Message | Run | Exit]) -> int:
+        """Move the oldest entry to `taken`; return its item count. Requires the reader lock."""
         items = self._items
         item: Any = items[0]
         exits = item.__class__ is Exit
         count = item.count if item.__class__ is Run else 1 - exits
         size_bytes = 0 if exits else item.size_bytes
-        taken += (item,)  # from here to the end no signal is looked for
+        taken += (item,)  # atomic from here to the end
         del items[0]
-        self._went += count
-        self._went_bytes += size_bytes
-        self._underway.queued_bytes -= size_bytes
+        self._removed += count
+        self._removed_bytes += size_bytes
+        self._fan_out.queued_bytes -= size_bytes
         self._exits -= exits
         return count + exits
 
     def give_back(self, taken: Sequence[Message | Run | Exit]) -> None:
-        """An interrupt came: nobody has them."""
-        if self._taking is None:  # they were never in it: see `_take_underway`
-            self._open()
+        """Put `taken` back at the head of the queue, after an interrupted read."""
+        if self._taking is None:  # the items bypassed the queue: see `_take_batch`
+            self._allocate()
         with self._taking:
-            busy, self._busy, self._passed = self._busy, True, 0
+            busy, self._busy, self._leading_exits = self._busy, True, 0
             for item in reversed(taken):
                 if isinstance(item, Exit):
                     self._exits += 1
                 else:
-                    self._went -= item.count if isinstance(item, Run) else 1
-                    self._went_bytes -= item.size_bytes
-                    self._underway.queued_bytes += item.size_bytes
+                    self._removed -= item.count if isinstance(item, Run) else 1
+                    self._removed_bytes -= item.size_bytes
+                    self._fan_out.queued_bytes += item.size_bytes
                 self._items.appendleft(item)
             self._busy = busy
 
-    def _unfold(self, *, read: bool = True) -> None:
-        """The oldest is a run: be it as many messages."""
+    def _expand_run(self, *, prefetch: bool = True) -> None:
+        """Replace the run at the head of the queue with its messages."""
         items = self._items
         run = items[0]
         assert isinstance(run, Run)
-        put_back, reverted = items.extendleft, run.messages(read=read)[::-1]
+        put_back, newest_first = items.extendleft, run.messages(prefetch=prefetch)[::-1]
         del items[0]
-        put_back(reverted)  # no signal was looked for between these two
+        put_back(newest_first)  # atomic with the previous line
 
     def _evict(self, count: int, size_bytes: int) -> bool:
-        """Make room, unless the reader is held up."""
+        """Make room for `count` messages; return False if the reader is stalled."""
 
         def make_room(size_bytes: int) -> bool:
             self._make_room(count, size_bytes)
@@ -504,18 +519,18 @@ class Mailbox(Inbox):
         return self._with_reader_locked(make_room, size_bytes)
 
     def _with_reader_locked(self, action: Callable[[int], bool], size_bytes: int) -> bool:
-        """Return `action(size_bytes)`, or False if the reader is held up in the middle of a read.
+        """Return `action(size_bytes)` under the reader lock, or False if the reader is stalled.
 
-        What holds it up is a handler of a signal, say. It may wait for the node's lock, which the
-        caller has, so the caller must not wait for the reader.
+        A signal handler may interrupt a read and wait for the node's lock, which the caller holds.
+        Waiting for that reader without a timeout would deadlock.
         """
         if self._taking._is_owned():  # noqa: SLF001
             return False
         try:
-            if not self._taking.acquire(timeout=0.0 if self._held_up else HELD_UP_S):
-                self._held_up = True
+            if not self._taking.acquire(timeout=0.0 if self._reader_stalled else READER_TIMEOUT_S):
+                self._reader_stalled = True
                 return False
-            self._held_up = False
+            self._reader_stalled = False
             self._busy = True
             done = action(size_bytes)
             self._busy = False
@@ -523,13 +538,13 @@ class Mailbox(Inbox):
         finally:
             try:  # noqa: SIM105 - a context manager would be more code to be interrupted in
                 self._taking.release()
-            except RuntimeError:  # it was not taken
+            except RuntimeError:  # the lock was not acquired
                 pass
 
     def _expire(self, size_bytes: int) -> bool:
-        """Drop the oldest messages if they have expired, and return whether that many bytes fit.
+        """Discard expired messages at the head until `size_bytes` fit; return whether they do.
 
-        The caller holds the lock of readers. Exits stay, and keep what is behind them.
+        Stop at the first exit. Requires the reader lock.
         """
         items = self._items
         while not self._fits(size_bytes):
@@ -537,58 +552,60 @@ class Mailbox(Inbox):
             if first.__class__ is Exit:
                 return False
             if first.__class__ is Run:
-                self._unfold(read=False)
+                self._expand_run(prefetch=False)
                 first = items[0]
             if is_fresh(first, self.max_age_s):
                 return False
-            gone_bytes = first.size_bytes
-            del items[0]  # from here to the end of the loop no signal is looked for
-            self._went += 1
-            self._went_bytes += gone_bytes
-            self._underway.queued_bytes -= gone_bytes
+            lost_bytes = first.size_bytes
+            del items[0]  # atomic from here to the end of the loop body
+            self._removed += 1
+            self._removed_bytes += lost_bytes
+            self._fan_out.queued_bytes -= lost_bytes
             self.expired += 1
-            self._underway.expired += 1
+            self._fan_out.expired += 1
         return True
 
     def _make_room(self, count: int, size_bytes: int) -> None:
-        """Drop the oldest messages until so many more fit, or none is left. Exits stay.
+        """Drop the oldest messages until `count` more, of `size_bytes` in total, fit.
 
-        Who calls holds the lock of readers.
+        Exits stay queued. Requires the reader lock.
         """
         items = self._items
-        while (queued := self._came - self._went) > 0:
-            over = queued + count - self.max_pending
-            over_bytes = self._came_bytes - self._went_bytes + size_bytes - self.max_pending_bytes
-            if over <= 0 and over_bytes <= 0:
+        while (queued := self._added - self._removed) > 0:
+            excess = queued + count - self.max_pending
+            excess_bytes = (
+                self._added_bytes - self._removed_bytes + size_bytes - self.max_pending_bytes
+            )
+            if excess <= 0 and excess_bytes <= 0:
                 return
-            place = self._passed  # there may be an exit of each channel
-            while items[place].__class__ is Exit:
-                place += 1
-            item: Any = items[place]
-            rest, gone = None, 1
+            index = self._leading_exits  # avoid rescanning: there may be one exit for each channel
+            while items[index].__class__ is Exit:
+                index += 1
+            item: Any = items[index]
+            rest, lost = None, 1
             if item.__class__ is Run:
-                if count == 1 and not place:  # more will go, one at a time
-                    self._unfold(read=False)
+                if count == 1 and not index:  # more single evictions are likely to follow
+                    self._expand_run(prefetch=False)
                     continue
-                rest, gone = item.without_oldest(over, over_bytes), item.count
-            gone_bytes = item.size_bytes
-            # From here to the call of `on_drop` no signal is looked for.
+                rest, lost = item.without_oldest(excess, excess_bytes), item.count
+            lost_bytes = item.size_bytes
+            # Atomic from here to the call of `on_drop`.
             if rest is None:
-                del items[place]
+                del items[index]
             else:
-                items[place] = rest
-                gone -= rest.count
-                gone_bytes -= rest.size_bytes
-            self._went += gone
-            self._went_bytes += gone_bytes
-            self._underway.queued_bytes -= gone_bytes
-            self.dropped += gone
-            self._underway.dropped += gone
-            self._passed = place
-            self._underway.on_drop(self.client, gone)
+                items[index] = rest
+                lost -= rest.count
+                lost_bytes -= rest.size_bytes
+            self._removed += lost
+            self._removed_bytes += lost_bytes
+            self._fan_out.queued_bytes -= lost_bytes
+            self.dropped += lost
+            self._fan_out.dropped += lost
+            self._leading_exits = index
+            self._fan_out.on_drop(self.client, lost)
 
 
-def _flat(items: list[Message | Run | Exit]) -> list[Message | Exit]:
+def _flatten(items: list[Message | Run | Exit]) -> list[Message | Exit]:
     flat: list[Message | Exit] = []
     for item in items:
         if isinstance(item, Run):

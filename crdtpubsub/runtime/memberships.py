@@ -1,8 +1,8 @@
-"""The short way of a join and a leave by a client's own handle, in channels that nobody watches.
+"""Joins and leaves of local clients, with a fast path for unwatched channels.
 
-As for a publication there is no event and no effect: who writes knows what has changed. What is
-told is what is cached: the views of that channel, and whoever waits for somebody in it. In a
-channel with a watcher each goes the long way, `Engine.handle` and `Core.perform`.
+The fast path creates no event and no `Changed` effect, because the writer knows what changed. The
+writer updates the channel's cached member lists and notifies its waiters directly. A watched
+channel takes the normal path, through `Engine.handle` and `Core.perform`.
 """
 
 from __future__ import annotations
@@ -21,19 +21,18 @@ from crdtpubsub.runtime.node import RunningNode
 
 __all__ = ["MembershipWriter"]
 
-BULK: Final = 100
-"""More than that at once are looked at by the garbage collector while they are new."""
+BULK_JOINS: Final = 100
+"""After more joins than this in one call, collect the young generation: see `collect_new`."""
 
 
 class MembershipWriter:
-    """Joins and leaves of the clients of one node. For any thread."""
+    """Applies the joins and leaves of one node's clients. Thread-safe."""
 
-    __slots__ = ("_directly", "_runtime")
+    __slots__ = ("_fast_path", "_runtime")
 
     def __init__(self, runtime: RunningNode) -> None:
-        """Of that node."""
         self._runtime = runtime
-        self._directly = fast.enabled
+        self._fast_path = fast.enabled
 
     def join(
         self,
@@ -43,7 +42,7 @@ class MembershipWriter:
         group: str = "",
         meta: bytes | None = None,
     ) -> None:
-        """The client of that mailbox becomes a member, or its membership changes. Visible at once.
+        """Add `client` to `channel`, or update its membership. The change is visible at once.
 
         Raises:
             ClosedError: the node, the scope or the client is closed; nothing was changed.
@@ -53,10 +52,10 @@ class MembershipWriter:
         runtime.core.transaction(self._join, _nothing, channel, client, mailbox, group, meta)
 
     def join_by_id(self, join: ev.Join) -> None:
-        """Make a client of this node, named by its id alone, a member.
+        """Look up a local client by its id, and add it to the channel.
 
         Raises:
-            ClosedError: none of that id is open in that scope; nothing was changed.
+            ClosedError: the scope has no open client with this id; nothing was changed.
         """
         self._runtime.check()
         mailbox = self._runtime.core.mailboxes.get(join.client)
@@ -65,9 +64,10 @@ class MembershipWriter:
         self.join(join.channel, join.client, mailbox, join.group, join.meta)
 
     def leave(self, channel: str, client: str, mailbox: Inbox) -> bool:
-        """That client is a member no more, as it asked; whether it was one.
+        """Remove `client` from `channel` at its own request; return whether it was a member.
 
-        Of a client that was closed, and whose id may be another's now, nothing is ended.
+        Do nothing if `mailbox` is no longer registered, because a new client may have reused the
+        id.
         """
         runtime = self._runtime
         runtime.check()
@@ -80,49 +80,49 @@ class MembershipWriter:
         group: str = "",
         meta: bytes | None = None,
     ) -> int:
-        """Each of these clients joins that channel, in one hold of the lock; how many are new.
+        """Join each (channel, inbox) pair in one transaction; return how many are new members.
 
-        One that was closed meanwhile is passed over.
+        Clients that were closed meanwhile are skipped.
 
         Raises:
             ClosedError: the node or the scope is closed; nothing was changed.
         """
         core = self._runtime.core
 
-        def act() -> int:
-            there = [row for row in rows if not row[1].closed]
+        def action() -> int:
+            open_rows = [row for row in rows if not row[1].closed]
             if group:
-                for _, mailbox in there:
+                for _, mailbox in open_rows:
                     _check_group(mailbox)
-            named = [(channel, mailbox.client) for channel, mailbox in there]
-            joined = core.engine.handle(ev.JoinMany(scope, named, group, meta), monotonic())
-            for channel, mailbox in there:  # `Changed` names only members that somebody reads
+            members = [(channel, mailbox.client) for channel, mailbox in open_rows]
+            joined = core.engine.handle(ev.JoinMany(scope, members, group, meta), monotonic())
+            for channel, mailbox in open_rows:  # `Changed` may omit members of unobserved channels
                 mailbox.enter(channel)
             core.perform()
             return joined
 
         event = ev.JoinMany(scope, [(channel, mailbox.client) for channel, mailbox in rows])
-        joined = self._runtime.locked(act, expected=lambda: expected_changes(core.engine, event))
-        if len(rows) > BULK:
+        joined = self._runtime.locked(action, expected=lambda: expected_changes(core.engine, event))
+        if len(rows) > BULK_JOINS:
             collect_new()
         return joined
 
     def leave_many(self, scope: str, rows: Sequence[tuple[str, Inbox]]) -> int:
-        """The same the other way, as they asked; how many were members."""
+        """Remove each (channel, inbox) pair at its own request; return how many were members."""
         core = self._runtime.core
 
-        def act() -> int:
-            here = [
+        def action() -> int:
+            members = [
                 (core.engine.me, channel, mailbox.client)
                 for channel, mailbox in rows
-                if core.mailboxes.get(mailbox.client) is mailbox  # else its id may be another's
+                if core.mailboxes.get(mailbox.client) is mailbox  # the id may have been reused
             ]
-            left = core.engine.handle(ev.LeaveMany(scope, here, by_client=True), monotonic())
+            left = core.engine.handle(ev.LeaveMany(scope, members, by_client=True), monotonic())
             core.perform()
             return left
 
         return self._runtime.locked(
-            act,
+            action,
             draining=True,
             expected=lambda: sum([channel in mailbox.channels for channel, mailbox in rows]),
         )
@@ -140,42 +140,47 @@ class MembershipWriter:
         if group:
             _check_group(mailbox)
         core, scope = runtime.core, mailbox.scope
-        done = 0
+        status = 0
         watchers = core.watchers
-        long = (watchers.any and watchers.see(channel)) or client in core.engine.replacing
-        if self._directly and not long:
-            done = core.engine.add(scope, channel, client, group, meta or b"", monotonic())
-        if done:
+        needs_event = (watchers.any and watchers.see(channel)) or client in core.engine.replacing
+        if self._fast_path and not needs_event:
+            status = core.engine.add(scope, channel, client, group, meta or b"", monotonic())
+        if status:
             mailbox.enter(channel)
-        else:  # it is one already, or more is to be done
+        else:  # already a member, or the fast path does not apply
             core.engine.handle(ev.Join(scope, channel, client, group, meta), monotonic())
-        self._tell(scope, channel, client, done)
+        self._after_write(scope, channel, client, status)
 
     def _leave(self, channel: str, client: str, mailbox: Inbox) -> bool:
         core, scope = self._runtime.core, mailbox.scope
         if core.mailboxes.get(client) is not mailbox:
             return False
-        if (core.watchers.any and core.watchers.see(channel)) or not self._directly:
+        if (core.watchers.any and core.watchers.see(channel)) or not self._fast_path:
             leave = ev.Leave(scope, channel, core.engine.me, client, by_client=True)
             left = core.engine.handle(leave, monotonic())
-            self._tell(scope, channel, client, 0)
+            self._after_write(scope, channel, client, 0)
             return bool(left)
-        done = core.engine.end(scope, channel, client, monotonic())
-        if done:
+        status = core.engine.end(scope, channel, client, monotonic())
+        if status:
             mailbox.leave((channel,))
-            self._tell(scope, channel, client, done)
-        return bool(done)
+            self._after_write(scope, channel, client, status)
+        return bool(status)
 
-    def _tell(self, scope: str, channel: str, client: str, done: int) -> None:
+    def _after_write(self, scope: str, channel: str, client: str, status: int) -> None:
+        """Update the caches and perform the effects of a join or leave.
+
+        `status` is 0 after the normal path. After the fast path it is 1, or 2 if there are effects
+        to perform: see `Replication.add`.
+        """
         core = self._runtime.core
-        if done:
+        if status:
             core.member_caches.touch(scope, channel, core.engine.me, client)
-        if done != 1:
+        if status != 1:
             core.perform()
 
 
 def _check_group(mailbox: Inbox) -> None:
-    """Refuse who gets no messages: those that are given to it would be lost."""
+    """Reject a queue group member that receives no messages, since its share would be lost."""
     if not mailbox.takes_messages:
         raise ConfigError(
             f"queue needs a client that gets messages, and {mailbox.client!r} has max_pending=0"
@@ -183,9 +188,9 @@ def _check_group(mailbox: Inbox) -> None:
 
 
 def _nothing(*_: object) -> None:
-    """What a postponed join returns."""
+    """Return the result of a postponed join."""
 
 
 def _is_member(channel: str, _client: str, mailbox: Inbox) -> bool:
-    """What a postponed leave returns."""
+    """Return the expected result of a postponed leave."""
     return channel in mailbox.channels

@@ -19,7 +19,7 @@ __all__ = ["CodedMessage", "Exit", "MakeMessage", "Message", "Replied", "Run", "
 
 _NO_HEADERS: Final[Mapping[str, str]] = {}
 _SMALL_BYTES: Final = 8192
-"""Up to this, on average, to unpack payloads together is cheaper than to copy them for it."""
+"""Up to this average payload size, unpacking in bulk saves more than the extra copy costs."""
 
 
 class Replied:
@@ -81,18 +81,18 @@ class Message:
     def __init__(
         self, channel: str, payload: bytes, sender: NodeId, headers: Mapping[str, str]
     ) -> None:
-        """Made by the node that hands it over."""
+        """Made by the node that delivers the message."""
         self.channel = channel
         self.payload = payload
         self.sender = sender
-        self._headers = headers  # others may hold the same; see `__getattr__`
+        self._headers = headers  # may be shared; see `__getattr__`
         self.size_bytes = len(payload) + (_size_bytes(headers) if headers else 0)
-        self._since = monotonic()  # when it was published, by this clock, without the way between
+        self._since = monotonic()  # publication time on the local clock, ignoring transit
 
-    if not TYPE_CHECKING:  # else any name would do as an attribute of a message
+    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
         def __getattr__(self, name: str) -> object:
-            """`data` and `headers`, made when first read: then attributes like any other."""
+            """Compute a lazy attribute on first access, and cache it in its slot."""
             if name == "data":
                 self.data = unpack(self.payload)
                 return self.data
@@ -117,8 +117,8 @@ class Message:
         """
         return monotonic() - self._since
 
-    def _grow(self, waited_ms: int, max_age_ms: int) -> None:
-        """It has waited so long elsewhere, and is dropped when it is older than that, if not 0."""
+    def _set_age(self, waited_ms: int, max_age_ms: int) -> None:
+        """Add `waited_ms` to the age, and set the age limit unless `max_age_ms` is 0."""
         self._since -= waited_ms / 1000
         if max_age_ms:
             self._until = self._since + max_age_ms / 1000
@@ -157,15 +157,15 @@ class Message:
 
     def __repr__(self) -> str:
         try:
-            said = shown(self.data)
+            preview = shown(self.data)
         except PayloadError:
-            said = f"{len(self.payload)} bytes"
+            preview = f"{len(self.payload)} bytes"
         name = type(self).__name__.removeprefix("Coded")
-        return f"{name}({said}, channel={self.channel!r}, sender={self.sender!r})"
+        return f"{name}({preview}, channel={self.channel!r}, sender={self.sender!r})"
 
 
 class CodedMessage(Message):
-    """A message on a node with a codec, which makes `data` of what was unpacked."""
+    """A message whose `data` is decoded with the codec of its node."""
 
     __slots__ = ("_object_hook",)
 
@@ -177,14 +177,14 @@ class CodedMessage(Message):
         sender: NodeId,
         headers: Mapping[str, str],
     ) -> None:
-        """Made by the node that hands it over."""
+        """Made by the node that delivers the message."""
         super().__init__(channel, payload, sender, headers)
         self._object_hook = object_hook
 
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> object:
-            """See `Message`."""
+            """Unpack `data` with the object hook on first access."""
             if name == "data":
                 self.data = unpack(self.payload, self._object_hook)
                 return self.data
@@ -196,7 +196,7 @@ class CodedMessage(Message):
 
 
 MakeMessage = Callable[[str, bytes, NodeId, Mapping[str, str]], Message]
-"""What makes a message of its channel, payload, sender and headers."""
+"""A message factory that takes the channel, payload, sender and headers."""
 
 
 def _size_bytes(headers: Mapping[str, str]) -> int:
@@ -204,10 +204,10 @@ def _size_bytes(headers: Mapping[str, str]) -> int:
 
 
 class Run:
-    """Messages in a row to the same clients: one thing in each queue, until somebody reads.
+    """Consecutive messages to the same clients, stored as one item in each queue.
 
-    A message is made when the first of them reads, and not while thousands wait: then the
-    collector of garbage would look at each of them again and again.
+    The `Message` objects are created on the first read. Otherwise the garbage collector would
+    repeatedly scan thousands of queued messages.
     """
 
     __slots__ = (
@@ -217,8 +217,8 @@ class Run:
         "_sender",
         "_since",
         "_until",
+        "built",
         "count",
-        "made",
         "size_bytes",
     )
 
@@ -229,97 +229,102 @@ class Run:
         payloads: Sequence[bytes],
         headers: Sequence[Mapping[str, str]] = (),
     ) -> None:
-        """At least one; `headers` of each, or of none."""
+        """Create a run of one or more payloads. `headers` is empty or parallel to `payloads`."""
         self._channel = channel
         self._sender = sender
         self._payloads = payloads
         self._headers = headers
-        self._since = monotonic()  # of all of them
+        self._since = monotonic()  # shared by all messages
         self._until = inf
-        self.made: list[Message] = []
+        self.built: list[Message] = []
         self.count = len(payloads)
         self.size_bytes = sum(map(len, payloads)) + sum(map(_size_bytes, headers))
 
     @classmethod
     def of(cls, messages: list[Message]) -> Run:
-        """Of messages that have been made."""
-        run = cls.__new__(cls)  # the rest is for those that have not been made
-        run.made = messages
+        """Create a run from existing messages."""
+        run = cls.__new__(cls)  # the other slots are only needed to create messages
+        run.built = messages
         run.count = len(messages)
         run.size_bytes = sum([message.size_bytes for message in messages])
         return run
 
     def without_oldest(self, count: int, size_bytes: int) -> Run | None:
-        """What is left without the first messages: so many, or so many bytes of them, at least."""
-        made = self.made
+        """Return a run without at least the first `count` messages and `size_bytes` bytes.
+
+        Return None if no message would remain.
+        """
+        built = self.built
         if self.count <= count or self.size_bytes <= size_bytes:
             return None
         if size_bytes > 0:
-            if not made and self._headers:
-                made = self.messages(read=False)
-            sizes = [m.size_bytes for m in made] if made else map(len, self._payloads)
+            if not built and self._headers:
+                built = self.messages(prefetch=False)
+            sizes = [m.size_bytes for m in built] if built else map(len, self._payloads)
             count = max(count, bisect_left([*accumulate(sizes)], size_bytes) + 1)
             if count >= self.count:
                 return None
-        if made:
-            return Run.of(made[count:])
+        if built:
+            return Run.of(built[count:])
         rest = Run(self._channel, self._sender, self._payloads[count:], self._headers[count:])
         rest._since, rest._until = self._since, self._until
         return rest
 
-    def _grow(self, waited_ms: int, max_age_ms: int) -> None:
-        """As `Message._grow`, of each."""
-        for message in self.made:
-            message._grow(waited_ms, max_age_ms)  # noqa: SLF001
-        if not self.made:
+    def _set_age(self, waited_ms: int, max_age_ms: int) -> None:
+        """Apply `Message._set_age` to every message of the run."""
+        for message in self.built:
+            message._set_age(waited_ms, max_age_ms)  # noqa: SLF001
+        if not self.built:
             self._since -= waited_ms / 1000
             self._until = self._since + max_age_ms / 1000 if max_age_ms else inf
 
-    def messages(self, *, read: bool = True) -> list[Message]:
-        """All of them, the same for all who read. Not to be changed.
+    def messages(self, *, prefetch: bool = True) -> list[Message]:
+        """Return the messages. All readers share the list, so do not modify it.
 
-        Unless they are to be `read`, what they hold is not unpacked: it takes more memory than
-        the rest of a small message.
+        With `prefetch=False`, payloads are not unpacked in advance: the unpacked data takes more
+        memory than the rest of a small message.
         """
-        if not (made := self.made):
+        if not (built := self.built):
             if self._headers:
-                said = zip(self._payloads, self._headers, strict=True)
-                made = [Message(self._channel, each, self._sender, h) for each, h in said]
-                for message in made:
+                pairs = zip(self._payloads, self._headers, strict=True)
+                built = [Message(self._channel, each, self._sender, h) for each, h in pairs]
+                for message in built:
                     message._since = self._since  # noqa: SLF001
             else:
-                made = _plain(self._channel, self._sender, self._payloads, self._since)
-                if read and self.count > 1 and self.size_bytes <= self.count * _SMALL_BYTES:
-                    _read(made, self._payloads)
+                built = _build_messages(self._channel, self._sender, self._payloads, self._since)
+                if prefetch and self.count > 1 and self.size_bytes <= self.count * _SMALL_BYTES:
+                    _unpack_all(built, self._payloads)
             if self._until != inf:
-                for message in made:
+                for message in built:
                     message._until = self._until  # noqa: SLF001
-            self.made = made
-        return made
+            self.built = built
+        return built
 
 
-def _plain(channel: str, sender: NodeId, payloads: Sequence[bytes], since: float) -> list[Message]:
-    """As `Message` for each, at half of its price: a call of `__init__` is the other half."""
-    made = [*map(Message.__new__, [Message] * len(payloads))]
-    for message, payload in zip(made, payloads, strict=True):
+def _build_messages(
+    channel: str, sender: NodeId, payloads: Sequence[bytes], since: float
+) -> list[Message]:
+    """Create messages without headers. Bypassing `Message.__init__` halves the cost."""
+    built = [*map(Message.__new__, [Message] * len(payloads))]
+    for message, payload in zip(built, payloads, strict=True):
         message.channel = channel
         message.payload = payload
         message.sender = sender
         message._headers = _NO_HEADERS  # noqa: SLF001  (as `__init__` does)
         message._since = since  # noqa: SLF001
         message.size_bytes = len(payload)
-    return made
+    return built
 
 
-def _read(messages: list[Message], payloads: Sequence[bytes]) -> None:
-    """Give each its data, at half the price of one by one. What does not unpack is left to it."""
-    if (read := unpack_many(payloads)) is not None:
-        for message, data in zip(messages, read, strict=True):
+def _unpack_all(messages: list[Message], payloads: Sequence[bytes]) -> None:
+    """Unpack all payloads at once, at half the cost. On failure, leave `data` lazy."""
+    if (unpacked := unpack_many(payloads)) is not None:
+        for message, data in zip(messages, unpacked, strict=True):
             message.data = data
 
 
 def is_fresh(item: Message | Exit, max_age_s: float) -> bool:
-    """Whether it is not too old, neither for its reader nor for its publisher."""
+    """Return whether `item` is within both the reader's and the publisher's age limit."""
     if item.__class__ is Exit:
         return True
     now = monotonic()

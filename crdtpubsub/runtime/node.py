@@ -1,4 +1,4 @@
-"""What the parts of a running node ask of it, so that they need not know `Runtime`."""
+"""The interface through which the parts of a node use `Runtime` without importing it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class RunningNode(Protocol):
-    """A node that callers use. `Runtime` is one."""
+    """The subset of `Runtime` that its parts need."""
 
     id: NodeId
     name: str
@@ -33,18 +33,18 @@ class RunningNode(Protocol):
 
     def locked(
         self,
-        act: Callable[[], T],
+        action: Callable[[], T],
         *,
         draining: bool = False,
         expected: Callable[[], T] | None = None,
     ) -> T:
-        """Call `act` under the lock. See `Runtime.locked`."""
+        """Call `action` under the lock. See `Runtime.locked`."""
         ...
 
     def refusal(self) -> ClosedError:
-        """Return the error for new work on a node that ends."""
+        """Return the error for new work on a draining or closed node."""
         ...
 
     def tally(self, refused: dict[NodeId, Outcome]) -> None:
-        """Count messages that were refused here. Under the lock."""
+        """Count the owners for which this node refused a publication. Requires the lock."""
         ...

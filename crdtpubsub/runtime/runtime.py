@@ -1,7 +1,7 @@
-"""A running node, seen by callers: each hops in under the lock, and out again.
+"""A running node: its lifecycle, and the entry points for calling threads.
 
-A caller's write is done in the caller's own thread, under the lock, and is visible when the
-call returns. What it causes (frames, wake-ups) leaves after the lock is released.
+A write runs in the caller's thread, under the lock, and is visible when the call returns. The
+wake-ups that a write causes run after the lock is released.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from crdtpubsub.runtime.fast.stream import Stream
 from crdtpubsub.runtime.flush import Backlog, owed, request_acks
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.io_thread import GOODBYE_S, IOThread
-from crdtpubsub.runtime.lifecycle import began, made
+from crdtpubsub.runtime.lifecycle import register_created, register_started
 from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.member_cache import MemberCaches
 from crdtpubsub.runtime.memberships import MembershipWriter
@@ -65,11 +65,11 @@ __all__ = ["Runtime"]
 T = TypeVar("T")
 
 LATE_MAX_S: Final = 5.0
-"""A node whose I/O thread is later than this with its work is not healthy."""
+"""A node is unhealthy if its I/O thread is this far behind its deadline."""
 
 
 class Runtime:
-    """A running node, without manners: see `Node` for what users touch."""
+    """The internals of a running node. `Node` adds the public API and validates arguments."""
 
     def __init__(
         self,
@@ -85,16 +85,16 @@ class Runtime:
     ) -> None:
         self.config = config
         self.codec = codec
-        self._named = name
-        self._draw()
+        self._given_name = name
+        self._new_identity()
         self.endpoint = ""
         self.bell = Bell()  # rung after a change of any kind, by whichever thread makes it
         self.board = NoticeBoard()
         self.waited_for: set[object] = set()  # see `waiting.next_of`
         self.confirmations = Confirmations(self)
         self.membership_writer = MembershipWriter(self)
-        self.core: Core  # from `start` on
-        self.lead: LoopReceiver  # the same
+        self.core: Core  # set by the I/O thread at startup
+        self.lead: LoopReceiver  # set by the I/O thread at startup
         self._place = Addresses(bind, advertise, seeds, cluster, config)
         self._tag = cluster_tag(cluster)
         self._security = security
@@ -103,63 +103,63 @@ class Runtime:
         self.member_caches = MemberCaches()
         self._closing = self.draining = self._forked = self._ended = False
         self.streams = Streams()
-        self._gathers = fast.enabled
+        self._batching = fast.enabled
         self._published = 0
-        made(self)
+        register_created(self)
 
-    def _draw(self) -> None:
+    def _new_identity(self) -> None:
         self._pid = os.getpid()
         self.id = NodeId(os.urandom(16).hex())
-        self.name = self._named or f"node-{self.id[:8]}"
+        self.name = self._given_name or f"node-{self.id[:8]}"
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def start(self) -> None:
-        """Bind and run in a thread of its own; the bell rings when `started` is true."""
-        if self._pid != os.getpid():  # a fork that Python was not told of
+        """Start the I/O thread, which binds the socket and rings `bell` once `started`."""
+        if self._pid != os.getpid():  # a fork that bypassed Python's fork hooks
             self.forked()
         name = f"crdtpubsub-{self.name}"
         try:
             self._thread = thread(self._run, name)
-            began(self)
+            register_started(self)
             if self._closing:
                 raise ClosedError(f"node {self.name} was closed before it started")  # noqa: TRY301
             self._thread.start()
-        except BaseException:  # no thread to be had; or an interrupt: it sees this, and ends
+        except BaseException:  # out of threads, or interrupted; a started thread sees `_closing`
             self._closing, self._thread = True, None
-            self.bell.ring()  # for who closes it meanwhile
+            self.bell.ring()  # wake a concurrent `close`
             raise
 
     def started(self) -> bool:
-        """Whether it runs. Raises, once, why it does not."""
+        """Return whether startup has finished. If it failed, raise its error, once."""
         if self._failed is not None:
             error, self._failed = self._failed, None
             raise error
         return bool(self.endpoint)
 
     def stop(self) -> None:
-        """Begin to end, as `Node.close` describes it, and return; the bell rings when `ended`.
+        """Begin the shutdown that `Node.close` describes; `bell` rings once `ended`.
 
-        For any thread, and for finalizers. Idempotent.
+        Idempotent, non-blocking, and safe in any thread or finalizer.
         """
         if self._closing or self._forked:
             return
-        self._closing = True  # also for a `start` that comes at the same time, in another thread
+        self._closing = True  # also aborts a concurrent `start`
         self.streams.stopped = True
         self.member_caches.lost()
         if self.endpoint:
             self.core.transport.wake()
 
     def close(self) -> None:
-        """The same, and wait for it: mostly some milliseconds, see `Flush` for the limits."""
+        """Stop the node and wait for it: usually milliseconds; see `Flush` for the limits."""
         self.stop()
         if self._thread is None:
-            self.board.close()  # it never ran
+            self.board.close()  # the node never ran
         elif not self._forked:
             self._thread.join()
 
     def begin_drain(self) -> list[tuple[str, Listing]]:
-        """Refuse what is new from now on; memberships to end, by scope."""
+        """Refuse new work from now on; return the memberships to end, by scope."""
         self.check()
         with self.core.lock:
             self.draining = self.streams.stopped = True
@@ -168,18 +168,18 @@ class Runtime:
             return self.core.engine.depart()
 
     def request_acks(self) -> None:
-        """Have peers acknowledge at once what they take of the publications so far."""
+        """Ask peers to acknowledge the publications sent so far without delay."""
         self.check()
         request_acks(self.core)
 
     def drained(self) -> bool:
-        """Whether nothing waits for a peer to acknowledge it. Raises if the node is closed."""
+        """Return whether no publication awaits acknowledgement. Raise if the node is closed."""
         self.check()
         with self.core.lock:
             return not self.core.sender.has_publications and not self.core.tickets
 
     def undrained(self) -> dict[str, tuple[str, int]]:
-        """Whose acknowledgement is missing, or was when a link broke: name, publications."""
+        """Return (name, count) by node id for publications unacknowledged or lost in the drain."""
         with self.core.lock:
             counts = owed(self.core) + Counter(self.core.lost_in_drain or {})
             names = {peer.node: peer.name for peer in self.core.engine.peers()}
@@ -188,7 +188,7 @@ class Runtime:
         }
 
     def awaited(self) -> frozenset[str]:
-        """Return where this node dials, and where nobody has answered or refused yet."""
+        """Return the dialled endpoints that have neither answered nor refused yet."""
         self.check()
         names = self._place.seeds.names
         resolving = {"a name"} if names is not None and names.busy else set()
@@ -196,11 +196,11 @@ class Runtime:
             return self.core.engine.awaited() | resolving
 
     def backlog(self) -> Backlog:
-        """What was published so far and is not acknowledged."""
+        """Start tracking the publications that are currently unacknowledged."""
         return self.locked(lambda: Backlog(self.core))
 
     def missing(self, backlog: Backlog) -> dict[str, tuple[str, int]]:
-        """Whose acknowledgement is missing of it, which is closed: name, publications."""
+        """Close `backlog`; return (name, count) by node id for its unacknowledged publications."""
         with self.core.lock:
             backlog.close()
             counts = backlog.left() + backlog.lost
@@ -211,18 +211,18 @@ class Runtime:
 
     @property
     def healthy(self) -> bool:
-        """Whether it runs, and its I/O thread does what is due."""
+        """Whether the node is running and its I/O thread meets its deadlines."""
         if not self.running or not self.endpoint:
             return False
         return monotonic() - self.core.sleep_until < LATE_MAX_S
 
     def ended(self) -> bool:
-        """Whether nothing of it runs here any more."""
+        """Return whether the node has no I/O thread running in this process."""
         return self._forked or self._thread is None or self._ended
 
     @property
     def running(self) -> bool:
-        """Whether it was started here and not told to end."""
+        """Whether the node was started in this process and has not been stopped."""
         return self._thread is not None and not self._closing and not self._forked
 
     @property
@@ -251,20 +251,20 @@ class Runtime:
             )
 
     def forked(self) -> None:
-        """This is a child of fork: what runs is the parent's, the rest another life."""
+        """Handle a fork, in the child: disable a started node, give an unstarted one a new id."""
         self._forked = self.streams.stopped = self._thread is not None
         if self.endpoint:
             for mailbox in self.core.mailboxes.values():
                 if isinstance(mailbox, Mailbox):
-                    mailbox.due = False  # nobody here may take the lock of the parent
+                    mailbox.due = False  # the child must not take the parent's lock
         self.member_caches.lost()
         if not self._forked:
-            self._draw()
+            self._new_identity()
 
     # ---------------------------------------------------------------- callers
 
     def write(self, event: ev.Event) -> int:
-        """Do a local write, visible when this returns; how many memberships it changed."""
+        """Apply a local write immediately; return how many memberships it changed."""
         self.check()
         return self.core.transaction(self._write, self._expected, event)
 
@@ -284,26 +284,26 @@ class Runtime:
         return expected_changes(self.core.engine, event)
 
     def refusal(self) -> ClosedError:
-        """What to raise at whoever asks for something new."""
+        """Return the error for new work on a draining or closed node."""
         state = "closed" if self._closing else "draining"
         return ClosedError(f"node {self.name} is {state} and accepts no new work; nothing was done")
 
     def open_mailbox(self, client_id: str, mailbox: Inbox, *, replace: bool = False) -> None:
-        """From now on it is that client's.
+        """Register `mailbox` for `client_id`.
 
         Raises:
-            ConfigError: one of that id is open here, and it is not to `replace` that.
+            ConfigError: a client with this id is open on this node, and `replace` is false.
         """
         core = self.core
         try:
             core.transaction(self._open_mailbox, self._check_free, client_id, mailbox, replace)
-        except BaseException:  # an interrupt: nobody would have it, and its name be taken
+        except BaseException:  # an interrupt would leave the id taken by an unreachable client
             if core.mailboxes.get(client_id) is mailbox:
                 core.forget(client_id)
             raise
 
     def _check_free(self, client_id: str, _mailbox: Inbox, replace: bool) -> None:
-        self.check()  # a node that closed meanwhile would never close this one
+        self.check()  # a node that closed meanwhile would never close this mailbox
         if self.draining:
             raise self.refusal()
         core = self.core
@@ -325,9 +325,9 @@ class Runtime:
         core.mailboxes[client_id] = mailbox
 
     def _replace(self, old: Inbox) -> None:
-        """End the memberships of that client of mine, each with an `Exit`, and close it."""
+        """Close the client of `old`, and end each of its memberships with an `Exit`."""
         core = self.core
-        core.fan_out.settle()  # what was published before is in its queue before
+        core.fan_out.settle()  # earlier publications must precede the exits
         rows = [(self.id, channel, old.client) for channel in sorted(old.channels)]
         if rows:
             self._write(ev.LeaveMany(old.scope, rows, by_client=False))
@@ -338,9 +338,9 @@ class Runtime:
     def close_mailbox(
         self, client_id: str, mailbox: Inbox, channels_of: Callable[[str], Iterable[str]]
     ) -> None:
-        """That client is closed: its memberships end, and its id is free again."""
+        """End the memberships of a closed client, and free its id."""
         core = self.core
-        if not core.lock.held_here():  # else all of it is done at once, when that call ends
+        if not core.lock.held_here():  # a reentrant call leaves everything to `operation`
             if core.mailboxes.get(client_id) is not mailbox:
                 return
             with contextlib.suppress(ClosedError):  # the node is closing: all memberships end
@@ -368,7 +368,7 @@ class Runtime:
         after: Token | None = None,
         max_age_ms: int = 0,
     ) -> tuple[Receipt, list[str]]:
-        """Queue a publication for every owner; the receipt, and the links above high water."""
+        """Queue a publication for every owner; return the receipt and links above high water."""
         self.check()
         full = list[str]()
         receipt = self.core.transaction(
@@ -387,14 +387,16 @@ class Runtime:
 
     def locked(
         self,
-        act: Callable[[], T],
+        action: Callable[[], T],
         *,
         draining: bool = False,
         expected: Callable[[], T] | None = None,
     ) -> T:
-        """Do that under the lock, as a caller; what it causes leaves after the lock is free.
+        """Run `action` as a `Core.transaction`, and return its result.
 
-        Without `expected` its caller waits for an answer, and it is refused where none can come.
+        `draining` allows the call during a drain. `expected` gives the result of a postponed call.
+        Without `expected`, the caller is assumed to wait for an answer, so `check_can_wait`
+        applies.
         """
         self.check()
         if expected is None:
@@ -403,14 +405,14 @@ class Runtime:
         def operation() -> T:
             if self.draining and (self._closing or not draining):
                 raise self.refusal()
-            return act()
+            return action()
 
         return self.core.transaction(operation, expected or _unexpected)
 
-    # ---------------------------------------------------------------- who may wait
+    # ---------------------------------------------------------------- deadlock checks
 
     def cannot_wait(self) -> str:
-        """Why this thread must not wait for this node now; empty if it may."""
+        """Return why the calling thread must not wait for this node, or "" if it may."""
         if self._thread is not None and self._thread.ident == get_ident():
             return "this is the I/O thread of the node, where log handlers run"
         if self.endpoint and (self.core.lock.held_here() or self.lead.held_here()):
@@ -418,7 +420,7 @@ class Runtime:
         return ""
 
     def check_can_wait(self) -> None:
-        """Raise where an answer could not come before the calling code has returned."""
+        """Raise `WouldBlockError` if waiting for this node would deadlock the calling thread."""
         if why := self.cannot_wait():
             raise WouldBlockError(
                 f"nothing was done: this call must wait, and {why}; make it in another thread or "
@@ -427,7 +429,7 @@ class Runtime:
 
     # ---------------------------------------------------------------- publications
 
-    def _queue(  # noqa: PLR0917  (as `Core.transaction` hands them over)
+    def _queue(  # noqa: PLR0917  (`Core.transaction` passes arguments by position)
         self,
         scope: str,
         channel: str,
@@ -448,7 +450,7 @@ class Runtime:
         refused: dict[NodeId, Outcome] = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
         stream = self.streams.of(self.core, scope, channel, route)
         plain = (
-            self._gathers and bool(route.links) and not (headers or exclude or after or max_age_ms)
+            self._batching and bool(route.links) and not (headers or exclude or after or max_age_ms)
         )
         gathered = plain and sender.gather(stream, payload)
         if route.links and not gathered:
@@ -464,15 +466,15 @@ class Runtime:
             if max_age_ms:
                 self.core.expires(message, max_age_ms)
             self.core.fan_out.add(route.clients, exclude, message)
-        self._published += not gathered  # else it is counted with the others
+        self._published += not gathered  # the sender counts batched publications
         if route.groups:
-            said = Addressed(
+            addressed = Addressed(
                 0, scope, channel, "", payload, headers, exclude, max_age_ms=max_age_ms
             )
-            return self.confirmations.pick(route, said, refused, full, after)
+            return self.confirmations.pick(route, addressed, refused, full, after)
         if refused or exclude is not None:
             if exclude and not engine.set_of(scope).hears(exclude[0], channel, exclude[1]):
-                exclude = None  # one who is no member here is not missing either
+                exclude = None  # not a recipient, so the receipt must not subtract it
             self.tally(refused)
             return receipt_of(self.id, route, refused, exclude)
         return stream.receipt
@@ -489,13 +491,13 @@ class Runtime:
         return expected_receipt(self.id, self.core.engine.route(scope, channel), exclude)
 
     def tally(self, refused: dict[NodeId, Outcome]) -> None:
-        """Publications were refused here. Under the lock."""
+        """Count the owners for which this node refused a publication. Requires the lock."""
         self.core.counters["publications_refused"] += len(refused)
         for owner, outcome in refused.items():
             self.core.tallies.add(REFUSED[outcome], owner)
 
     def snapshot(self, *, settle: bool = True) -> dict[str, int]:
-        """Every counter there is. Under the lock; in the middle of another call do not `settle`."""
+        """Return all counters. Requires the lock; pass `settle=False` in a reentrant call."""
         counters = self.core.snapshot(settle=settle)
         sender = self.core.sender
         counters["publications"] = self._published + sender.streamed + sender.gathered
@@ -505,20 +507,20 @@ class Runtime:
 
     def _run(self) -> None:
         try:
-            self._live()
-        except BaseException as error:  # noqa: BLE001  (see below)
+            self._serve()
+        except BaseException as error:  # noqa: BLE001  (logged, or passed to the caller)
             if self.endpoint:
                 log.exception("%s: the node could not close its sockets", self.name)
             else:
-                self._failed = error  # whatever it is, the starter must hear of it
+                self._failed = error  # `started` raises it
         finally:
             self._closing = True
             self.board.close()
             self._ended = True
-            with contextlib.suppress(Exception):  # of a waker that failed before, and was told of
+            with contextlib.suppress(Exception):  # a failing waker was already reported
                 self.bell.ring()
 
-    def _live(self) -> None:
+    def _serve(self) -> None:
         keep_freed_memory()
         loop = self._open()
         core = self.core
@@ -526,21 +528,21 @@ class Runtime:
         try:
             while not self._closing:
                 loop.turn()
-            self._take_nothing_new()
+            self._refuse_new_work()
             loop.leave()
-        except Exception:  # noqa: BLE001  (a bug of ours: say so, and do not hang the application)
+        except Exception:  # noqa: BLE001  (a library bug must not hang the application)
             log.exception("%s: the I/O thread failed; the node is closed", self.name)
         finally:
             self._closing = True
-            self._take_nothing_new()
+            self._refuse_new_work()
             loop.lead.take_back()
             loop.failures.attempt("end", core.end)
             loop.failures.report()
             core.transport.close(GOODBYE_S)
             self._place.close()
 
-    def _take_nothing_new(self) -> None:
-        """Refuse callers that stand before the lock: nobody would answer them."""
+    def _refuse_new_work(self) -> None:
+        """Refuse even callers that already wait for the lock: they would never be answered."""
         self.member_caches.lost()
         with self.core.lock:
             self.draining = self.streams.stopped = True
@@ -550,8 +552,8 @@ class Runtime:
         transport = ZmqTransport(security=self._security)
         try:
             endpoint = self._place.open(transport, lambda: self._closing)
-            if self._named is not None:
-                self.name = self._place.name_of(self._named)
+            if self._given_name is not None:
+                self.name = self._place.name_of(self._given_name)
             return self._introduce(transport, endpoint)
         except BaseException:
             transport.close()
@@ -572,8 +574,8 @@ class Runtime:
             transport, lock, self.config, self._tag, self.id, Encoder(), monotonic
         )
         self.core = Core(engine, sender, transport, lock, self.config)
-        self.core.sleep_until = monotonic()  # it has work at once
-        self.core.read(self.member_caches)
+        self.core.sleep_until = monotonic()  # the first iteration is due immediately
+        self.core.attach_caches(self.member_caches)
         self.core.bell = self.bell
         self.core.reporter.board = self.board
         if self.codec is not None:
@@ -584,7 +586,7 @@ class Runtime:
         self.streams.serve(self.core)
         loop = IOThread(self.core, Decoder(self._tag), self._place)
         self.lead = loop.lead
-        self.endpoint = endpoint  # last: from now on it is there for callers
+        self.endpoint = endpoint  # last, because this makes the node visible to callers
         return loop
 
 

@@ -100,7 +100,7 @@ class FanOut(Pending):
             self._select_mailboxes(clients, None)
         for mailbox in self._mailboxes:
             if mailbox.queue(message):
-                self.took += 1
+                self.delivered += 1
             elif mailbox.closed:
                 self._core.overflowed.append(mailbox.client)
         self._wake()
@@ -153,7 +153,7 @@ class FanOut(Pending):
     def _deliver_run(self, run: Run, mailboxes: list[Mailbox]) -> None:
         for mailbox in mailboxes:
             if mailbox.put_run(run):
-                self.took += run.count  # no signal handler runs between these two lines
+                self.delivered += run.count  # no signal handler runs between these two lines
             else:
                 try:
                     mailbox.put_singly(run)
@@ -162,8 +162,8 @@ class FanOut(Pending):
                         self._core.overflowed.append(mailbox.client)
 
     def _count(self) -> None:
-        took, self.took = self.took, 0
-        self._core.counters["delivered"] += took
+        delivered, self.delivered = self.delivered, 0
+        self._core.counters["delivered"] += delivered
 
     def look(self) -> None:
         """Take the lock and deliver the batch, before a reader inspects its queue."""

@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 
 __all__ = ["EventLoop", "LoopReceiver"]
 
-ALONE: Final = 4
+SINGLE_FRAMES_MIN: Final = 4
 """The loop takes over after this many consecutive single frames that each woke a waiter."""
 
 BYTES_MAX: Final = 4096
 """Larger reads go to the I/O thread, because merging them would stall the loop."""
 
-LOOK_EVERY_S: Final = 0.025
+CHECK_INTERVAL_S: Final = 0.025
 """How often the I/O thread checks the loop. A blocked loop delays a frame by at most two intervals,
 a quarter of the probe timeout.
 """
 
-PATIENCE_S: Final = 0.005
-"""How long the loop waits for `_turn`. An iteration of the I/O thread usually takes less."""
+LOCK_TIMEOUT_S: Final = 0.005
+"""How long the loop waits for `_receive_lock`. An I/O thread iteration usually takes less."""
 
 QUIET_LOOKS_MAX: Final = 40
 """After this many idle checks (one second) the I/O thread takes over, and can sleep longer."""
@@ -81,9 +81,9 @@ class _LoopReader:
 class LoopReceiver:
     """Lends the inbound socket to the application's event loop, and takes it back.
 
-    The thread that holds `_turn` handles frames. While the socket is lent, the I/O thread releases
-    `_turn` only to sleep. The loop waits for `_turn` only briefly, because the I/O thread may be in
-    a log handler that waits for the loop.
+    The thread that holds `_receive_lock` handles frames. While the socket is lent, the I/O thread
+    releases the lock only to sleep. The loop waits for the lock only briefly, because the I/O
+    thread may be in a log handler that waits for the loop.
     """
 
     def __init__(self, core: Core, take: Callable[[Happening], None]) -> None:
@@ -92,15 +92,15 @@ class LoopReceiver:
         self._take = take
         self._loop: Callable[[], EventLoop | None] = lambda: None
         self._at_once: Callable[..., None] = lambda *_: None
-        self._turn = RLock()  # never taken twice; an RLock knows its owner
-        self.held_here: Callable[[], bool] = self._turn._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
+        self._receive_lock = RLock()  # never taken twice; an RLock knows its owner
+        self.held_here: Callable[[], bool] = self._receive_lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
         """Return whether the calling thread is handling received frames."""
         self._loop_reader: _LoopReader | None = None
         self._received: list[Happening] = []  # read by the loop; leftovers go to the I/O thread
-        self._alone = 0
+        self._single_frames = 0
         self._served = self._served_before = 0  # reads that woke a waiter during this loan
-        self._quiet_looks = 0
-        self._look_at = 0.0
+        self._idle_checks = 0
+        self._check_at = 0.0
         self._busy_s = BUSY_MIN_S
         self._lend_at = 0.0 if fast.enabled else inf  # earliest time of the next loan
         self._lent_at = 0.0
@@ -127,11 +127,11 @@ class LoopReceiver:
         poll = self._core.transport.poll
         if self._loop_reader is None:
             return poll(timeout_s)
-        self._turn.release()
+        self._receive_lock.release()
         try:
-            happened = poll(min(timeout_s, LOOK_EVERY_S))
+            happened = poll(min(timeout_s, CHECK_INTERVAL_S))
         finally:
-            self._turn.acquire()
+            self._receive_lock.acquire()
         left, self._received = self._received, []
         return left + happened
 
@@ -139,31 +139,31 @@ class LoopReceiver:
         """Decide which thread receives next, after an iteration with `happened` events."""
         if self._loop_reader is None:
             if happened:
-                self._alone = self._alone + 1 if woke and happened == 1 else 0
-                if self._alone >= ALONE and now >= self._lend_at:
+                self._single_frames = self._single_frames + 1 if woke and happened == 1 else 0
+                if self._single_frames >= SINGLE_FRAMES_MIN and now >= self._lend_at:
                     self._lent_at = now
                     self._lend()
         elif self._declined:
             self.take_back()
-        elif now >= self._look_at:
-            self._look_at = now + LOOK_EVERY_S
+        elif now >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL_S
             if self._served != self._served_before:
-                self._served_before, self._quiet_looks = self._served, 0
+                self._served_before, self._idle_checks = self._served, 0
                 if now - self._lent_at >= self._busy_s:
                     self._busy_s = BUSY_MIN_S
                 return
-            self._quiet_looks += 1
-            if self._quiet_looks > QUIET_LOOKS_MAX:
+            self._idle_checks += 1
+            if self._idle_checks > QUIET_LOOKS_MAX:
                 if self._served:  # otherwise the loop may have stopped
                     self._busy_s = BUSY_MIN_S
                 self.take_back()
-            elif self._quiet_looks > 1 and self._core.transport.has_frames():  # blocked loop
+            elif self._idle_checks > 1 and self._core.transport.has_frames():  # blocked loop
                 self._lend_at = now + self._busy_s
                 self._busy_s = min(2 * self._busy_s, BUSY_MAX_S)
                 self.take_back()
 
     def _lend(self) -> None:
-        self._alone = 0
+        self._single_frames = 0
         if (loop := self._loop()) is None:
             return
         transport = self._core.transport
@@ -172,20 +172,20 @@ class LoopReceiver:
         except OSError:  # out of descriptors: the I/O thread keeps receiving
             transport.take_back()
             return
-        self._turn.acquire()
+        self._receive_lock.acquire()
         self._served = self._served_before = 0
-        self._quiet_looks, self._declined = 0, False
-        self._tell(self._watch, loop, self._loop_reader)
+        self._idle_checks, self._declined = 0, False
+        self._call_in_loop(self._watch, loop, self._loop_reader)
 
     def take_back(self) -> None:
         """Return the socket to the I/O thread."""
         if self._loop_reader is not None:
             reader, self._loop_reader = self._loop_reader, None
             self._core.transport.take_back()
-            self._turn.release()
-            self._tell(self._unwatch, self._loop(), reader)
+            self._receive_lock.release()
+            self._call_in_loop(self._unwatch, self._loop(), reader)
 
-    def _tell(
+    def _call_in_loop(
         self,
         callback: Callable[[EventLoop, _LoopReader], None],
         loop: EventLoop | None,
@@ -214,11 +214,11 @@ class LoopReceiver:
 
     def _readable(self, loop: EventLoop, reader: _LoopReader) -> None:
         try:
-            acquired = self._turn.acquire(timeout=PATIENCE_S)
+            acquired = self._receive_lock.acquire(timeout=LOCK_TIMEOUT_S)
             if acquired and reader is not self._loop_reader:
                 return  # the I/O thread took the socket back
             if acquired and self._core.transport.receive(self._received, BYTES_MAX):
-                self._deal(self._received)
+                self._process_frames(self._received)
             else:  # too much data, or the I/O thread is busy (logging to a slow disk, say)
                 loop.remove_reader(reader.fd)
                 self._declined = True
@@ -228,25 +228,25 @@ class LoopReceiver:
             raise
         finally:
             try:  # noqa: SIM105 - a context manager would be more code to be interrupted in
-                self._turn.release()
+                self._receive_lock.release()
             except RuntimeError:
                 pass
         self._core.run_deferred(wake=self._declined)
 
-    def _deal(self, frames: list[Happening]) -> None:
+    def _process_frames(self, frames: list[Happening]) -> None:
         """Handle `frames` as `IOThread.turn` does."""
         try:
-            while True:  # the condition is within, as in `Mailbox.take_many`
+            while True:  # the condition is within, as in `Mailbox._take_some`
                 if not frames:
                     break
                 self._take(frames[0])
                 del frames[0]
-            if self._core.engine.owes_answers and self._core.answer():
+            if self._core.engine.owes_answers and self._core.send_answers():
                 self._core.transport.wake()
-            if self._core.to_wake or (self._core.pulse and self._core.bell):
+            if self._core.to_wake or (self._core.ring_due and self._core.bell):
                 self._served += 1
         except BaseException:
-            self._mend()
+            self._recover()
             raise
 
     def _settle(self) -> None:
@@ -260,11 +260,11 @@ class LoopReceiver:
             with core.lock:
                 wake = core.send_queued() or core.engine.busy
         except BaseException:
-            self._mend()
+            self._recover()
             raise
         core.run_deferred(wake=wake)
 
-    def _mend(self) -> None:
+    def _recover(self) -> None:
         """Recover from an interrupt in the application's thread."""
         with self._core.lock:
             self._core.recover()
