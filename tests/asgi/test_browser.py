@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -17,9 +17,11 @@ import pytest
 for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
+from crdtpubsub import Node  # noqa: E402
 from tests.api.helpers import story  # noqa: E402
 from tests.asgi.app import PHOENIX  # noqa: E402
-from tests.asgi.workers import Balancer, Worker, balancer, workers  # noqa: E402
+from tests.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
+from tests.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
 from tests.examples.browser import Browser, Tab, browser, installed  # noqa: E402
 
 pytestmark = [
@@ -120,11 +122,15 @@ class Site:
 
 
 @asynccontextmanager
-async def site() -> AsyncIterator[Site]:
+async def site(command: Sequence[str] = UVICORN) -> AsyncIterator[Site]:
     """Three workers, one port and a browser."""
     program = installed()
     assert program is not None
-    async with workers(3) as servers, balancer(servers) as front, browser(program) as chromium:
+    async with (
+        workers(3, command) as servers,
+        balancer(servers) as front,
+        browser(program) as chromium,
+    ):
         yield Site(chromium, servers, front)
 
 
@@ -190,3 +196,50 @@ async def test_users_on_three_workers_share_a_room() -> None:
             await page.sees(people)
         await bob.push("message", '{ text: "still here" }')
         assert (await ann.hears(5))[4:] == [{"text": "still here", "from": "bob"}]
+
+
+MALFORMED: Final = (
+    "'no frame'",
+    "new Uint8Array([9]).buffer",
+    """'[null,null,"room:1","message",{"n":1e999}]'""",
+    "'['.repeat(30000) + ']'.repeat(30000)",
+    "'x'.repeat(70000)",
+)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "hypercorn", "daphne"])
+@story
+async def test_bad_frames_harm_only_their_sender(server: str) -> None:
+    async with site([part for part in SERVERS[server] if part != "--workers=2"]) as here:
+        ann = await here.visit(here.workers[0], name="Ann")
+        bob = await here.visit(here.workers[1], name="Bob")
+        eve = await here.visit(here.workers[0], name="Eve")
+        for page in (ann, bob, eve):
+            await page.until(Page.online, lambda online: len(online) == 3)
+        await eve.push("message", r'{ text: "\ud800" }')
+        await eve.until(Page.said, lambda said: said["replies"] == ["invalid payload"])
+        rejoined = "socket.conn !== before && channel.state === 'joined'"
+        for frame in MALFORMED:
+            await eve.tab.eval(f"void (window.before = socket.conn).send({frame})")
+            await eve.until(lambda page: page.tab.eval(rejoined), bool)
+        await eve.push("message", '{ text: "back" }')
+        for page in (ann, bob):
+            assert await page.hears(1) == [{"text": "back", "from": "eve"}]
+            assert set((await page.said())["absent"]) <= {"eve"}
+
+
+@pytest.mark.nightly
+@story
+async def test_a_frozen_page_is_removed_and_costs_bounded_memory() -> None:
+    async with site((*UVICORN, "--ws-per-message-deflate", "false")) as here:
+        worker, node = here.workers[0], await Node.shared()
+        ann = await here.visit(worker, name="Ann")
+        await ann.sees({"ann": [("Ann", worker.pid)]})
+        await node.wait_for("web:room:1", timeout=WAIT_S)
+        await ann.tab.eval("void channel.on('message', () => { while (true); })")
+        before, deadline = rss_bytes(worker.pid), time.monotonic() + WAIT_S
+        while node.count("web:room:1"):
+            await node.publish("web:room:1", {"text": "x" * 60_000}, confirm=WAIT_S)
+            assert rss_bytes(worker.pid) - before < 50e6
+            assert time.monotonic() < deadline

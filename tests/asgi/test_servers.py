@@ -19,16 +19,16 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
 APP: Final = "tests.asgi.app:app"
 GUNICORN: Final = (
-    *("gunicorn", "--preload", "--workers", "2", "--bind", "127.0.0.1:{port}"),
+    *("gunicorn", "--preload", "--workers=2", "--bind", "127.0.0.1:{port}"),
     *("--graceful-timeout", "2", APP),  # its own worker waits so long for open connections
 )
 SERVERS: Final = {
-    "uvicorn": ("uvicorn", "--workers", "2", "--port", "{port}", APP),
+    "uvicorn": ("uvicorn", "--workers=2", "--port", "{port}", APP),
     "uvicorn with uvloop": ("uvicorn", "--loop", "uvloop", "--port", "{port}", APP),
     "uvicorn with wsproto": ("uvicorn", "--ws", "wsproto", "--port", "{port}", APP),
     "gunicorn": (*GUNICORN, "-k", "asgi"),
     "gunicorn with uvicorn": (*GUNICORN, "-k", "uvicorn.workers.UvicornWorker"),
-    "hypercorn": ("hypercorn", "--workers", "2", "--bind", "127.0.0.1:{port}", APP),
+    "hypercorn": ("hypercorn", "--workers=2", "--bind", "127.0.0.1:{port}", APP),
     "daphne": ("daphne", "-p", "{port}", APP),
 }
 
@@ -75,7 +75,7 @@ def rss_bytes(pid: int) -> int:
 @pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])
 @story
 async def test_browsers_that_stop_reading_cost_bounded_memory(name: str) -> None:
-    command = [part for part in SERVERS[name] if part not in {"--workers", "2"}]
+    command = [part for part in SERVERS[name] if part != "--workers=2"]
     async with workers(1, command) as (one,), AsyncExitStack() as stack:
         path, plain = "/socket/websocket", {"compression": None}
         ann = await stack.enter_async_context(browser(one.port, path, **plain))
