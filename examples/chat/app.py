@@ -1,8 +1,7 @@
 """A chat room with a list of who is online, served by any number of worker processes.
 
     .venv/bin/pip install -q -e '.[examples]'
-    npm install --no-save --prefix examples/chat phoenix
-    .venv/bin/uvicorn --workers 4 examples.chat.app:app
+    .venv/bin/python -m examples.chat
 
 Then open http://127.0.0.1:8000 in a few tabs. The workers find each other without configuration,
 and a browser can be connected to any of them.
@@ -25,7 +24,7 @@ HERE = Path(__file__).parent
 
 
 async def authorize(join: Join) -> Presence | None:
-    """Let in who says a name. Your application looks at the session of the user instead."""
+    """Accept any user with a name. A real application checks the session instead."""
     name = str(join.params.get("name", "")).strip()[:32]
     return Presence(name, {"name": name, "worker": os.getpid(), "away": False}) if name else None
 

@@ -96,7 +96,8 @@ async def shows(tab: Tab, selector: str, expected: Callable[[list[str]], bool]) 
 async def test_in_a_browser_two_visitors_see_and_hear_each_other() -> None:
     program = installed()
     assert program is not None
-    async with workers(1, COMMAND) as (server,), browser(program) as chromium:
+    command = ("examples.chat", "--port", "{port}")
+    async with workers(1, command) as (server,), browser(program) as chromium:
         tabs = {
             name: await chromium.tab(f"http://127.0.0.1:{server.port}/") for name in ("Ann", "Bob")
         }

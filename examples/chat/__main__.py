@@ -1,0 +1,22 @@
+"""Start the chat: `.venv/bin/python -m examples.chat`.
+
+The first start needs npm, which fetches the client `phoenix` for the page into `node_modules`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+
+import uvicorn
+
+from examples.chat.app import HERE
+
+if __name__ == "__main__":
+    cli = argparse.ArgumentParser(description=__doc__)
+    cli.add_argument("--workers", type=int, default=4)
+    cli.add_argument("--port", type=int, default=8000)
+    args = cli.parse_args()
+    if not (HERE / "node_modules/phoenix").exists():
+        subprocess.run(["npm", "install", "--no-save", "--prefix", HERE, "phoenix"], check=True)
+    uvicorn.run("examples.chat.app:app", workers=args.workers, port=args.port)
