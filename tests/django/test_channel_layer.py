@@ -442,3 +442,13 @@ def test_a_forked_process_reads_a_channel_that_its_parent_has_read() -> None:
     asyncio.run(layer.send("jobs", HELLO))
     assert asyncio.run(got(layer, "jobs")) == HELLO
     assert os.waitpid(forked(lambda: asyncio.run(read())), 0)[1] == 0
+
+
+@pytest.mark.parametrize("value", ["text", "long" * 1000, [1], {"a": 1}], ids=type)
+def test_a_consumer_cannot_change_the_message_of_another(value: Any) -> None:
+    layer = server()
+    data = layer.serialize({"value": value})
+    taken = layer.deserialize(data).pop("value")
+    if not isinstance(taken, str):
+        taken.clear()
+    assert layer.deserialize(data) == {"value": value}
