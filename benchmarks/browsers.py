@@ -69,7 +69,7 @@ def ours() -> Channels:
 
 
 async def server(pipe: Pipe, *, bare: bool) -> None:
-    """Serve one of them, and say how much memory this process has when asked."""
+    """Serve one application, and report the memory of this process on request."""
     options: dict[str, Any] = {"port": 0, "lifespan": "off", "log_level": "warning"}
     app = Bare() if bare else ours()
     with private_cluster():
@@ -149,7 +149,7 @@ class Site:
         self.browsers: list[Browser] = []
 
     def connect(self, count: int) -> None:
-        """Let so many more browsers connect, and join one topic."""
+        """Connect `count` more browsers, which join one topic."""
         for number in range(count):
             browser = Browser(self.port)
             self.browsers.append(browser)
@@ -158,7 +158,7 @@ class Site:
                 browser.until("presence_state")
 
     def settle(self) -> None:
-        """Read what was said about who is online."""
+        """Read all pending presence frames."""
         if self.bare:
             return
         time.sleep(0.2)
@@ -197,7 +197,7 @@ class Site:
 
     def connection_bytes(self, count: int) -> float:
         """Return the memory of a connection."""
-        self.connect(10)  # what is made once
+        self.connect(10)  # exclude one-time allocations
         before: int = self.child.ask("memory")
         self.connect(count)
         after: int = self.child.ask("memory")
@@ -239,7 +239,7 @@ def main() -> None:
 
 
 def show(case: str, unit: str, runs: list[list[float]]) -> None:
-    """Print the best of both: processor time above it is what other programs cost."""
+    """Print the best of both: other programs cause the time above the minimum."""
     ours, bare = (min(values) for values in zip(*runs, strict=True))
     values = {f"ours_{unit}": round(ours, 1), f"bare_{unit}": round(bare, 1)}
     emit("browsers", case, **values, ratio=round(ours / bare, 2))

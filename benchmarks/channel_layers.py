@@ -46,7 +46,7 @@ QUIET_S: Final = 3.0
 
 
 def layer_of(name: str, where: str) -> Any:
-    """A layer as Django makes it; `where` is a cluster, or the address of Redis."""
+    """Create a layer as Django does; `where` is a cluster, or the address of Redis."""
     from django.conf import settings  # noqa: PLC0415
 
     if not settings.configured:
@@ -59,7 +59,7 @@ def layer_of(name: str, where: str) -> Any:
 
 
 async def consumers(pipe: Pipe, name: str, where: str, count: int) -> None:
-    """Receive until it is quiet, as often as asked; tell how many came, until when, how late."""
+    """Receive messages; report their count, the last arrival and the median latency of each run."""
     layer = layer_of(name, where)
     late_s: list[float] = []
     last_at = monotonic()
@@ -88,7 +88,7 @@ async def consumers(pipe: Pipe, name: str, where: str, count: int) -> None:
 
 
 async def sender(pipe: Pipe, name: str, where: str) -> None:
-    """Send so many messages a second, or as many as `SENDERS` tasks can; tell when it began."""
+    """Send at a given rate, or as fast as `SENDERS` tasks can; report the start time."""
     layer = layer_of(name, where)
 
     async def send(messages: int, per_s: int) -> None:
@@ -123,7 +123,7 @@ async def view(pipe: Pipe, name: str, where: str, calls: int) -> None:
 
 
 def measured(name: str, where: str, count: int, messages: int, calls: int) -> dict[str, float]:
-    """The figures of one layer."""
+    """Return the figures of one layer."""
     with Children() as children:
         receiving = children.start(consumers, name, where, count)
         receiving.hear()
@@ -152,7 +152,7 @@ def measured(name: str, where: str, count: int, messages: int, calls: int) -> di
 
 @contextmanager
 def server_of(name: str) -> Iterator[str]:
-    """What the layer connects to: a cluster of its own, or a new Redis on a port of this host."""
+    """Yield the name of a new cluster, or the URL of a new Redis server on loopback."""
     if name == "ours":
         yield f"bench-{uuid4().hex}"
         return

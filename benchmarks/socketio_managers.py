@@ -40,7 +40,7 @@ QUIET_S = 10.0
 
 
 def manager(where: str, *, script: bool = False) -> Any:
-    """A manager for that Redis server, or for that cluster of nodes."""
+    """Return a manager for a Redis server, or for a cluster of nodes."""
     if where.startswith("redis://"):
         made: Any = socketio.RedisManager if script else socketio.AsyncRedisManager
         return made(where, write_only=script)
@@ -64,7 +64,7 @@ class Server(socketio.AsyncServer):  # type: ignore[misc]  # untyped
 
 
 class Heard(NamedTuple):
-    """What one server received of some emits."""
+    """The measurements of one receiving server in one run."""
 
     last_at: float
     latencies_s: list[float]
@@ -72,7 +72,7 @@ class Heard(NamedTuple):
 
 
 async def receiver(pipe: Pipe, where: str) -> None:
-    """Tell what came of some emits, up to the last or until nothing comes for so many seconds."""
+    """Receive emits until the last one or a timeout, and report the measurements."""
     server = Server(where)
     latencies_s: list[float] = []
     came, last = asyncio.Event(), False
@@ -98,7 +98,7 @@ async def receiver(pipe: Pipe, where: str) -> None:
 
 
 async def emitter(pipe: Pipe, where: str) -> None:
-    """Emit so many events, with so much time in between; tell when it began, and the CPU time."""
+    """Emit events at the requested interval; report the start time and the CPU time."""
     server = Server(where)
     await server.open()
     pipe.tell("listens")
@@ -121,7 +121,7 @@ async def script(pipe: Pipe, where: str) -> None:
 
 
 def measure(where: str, emits: int, servers: int) -> dict[str, list[float]]:
-    """All figures of one manager, and each latency."""
+    """Return all figures of one manager, and each latency."""
     with Children() as children:
         others = [children.start(receiver, where) for _ in range(servers - 1)]
         source = children.start(emitter, where)

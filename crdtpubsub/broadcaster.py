@@ -44,17 +44,17 @@ class Backend(BroadcastBackend):
         node = await Node.shared(**self._options)
         self._scope = node.scope("broadcaster")
         self._client = self._scope.client()
-        with suppress(TimeoutError):  # one hangs
+        with suppress(TimeoutError):  # a peer hangs
             await node.met(0, timeout=_WAIT_S)
 
     async def disconnect(self) -> None:
         """Wait until the other processes have all messages, and receive no more."""
-        with suppress(DrainError):  # others end at the same time
+        with suppress(DrainError):  # peers end at the same time
             await self._scope.node.flush(timeout=_WAIT_S)
         await self._client.close()
 
     async def subscribe(self, channel: str) -> None:
-        """Receive the messages of a channel. It can have any name."""
+        """Receive the messages of a channel, which can have any name."""
         name = quote(channel)
         self._channels[name] = channel
         await self._client.join(name)

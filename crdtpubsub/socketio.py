@@ -57,10 +57,10 @@ _EMITS: Final = "emits"
 _WAIT_S: Final = 1.0
 """The longest time to meet the other nodes, and then the longest time to wait for their answers."""
 
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
 
-_TROUBLE: Final = (
+_NETWORK_ERRORS: Final = (
     BindError,
     ClosedError,
     NoMembersError,
@@ -68,7 +68,7 @@ _TROUBLE: Final = (
     UnreachableError,
     WouldBlockError,
 )
-"""Errors that the caller of `emit` has not caused. They are logged."""
+"""Errors that the caller of `emit` has not caused, and that are only logged."""
 
 _json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
 
@@ -111,14 +111,14 @@ class _NodeState:
 
     @property
     def ready(self) -> bool:
-        """Whether it can be used without waiting."""
+        """Whether the node can be used without waiting."""
         return self.has_met and bool(self.node.healthy)
 
 
 class _Sessions:
     """Lists the sessions of this server for all servers.
 
-    Each session is a client that receives no messages. They have a scope of their own, so that a
+    Each session is a client that receives no messages. Sessions have their own scope, so that a
     process that only emits need not load the lists. A change is visible at once, and waits for
     nothing: all calls are also made within event loops.
     """
@@ -173,7 +173,7 @@ class _Sessions:
 
 
 def _channel_of(namespace: str, room: Hashable) -> str:
-    """The channel that lists a room; None is the room of everybody.
+    """Return the channel that lists a room; None is the room of everybody.
 
     Equal rooms have the same channel on all servers: 7 and "7" differ, "a" and a StrEnum "a" do
     not. JSON shows where the room ends, since clients can choose the name of a namespace.
@@ -195,7 +195,7 @@ def _find(scope: SyncScope, namespace: str, room: Any) -> list[str]:
 
 
 class _Base(BaseManager):
-    """What both managers do without waiting."""
+    """The non-blocking part of both managers."""
 
     name = "crdtpubsub"
 
@@ -221,7 +221,7 @@ class _Base(BaseManager):
 
     @property
     def host_id(self) -> str:
-        """The id of this process, which ignores the messages that have it."""
+        """The id of this process, by which the listener recognises its own messages."""
         if self._host[0] != os.getpid():  # a web server loaded the application before it forked
             self.host_id = uuid4().hex
         return self._host[1]
@@ -259,7 +259,7 @@ class _Base(BaseManager):
         try:
             change(*session)
         except (ClosedError, ForkedError):
-            return  # the next node of this process will list them all
+            return  # the next node of this process will list all sessions
         except CrdtPubSubError as error:
             self._log("list of sessions", error)
 
@@ -268,7 +268,7 @@ class _Base(BaseManager):
     def initialize(self) -> None:
         """See python-socketio."""
         self._listens = not self.write_only
-        self._state = None  # it has emitted before, and did not listen
+        self._state = None  # the state of an earlier emit has no inbox
         super().initialize()
 
     def basic_enter_room(
@@ -334,7 +334,7 @@ class AsyncManager(_Base, AsyncPubSubManager):
         """
         state, scope = await self._open(), self._open_sessions()
         if not state.knows_sessions:
-            with suppress(TimeoutError):  # they change all the time
+            with suppress(TimeoutError):  # sessions may never stop changing
                 await state.node.converged(timeout=_WAIT_S)
             state.knows_sessions = True
         return _find(scope, namespace, room)
@@ -354,7 +354,7 @@ class AsyncManager(_Base, AsyncPubSubManager):
             with suppress(TimeoutError):
                 await state.node.met(0, timeout=_WAIT_S)
             if state.inbox is not None:
-                self._open_sessions()  # after `met`, which would wait while they come and go
+                self._open_sessions()  # after `met`, which would wait during session churn
             state.has_met = True
         return state
 
@@ -368,7 +368,7 @@ class AsyncManager(_Base, AsyncPubSubManager):
                 await state.emits.publish(_EMITS, text, confirm=_WAIT_S)
             else:
                 await state.emits.publish(_EMITS, text, exclude=state.inbox)
-        except _TROUBLE as error:
+        except _NETWORK_ERRORS as error:
             self._log(data["method"], error)
 
     async def _listen(self) -> AsyncIterator[Any]:
@@ -381,16 +381,16 @@ class AsyncManager(_Base, AsyncPubSubManager):
                         await state.inbox.join(_EMITS)
                     else:
                         yield item.data
-                        await asyncio.sleep(0)  # the next may be here already
-            except ClosedError:  # in between
+                        await asyncio.sleep(0)  # reading a backlog never suspends
+            except ClosedError:  # the node closed during a join
                 pass
             except CrdtPubSubError as error:
                 self._log("listening", error)
                 await asyncio.sleep(_RETRY_S)
                 continue
             # The process ends, or this manager will be used again, on another node.
-            while self._state is state:  # noqa: ASYNC110  (another thread may replace it)
-                await asyncio.sleep(_LOOK_S)
+            while self._state is state:  # noqa: ASYNC110  (another thread sets the state)
+                await asyncio.sleep(_POLL_S)
 
     async def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
         """See python-socketio. The first clients wait until this server receives all emits."""
@@ -413,7 +413,7 @@ class AsyncManager(_Base, AsyncPubSubManager):
         return connected
 
     async def _handle_disconnect(self, message: dict[str, Any]) -> None:
-        if self.server is not None:  # a process that only emits has none
+        if self.server is not None:  # a write-only manager has no server
             await super()._handle_disconnect(message)
 
 
@@ -448,7 +448,7 @@ class Manager(_Base, PubSubManager):
         """
         state, scope = self._open(), self._open_sessions()
         if not state.knows_sessions:
-            with suppress(TimeoutError):  # they change all the time
+            with suppress(TimeoutError):  # sessions may never stop changing
                 state.node.converged(timeout=_WAIT_S)
             state.knows_sessions = True
         return _find(scope, namespace, room)
@@ -468,7 +468,7 @@ class Manager(_Base, PubSubManager):
             with suppress(TimeoutError):
                 state.node.met(0, timeout=_WAIT_S)
             if state.inbox is not None:
-                self._open_sessions()  # after `met`, which would wait while they come and go
+                self._open_sessions()  # after `met`, which would wait during session churn
             state.has_met = True
         return state
 
@@ -482,7 +482,7 @@ class Manager(_Base, PubSubManager):
                 state.emits.publish(_EMITS, text, confirm=_WAIT_S)
             else:
                 state.emits.publish(_EMITS, text, exclude=state.inbox)
-        except _TROUBLE as error:
+        except _NETWORK_ERRORS as error:
             self._log(data["method"], error)
 
     def _listen(self) -> Iterator[Any]:
@@ -495,8 +495,8 @@ class Manager(_Base, PubSubManager):
                         state.inbox.join(_EMITS)
                     else:
                         yield item.data
-                        self.server.sleep(0)  # the next may be here already
-            except ClosedError:  # in between
+                        self.server.sleep(0)  # reading a backlog never suspends
+            except ClosedError:  # the node closed during a join
                 pass
             except CrdtPubSubError as error:
                 self._log("listening", error)
@@ -504,7 +504,7 @@ class Manager(_Base, PubSubManager):
                 continue
             # The process ends, or this manager will be used again, on another node.
             while self._state is state:
-                self.server.sleep(_LOOK_S)
+                self.server.sleep(_POLL_S)
 
     def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
         """See python-socketio. The first clients wait until this server receives all emits."""
@@ -527,5 +527,5 @@ class Manager(_Base, PubSubManager):
         return connected
 
     def _handle_disconnect(self, message: dict[str, Any]) -> None:
-        if self.server is not None:  # a process that only emits has none
+        if self.server is not None:  # a write-only manager has no server
             super()._handle_disconnect(message)

@@ -93,7 +93,7 @@ class Channels:
         """
         _check_async("authorize", authorize)
         if isinstance(relay, str):
-            raise ConfigError(f"relay must be a list of events, such as [{shown(relay)}]")
+            raise ConfigError(f"relay must be a list of events, got {shown(relay)}")
         if not names.is_name(prefix):
             raise ConfigError(
                 f"prefix must be the beginning of a channel name, got {shown(prefix)}"
@@ -108,7 +108,7 @@ class Channels:
     def on(self, event: str) -> Callable[[H], H]:
         """Register an async function for an event that browsers push: `@sockets.on("rename")`.
 
-        It is called with a `Push`, and returns the reply: a dict, bytes, or None for `{}`.
+        The function takes a `Push`, and returns the reply: a dict, bytes, or None for `{}`.
         `raise PushError("reason")` replies with an error. Any other error is logged, and the
         browser gets `internal error`.
 
@@ -177,7 +177,7 @@ class Channels:
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves web sockets below `path`, and all else by `app`.
 
-        Use it with frameworks that cannot mount an ASGI application, such as Django and Quart.
+        Use `wrap` with frameworks that cannot mount an ASGI application, such as Django and Quart.
 
         Args:
             app: the ASGI application to wrap.
@@ -241,7 +241,10 @@ async def _explain(scope: Mapping[str, Any], send: Send) -> None:
     """Answer a plain request. Often a proxy has dropped the upgrade to a web socket."""
     headers = [(b"content-type", b"text/plain")]
     if _is_websocket(scope):
-        status, text = 426, b"A web socket is served here. Does the proxy pass the header Upgrade?"
+        status, text = (
+            426,
+            b"This path serves a web socket. The proxy must pass the header Upgrade.",
+        )
         headers += [(b"upgrade", b"websocket"), (b"connection", b"upgrade")]
     else:
         status, text = 404, b"Not found"

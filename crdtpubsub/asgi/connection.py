@@ -25,14 +25,14 @@ HEARTBEATS: Final = "phoenix"
 """The topic of heartbeats, which nobody can join."""
 
 WAITING_MAX: Final = 32
-"""Frames that wait for slow handlers of this connection. Until they are fewer, none is read."""
+"""A connection stops reading while this many frames wait for slow handlers."""
 
 IDLE, MALFORMED, TOO_BIG, TOO_SLOW = 1001, 1007, 1009, 1013
 """Codes of close frames."""
 
 
 class _Worker:
-    """A task that handles the frames of one topic, and those that wait for it."""
+    """A task that handles the frames of one topic, and the frames that wait for the task."""
 
     __slots__ = ("task", "waiting")
 
@@ -83,7 +83,7 @@ class Connection:
         self._closed = False
 
     async def run(self, receive: Receive) -> None:
-        """Handle what the browser sends, until the connection is closed."""
+        """Handle the frames of the browser until the connection is closed."""
         code: int | None = None
         try:
             async with self._deadline:
@@ -175,7 +175,7 @@ class Connection:
             del self._workers[frame.topic]
 
     async def _handle(self, frame: Incoming) -> None:
-        """Do what a frame asks for, and reply."""
+        """Dispatch a frame by its event, and reply."""
         event, service = frame.event, self._service
         if event == frames.JOIN:
             await self._join(frame)
@@ -199,7 +199,7 @@ class Connection:
                 self._succeed(frame, {} if response is None else response)
             except PushError as error:
                 self._fail(frame, error.reason)
-            except Exception:  # noqa: BLE001  (of the application)
+            except Exception:  # noqa: BLE001  (a handler can raise anything)
                 log.exception("event %r in topic %r failed", event, frame.topic)
                 self._fail(frame, "internal error")
 
@@ -243,7 +243,7 @@ class Connection:
             await session.join()
         except PushError as error:
             reply = frames.failure(frame, error.reason)
-        except Exception:  # noqa: BLE001  (the same)
+        except Exception:  # noqa: BLE001  (authorize can raise anything)
             log.exception("joining topic %r failed", frame.topic)
             reply = frames.failure(frame, "internal error")
         else:

@@ -125,7 +125,7 @@ def _float(text: str) -> float:
 
 
 def _int(text: str) -> int | float:
-    """Read a whole number as JavaScript does: what 64 bits cannot hold is a float."""
+    """Read a whole number as JavaScript does: a number beyond 64 bits becomes a float."""
     if len(text) < 19 or -(2**63) <= float(text) < 2**63:
         return int(text)
     return _float(text)
@@ -141,7 +141,7 @@ _scan: Final = _decoder.scan_once  # type: ignore[attr-defined]
 
 # ---------------------------------------------------------------- to a browser
 
-# As `json.dumps` has it made for each call, which takes as long as the encoding of a short message.
+# `json.dumps` builds this encoder for each call, which takes as long as encoding a short message.
 _chunks: Final = json.encoder.c_make_encoder(  # type: ignore[attr-defined]
     None, json.JSONEncoder().default, encode_basestring, None, ":", ",", False, False, False
 )
@@ -193,7 +193,7 @@ def broadcast(topic: str, event: str, payload: object) -> Outgoing:
 
     Raises:
         TypeError, ValueError, RecursionError: as for `json_of`; or `payload` is bytes, and the name
-            of the event has more than 255 of them.
+            of the event has more than 255 bytes.
     """
     if isinstance(payload, bytes):
         return _encode_binary(_BROADCAST, [topic, event], payload)

@@ -1,4 +1,4 @@
-"""What a browser may cost."""
+"""The resource limits of a connection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Limits:
 
 
 class Pace:
-    """Whether a browser sends faster than it may. The events of one second may come at once."""
+    """The rate limiter of a connection. The events of one second may come at once."""
 
     __slots__ = ("_due_at", "_gap_s")
 

@@ -1,4 +1,4 @@
-"""Which pages may connect: browsers send cookies to a web socket from pages of every site."""
+"""The origin check: browsers send cookies to a web socket from pages of every site."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Origins:
     def __init__(self, origins: Iterable[str] | None) -> None:
         """Check the argument `origins` of `Channels`."""
         if isinstance(origins, str) and origins != "*":
-            raise ConfigError(f"origins must be a list, such as [{shown(origins)}]")
+            raise ConfigError(f"origins must be a list or '*', got {shown(origins)}")
         given = [] if origins is None else list(origins)
         self._all = "*" in given
         self._named = frozenset([_normal(origin) for origin in given if origin != "*"])

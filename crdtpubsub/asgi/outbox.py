@@ -1,4 +1,4 @@
-"""What waits to be sent to one browser."""
+"""The queue of outgoing frames of one browser."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 """The function by which an ASGI server sends."""
 
 CLOSE_S: Final = 5.0
-"""So long a browser that reads nothing may hold up the close frame; then the server just closes."""
+"""The longest wait to send the close frame to a browser that does not read."""
 
 
 _DONE: Final = object()
-"""Instead of a `StopIteration`, which would be made for each frame."""
+"""The default for `next`, which avoids a `StopIteration` for each frame."""
 
 
 class Outbox:
@@ -46,7 +46,7 @@ class Outbox:
     )
 
     def __init__(self, send: Send, limit_bytes: int, full: Callable[[], object]) -> None:
-        """`full` is called once, when more than `limit_bytes` wait."""
+        """Create an outbox that calls `full` once, when more than `limit_bytes` wait."""
         self._send = send
         self._limit_bytes = limit_bytes
         self._full = full
@@ -65,7 +65,7 @@ class Outbox:
         steps = self._send(frame.event).__await__()
         try:
             pause = self._run(next, steps, _DONE)
-        except Exception:  # noqa: BLE001  (as each server calls it: the browser is gone)
+        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
             self.stop()
             return
         if pause is _DONE:
@@ -76,7 +76,7 @@ class Outbox:
 
     def _queue(self, frame: Outgoing) -> None:
         if self._waiting is None:
-            return  # it is closed
+            return  # the outbox is stopped
         self._waiting.append(frame)
         self.pending_bytes += frame.size_bytes
         if self.pending_bytes > self._limit_bytes:
@@ -91,14 +91,14 @@ class Outbox:
                 frame = self._waiting.popleft()
                 self.pending_bytes -= frame.size_bytes
                 await self._send(frame.event)
-        except Exception:  # noqa: BLE001  (the same)
+        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
             self.stop()
         else:
             self._waiting = self._writer = None
             self._busy = False
 
     def stop(self) -> None:
-        """Drop what waits, and accept no more."""
+        """Drop the queued frames, and accept no more."""
         self._busy = True
         self._waiting = None
         self.pending_bytes = 0
@@ -106,12 +106,12 @@ class Outbox:
             self._writer.cancel()
 
     async def close(self, code: int) -> None:
-        """Drop what waits, and close the web socket with that code."""
+        """Drop the queued frames, and close the web socket with that code."""
         self.stop()
         if self._writer is not None:
             await asyncio.wait([self._writer])
-        for allowed in (code, code + 3000):  # Daphne refuses those below 3000, but for 1000
-            with suppress(Exception):  # it may be closed already
+        for allowed in (code, code + 3000):  # Daphne refuses codes below 3000, except 1000
+            with suppress(Exception):  # the web socket may be closed already
                 async with asyncio.timeout(CLOSE_S):
                     await self._send({"type": "websocket.close", "code": allowed})
                 return

@@ -1,4 +1,4 @@
-"""Who is online in one topic, as the class `Presence` of the npm package `phoenix` reads it."""
+"""The presence list of one topic, in the format of the npm package `phoenix`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ MemberId = tuple[NodeId, str]
 
 
 class Person(NamedTuple):
-    """What a member of the channel says of its user."""
+    """The user that the metadata of a member describes."""
 
     key: str
     meta: dict[str, Any]
 
 
 def person_of(member: Member) -> Person | None:
-    """Return the user of this member, or None if browsers are told nothing of it."""
+    """Return the user of this member, or None if the member is hidden from browsers."""
     found = _meta_of(member)
     key, meta = found.get("key"), found.get("meta")
     return Person(key, meta) if isinstance(key, str) and isinstance(meta, dict) else None
@@ -46,7 +46,7 @@ class _Entry(NamedTuple):
 
 
 class People:
-    """The list, and what changes in it."""
+    """The presence list of a topic, which turns membership changes into diffs."""
 
     def __init__(self) -> None:
         self._entries: Final[dict[MemberId, _Entry]] = {}
@@ -88,7 +88,7 @@ def _entry_of(member: Member) -> _Entry | None:
         return None
     try:
         return _Entry(person.key, json_of({**person.meta, "phx_ref": member.ref}))
-    except (TypeError, ValueError, RecursionError):  # another program wrote bytes into it, say
+    except (TypeError, ValueError, RecursionError):  # the metadata is not JSON: bytes, say
         return None
 
 

@@ -1,4 +1,4 @@
-"""The topics that browsers of one event loop have joined, and what is sent to all in a topic."""
+"""The topics that browsers of one event loop have joined, and the fan-out to each topic."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 __all__ = ["Room", "Rooms"]
 
 MERGE_S: Final = 0.05
-"""Changes of the list are merged for so long: when a worker dies, all its users return at once."""
+"""The window for merging presence changes: when a worker dies, all its users return at once."""
 
 KNOWN_S: Final = 1.0
-"""So long the first browser of a topic waits for nodes that do not answer."""
+"""The longest wait of the first browser of a topic for nodes that do not answer."""
 
 SENDS_MAX: Final = 256
-"""After so many deliveries, of some 20 us each, other tasks have their turn."""
+"""The fan-out yields to other tasks after this many deliveries, of some 20 us each."""
 
 QUEUE_BYTES: Final = 64 * 1024 * 1024
-"""What may wait here while the event loop is busy. Beyond that all browsers join again."""
+"""The limit of the backlog while the event loop is busy. Above the limit, browsers rejoin."""
 
 
 class Room:
@@ -36,14 +36,14 @@ class Room:
     def __init__(self, topic: str, channel: str) -> None:
         self.topic = topic
         self.channel = channel
-        self.holders = 0  # browsers that are in it, or about to join
+        self.holders = 0  # browsers that have joined, or are about to
         # Done when messages arrive, or when the room was closed before that.
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task: asyncio.Task[None] | None = None
         self._people = People()
         self._sessions: dict[Session, None] = {}
         self._unlisted: dict[MemberId, Session] = {}
-        """Those whose own join was not seen yet. They get the list when it is."""
+        """Sessions that get `presence_state` as soon as the watch reports their own join."""
 
     def add(self, session: Session) -> None:
         """Send everything to this browser from now on, and soon the list of who is online."""
@@ -73,16 +73,16 @@ class Room:
         await self._send(frame, self._sessions)
 
     async def follow(self, item: Snapshot | Change) -> None:
-        """Change the list of who is online, and tell everybody."""
+        """Update the presence list, and send the diff to all browsers."""
         diff = self._people.apply(item)
         informed = [one for one in self._sessions if one.member not in self._unlisted]
         if self._unlisted:
-            self._welcome(item)
+            self._send_state(item)
         if diff is not None:
             await self._send(self._presence("presence_diff", diff), informed)
 
-    def _welcome(self, item: Snapshot | Change) -> None:
-        """Send the list to those who are in it since this change."""
+    def _send_state(self, item: Snapshot | Change) -> None:
+        """Send `presence_state` to the sessions that this change adds."""
         members = item.members if isinstance(item, Snapshot) else (*item.joined, *item.updated)
         unlisted = self._unlisted
         ids = [id for member in members if (id := (member.node, member.id)) in unlisted]
@@ -114,7 +114,7 @@ class Rooms:
     def __init__(
         self, node: Node | Scope, prefix: str, tasks: Tasks, ended: Callable[[Rooms], object]
     ) -> None:
-        """`ended` is called when the last browser has left, or after a failure."""
+        """Start the reader. Call `ended` when the last browser has left, or after a failure."""
         self.node = node
         self.tasks = tasks
         self._prefix = prefix
@@ -129,7 +129,7 @@ class Rooms:
         self._reader = tasks.spawn(self._read())
 
     async def enter(self, topic: str) -> Room:
-        """Return the room of that topic. It stays open until `leave`."""
+        """Return the room of a topic, which stays open until `leave`."""
         channel = self._prefix + topic
         while self._open:
             room = self._rooms.get(channel)
@@ -145,7 +145,7 @@ class Rooms:
                 raise
             if self._rooms.get(channel) is room:
                 return room
-            self.leave(room)  # it was closed meanwhile
+            self.leave(room)  # the room was closed meanwhile
         raise ClosedError("the node was closed")
 
     def leave(self, room: Room) -> None:
@@ -156,7 +156,7 @@ class Rooms:
 
     async def _close(self, room: Room) -> None:
         if room.holders or self._rooms.get(room.channel) is not room:
-            return  # somebody came meanwhile
+            return  # a browser joined meanwhile
         self._shut(room)
         if self._rooms:
             with suppress(ClosedError):
@@ -166,7 +166,7 @@ class Rooms:
             self._reader.cancel()
 
     def _end(self) -> None:
-        """Accept no more browsers. Those that are here join again, and find new rooms."""
+        """Accept no more browsers. Connected browsers join again, and find new rooms."""
         self._open = False
         self._ended(self)
         for room in tuple(self._rooms.values()):
@@ -190,7 +190,7 @@ class Rooms:
                 if not room.opened.done():
                     room.opened.set_result(None)
         except ClosedError:
-            pass  # `_read` is told, too
+            pass  # `_read` gets the same error
         except Exception:
             self._end()  # nobody may wait for this room in vain
             self._reader.cancel()
@@ -228,7 +228,7 @@ class Rooms:
                     if not isinstance(item, Exit):
                         await room.deliver(item)
                         sends += room.holders
-                    elif item.channel not in self._client.channels:  # else it was opened again
+                    elif item.channel not in self._client.channels:  # else the room was reopened
                         self._shut(room)
                         room.end(frames.CLOSE if item.reason == "removed" else frames.ERROR)
         except ClosedError:

@@ -1,4 +1,4 @@
-"""What the parts of one `Channels` share."""
+"""The state that all connections of one `Channels` share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from crdtpubsub.asgi.types import Authorize, Handler
 __all__ = ["Service"]
 
 MET_S: Final = 2.0
-"""So long the first call waits for other nodes. On one host it takes some 20 ms."""
+"""The longest wait of the first call for other nodes. Meeting them takes 20 ms on one host."""
 
 
 @dataclass(slots=True, eq=False)

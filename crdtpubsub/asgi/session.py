@@ -39,7 +39,7 @@ class Session:
         outbox: Outbox,
         forget: Callable[[Session], object],
     ) -> None:
-        """`forget` is called when the session ends, whatever the reason."""
+        """Create a session that calls `forget` when it ends, for any reason."""
         self.room = room
         self.presence = presence
         self.join_ref = join_ref
@@ -66,7 +66,7 @@ class Session:
     async def _stay(self) -> None:
         """Wait until others end the membership, or it ends by itself."""
         try:
-            item = await self._client.get()  # it gets no messages
+            item = await self._client.get()  # only an Exit can arrive
         except ClosedError:
             self.end(frames.ERROR)
         else:
@@ -86,7 +86,7 @@ class Session:
         self._forget(self)
 
     async def update(self, meta: Mapping[str, Any]) -> Presence:
-        """Change what others read about this user."""
+        """Replace the metadata of this connection."""
         presence = Presence(self.presence.key, meta, self.presence.visible)
         if not self.ended:
             await self._client.update(self.room.channel, meta=_shown(presence))
@@ -95,6 +95,6 @@ class Session:
 
 
 def _shown(presence: Presence) -> dict[str, Any]:
-    """Return the metadata of the member. Without `meta`, browsers are told nothing of it."""
+    """Return the metadata of the member. Without `meta`, the member is hidden from browsers."""
     shown = {"meta": presence.meta} if presence.visible else {}
     return {"key": presence.key, **shown}

@@ -1,4 +1,4 @@
-"""Tasks that outlive the call that starts them, and where their errors go."""
+"""Tasks that outlive the call that starts them, and the logger for their errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ log: Final = logging.getLogger("crdtpubsub.asgi")
 
 
 class Tasks:
-    """Running tasks. An event loop does not keep them: one that nobody keeps can disappear."""
+    """Strong references to running tasks, since an event loop holds only weak references."""
 
     def __init__(self) -> None:
         self.running: set[asyncio.Task[None]] = set()

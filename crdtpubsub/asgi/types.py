@@ -1,4 +1,4 @@
-"""What the functions of an application are given, and what they return."""
+"""The arguments and results of `authorize` and of event handlers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ __all__ = ["Authorize", "Handler", "Join", "Presence", "Push", "PushError"]
 
 @dataclass(frozen=True, slots=True, init=False)
 class Presence:
-    """A user in a topic: what `authorize` returns.
+    """A user in a topic: the result of `authorize`.
 
     Attributes:
         key: the id of the user. All connections of a user have the same key, and are one person in
             the list of who is online.
-        meta: what everybody in the topic can read about the user, such as the name. Each connection
+        meta: data about the user that the whole topic can read, such as the name. Each connection
             has its own.
-        visible: whether the user is in the list. One who is not receives messages all the same.
+        visible: whether the user is in the list. An invisible user still receives messages.
     """
 
     key: str
@@ -80,7 +80,7 @@ class Push:
     Attributes:
         topic: the topic, such as `room:1`.
         event: the name of the event.
-        payload: what the browser sent: a dict, or bytes for an `ArrayBuffer`.
+        payload: the data from the browser: a dict, or bytes for an `ArrayBuffer`.
         presence: the user, as `authorize` returned it for this topic.
     """
 
@@ -102,7 +102,7 @@ class Push:
         self._update = update
 
     async def update(self, meta: Mapping[str, Any]) -> None:
-        """Replace what everybody can read about this connection. The user stays online.
+        """Replace the metadata of this connection. The user stays online.
 
         Args:
             meta: as for `Presence`.
@@ -115,7 +115,7 @@ class Push:
 
 
 class PushError(CrdtPubSubError):
-    """Refuse what a browser asks for: `raise PushError("too long")` in a handler or `authorize`.
+    """Refuse a request of a browser: `raise PushError("too long")` in a handler or `authorize`.
 
     Raised by: your own functions; this package never raises it.
     State: the browser gets the reply `error` with `{"reason": reason}`.

@@ -1,4 +1,4 @@
-"""`ChannelLayer`: what Django Channels calls."""
+"""`ChannelLayer`, the backend that Django Channels calls."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _HINTS: Final = {
     "hosts": "there is no server to connect to; for several hosts, set seeds and secret",
     "symmetric_encryption_keys": "set secret, which encrypts all connections",
 }
-"""What users of `channels_redis` have in their settings."""
+"""Advice for settings of `channels_redis` that have no meaning here."""
 
 _MESSAGE_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 5
 """A node packs the serialized message once more, as bytes."""
@@ -115,9 +115,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 
     @property
     def client_prefix(self) -> str:
-        """The part of channel names that tells the process, different in each."""
+        """The part of a channel name that identifies this layer and process."""
         if self._local is None or not self._local.usable:
-            with ThreadPoolExecutor(1) as thread:  # an event loop may run in this one
+            with ThreadPoolExecutor(1) as thread:  # this thread may run an event loop
                 return thread.submit(asyncio.run, self._ready()).result().client_prefix
         return self._local.client_prefix
 
@@ -131,7 +131,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         await close_dropped()
         node = await shared_node(self._node_options)
         if local is not None and local.node is node:
-            return local  # its thread is late, and nothing else
+            return local  # the node runs; only its I/O thread is late
         key = salted_hmac("crdtpubsub.django", self.prefix, algorithm="sha256").hexdigest()
         scope = node.scope(quote(f"django.{self.prefix}.{key[:16]}"))
         try:
@@ -139,7 +139,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         except TimeoutError:
             log.info("%r: some processes do not answer", self)
         new = LocalLayer(scope, self._suffix, self.expiry)
-        self._local = self._locals.setdefault(node.id, new)  # others may have been faster
+        self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
         self._inboxes = self._local.inboxes
         return self._local
 
@@ -183,7 +183,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             TypeError: the name is not valid.
         """
         while True:
-            inbox = self._inboxes.get(channel)  # nearly always there
+            inbox = self._inboxes.get(channel)
             if inbox is None or not inbox.joined:
                 inbox = await self._inbox(channel)
             try:
@@ -192,7 +192,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 self._inboxes.pop(channel, None)  # the inbox belongs to the parent process
             except ClosedError:
                 if self._local is None or self._local.node.healthy:
-                    self._inboxes.pop(channel, None)  # it was closed while nobody was reading
+                    self._inboxes.pop(channel, None)  # the inbox was closed while idle
                 else:
                     raise
 
@@ -210,7 +210,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         return pack(message, _MESSAGE_BYTES_MAX, "message")
 
     def deserialize(self, message: bytes) -> Any:
-        """Return the message that `serialize` made bytes of, a new one for each consumer."""
+        """Decode the result of `serialize`. Each call returns a new object."""
         if message.__class__ is bytes and len(message) <= _CACHED_BYTES_MAX:
             flat = _unpack_flat(message)
             if flat is not None:
@@ -231,14 +231,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def group_add(self, group: str, channel: str) -> None:
         """Add a consumer to a group. When this returns, every `group_send` reaches it.
 
-        It is removed by `group_discard`, and when it ends, also without that.
+        The consumer leaves the group at `group_discard`, or when it ends.
         """
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
         await (await self._ready()).add(group, channel, self.get_capacity(channel))
 
     async def group_discard(self, group: str, channel: str) -> None:
-        """Remove a consumer from a group, if it is in it."""
+        """Remove a consumer from a group; do nothing if the consumer is no member."""
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)
         await (await self._ready()).discard(group, channel)
@@ -267,7 +267,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self.require_valid_group_name(group)
         return (await self._ready()).channels(group)
 
-    # ---------------------------------------------------------------- the end
+    # ---------------------------------------------------------------- shutdown
 
     async def flush(self) -> None:
         """Remove all members of all groups, on all servers, and all messages of this process."""

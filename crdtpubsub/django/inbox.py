@@ -1,4 +1,4 @@
-"""What a consumer or a worker reads from, and whether anybody still does."""
+"""The queue of a consumer or worker, and the detection of readers that have ended."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ class Inbox:
     """The messages for one channel name in this process.
 
     Channels never says that a consumer has ended: it only cancels `receive`, and after some errors
-    not even that. But it calls `new_channel` in the task that runs the consumer, and `receive` in a
-    task for each call. So the inbox watches the first, its *holder*.
+    not even that. Channels calls `new_channel` in the task that runs the consumer (the creator),
+    and each `receive` in a new task (the reader). The inbox watches both tasks.
     """
 
     def __init__(self, client: Client, *, joined: bool = True) -> None:
-        """Create it in the task that will read, or that has others read.
+        """Create the inbox, with the current task as its creator.
 
-        `joined`: whether messages come already.
+        `joined`: False until the reader of a normal channel has joined its queue group.
         """
         self.client = client
         self.joined = joined
@@ -47,13 +47,13 @@ class Inbox:
     async def get(self) -> bytes:
         """Return the next message. A cancelled call loses none."""
         reader = self._reader()
-        if reader is None or reader.done():  # else it goes on reading
+        if reader is None or reader.done():  # else the same task still reads
             self._reader = _this_task()
         self._reading += 1
         try:
             while True:
                 item = await self.client.get()
-                if item.__class__ is not Exit:  # from a group
+                if item.__class__ is not Exit:  # an Exit only reports removal from a group
                     self._last_read = "got"
                     data: bytes = item.data  # type: ignore[union-attr]
                     return data
@@ -80,7 +80,7 @@ class Inbox:
         if not (idle_s := self.idle_s()):
             return not running and _is_receive(reader) and not getattr(reader, "_callbacks", True)
         if running and self._last_read != "cancelled":
-            return False  # it works on a message, or has not begun to read
+            return False  # the consumer handles a message, or has not begun to read
         gone = self._last_read == "cancelled" and not running
         return idle_s >= (min(GONE_S, expiry_s) if gone else expiry_s)
 
@@ -102,5 +102,5 @@ def _runs(task: asyncio.Task[Any] | None) -> bool:
 
 
 def _is_receive(task: asyncio.Task[Any] | None) -> bool:
-    """Whether the task was made for one call of `ChannelLayer.receive`, as Channels does."""
+    """Return whether the task runs a single `ChannelLayer.receive`, as in Channels."""
     return getattr(task and task.get_coro(), "__name__", "") == "receive"

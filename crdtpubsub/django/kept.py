@@ -13,7 +13,7 @@ __all__ = ["Kept", "KeptMessages"]
 
 
 class Kept(NamedTuple):
-    """One of them."""
+    """A serialized message and the time at which it expires."""
 
     until: float
     data: bytes
@@ -50,7 +50,7 @@ class KeptMessages:
 
     @contextmanager
     def forwarding(self, channel: str) -> Iterator[bool]:
-        """Let one caller at a time take messages, which keeps their order; False: not this one."""
+        """Let one caller at a time take messages, to keep their order; yield False to others."""
         with self._lock:
             first = channel not in self._forwarded
             self._forwarded.add(channel)
@@ -71,19 +71,19 @@ class KeptMessages:
             return message
 
     def put_back(self, channel: str, messages: list[Kept]) -> None:
-        """Keep them before all others, whatever the capacity."""
+        """Put messages at the front of the queue, regardless of the capacity."""
         with self._lock:
             self._queues.setdefault(channel, deque()).extendleft(reversed(messages))
             self._expire(channel)
 
     def expire(self) -> None:
-        """Forget what is too old."""
+        """Drop expired messages."""
         with self._lock:
             for channel in self.channels():
                 self._expire(channel)
 
     def clear(self) -> None:
-        """Forget all."""
+        """Drop all messages."""
         with self._lock:
             self._queues.clear()
 

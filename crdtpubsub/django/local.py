@@ -46,24 +46,24 @@ __all__ = [
 log: Final = logging.getLogger("crdtpubsub.django")
 
 START_S: Final = 1.5
-"""A process that has just started waits so long at most for another one that hangs."""
+"""The longest wait of a new process for a process that hangs."""
 JOIN_S: Final = 1.5
-"""The same for a consumer that joins a group."""
+"""The longest wait of `group_add` for a process that hangs."""
 SEND_S: Final = 0.5
 """The longest wait of a sender for a process that hangs."""
 PROBE_S: Final = 0.1
 """The last part of `SEND_S`, in which the sender finds out which processes of a group hang."""
 HUNG_S: Final = 2.0
-"""Then nobody waits for the process that hangs for so long, nor while its node is suspected."""
+"""After a timeout a process counts as hung for this time, and then while its node is suspected."""
 HUNG_JOIN_S: Final = 0.05
 """Replaces `JOIN_S` while a process hangs: enough for the healthy processes."""
 HUNG_SEND_S: Final = 0.005
 """Replaces `SEND_S` for a group with a process that hangs: enough for a message to leave."""
 
 SWEEP_S: Final = 1.0
-"""How often to look for consumers that have ended."""
+"""The interval between checks for consumers that have ended."""
 FORWARD_S: Final = 0.05
-"""How often to look for a reader of messages that are kept."""
+"""The interval between checks for a reader of kept messages."""
 READER_IDLE_S: Final = 1.0
 """A reader of a normal channel that is busy for longer leaves its messages to others."""
 
@@ -75,22 +75,22 @@ READERS: Final = "readers."
 """The readers of a normal channel are a queue group of this channel."""
 
 PORTS: Final = 256
-"""A worker whose port is taken tries so many."""
+"""The number of ports that a worker tries if its configured port is taken."""
 
 _NODE_DIGITS: Final = 32
 SUFFIX_DIGITS: Final = 4
-"""What a layer adds to the id of its node, so that two layers of a process differ."""
+"""The length of the suffix to the node id that distinguishes two layers of one process."""
 
 
 class LocalLayer:
-    """A node and its scope, the inboxes of this process, and a thread that tidies up.
+    """A node and its scope, the inboxes of this process, and a maintenance thread.
 
-    The thread runs only while there is an inbox or a kept message. It does not depend on the event
-    loops of the application, which may be closed after each call.
+    The thread runs only while there is an inbox or a kept message. The thread has its own event
+    loop, because the application may close its loop after each call.
     """
 
     def __init__(self, scope: Scope, suffix: str, expiry_s: float) -> None:
-        """Create it for a scope of the node that this process shares."""
+        """Create the layer for a scope of the node that this process shares."""
         node = scope.node
         self.scope = scope
         self.kept = KeptMessages()
@@ -102,7 +102,7 @@ class LocalLayer:
         # The latest inbox of each task; None while the task has only its first.
         self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox | None]()
         self._listed: dict[str, Client] = {}  # for normal channels in groups
-        self._hung: dict[NodeId, float] = {}  # until when nobody waits for it
+        self._hung: dict[NodeId, float] = {}  # node id -> until when the node counts as hung
         self._lock = RLock()
         self._thread: Thread | None = None
         self._due = Event()
@@ -110,7 +110,7 @@ class LocalLayer:
 
     @property
     def usable(self) -> bool:
-        """Whether its node runs in this process."""
+        """Whether the node runs in this process."""
         return self._pid == os.getpid() and self.node.healthy
 
     # ---------------------------------------------------------------- inboxes
@@ -138,7 +138,7 @@ class LocalLayer:
                     if (older := self._latest.get(task)) is not None:
                         older.follows_creator = False
                     self._latest[task] = inbox if task in self._latest else None
-                self._keep_house()
+                self._start_maintenance()
         return inbox
 
     async def reader(self, channel: str, capacity: int) -> Inbox:
@@ -159,7 +159,7 @@ class LocalLayer:
         elif (address := _address(channel)) is not None:
             try:
                 await self._join(GROUP + group, address)
-            except (CrdtPubSubError, TimeoutError) as error:  # it has ended, most likely
+            except (CrdtPubSubError, TimeoutError) as error:  # the consumer has probably ended
                 log.info("%s did not join group %s: %s", channel, group, error)
         elif "!" not in channel and channel not in self.normal_channels(group):
             client = self._listed.get(channel)
@@ -172,7 +172,7 @@ class LocalLayer:
         if (address := _address(channel)) is not None:
             left = await self.scope.leave(GROUP + group, address)
             if not left or address.node == self.node.id:
-                return  # nothing reaches it any more, whoever sends
+                return  # no further message can reach the consumer
         for member in self.scope.members(GROUP_OF_NORMAL + group):
             if member.meta == channel:
                 await self.scope.leave(GROUP_OF_NORMAL + group, member)
@@ -187,7 +187,7 @@ class LocalLayer:
         return consumers + self.normal_channels(group)
 
     def normal_channels(self, group: str) -> list[str]:
-        """Return the names of those members that are no consumers."""
+        """Return the names of the normal channels in a group."""
         members = self.scope.members(GROUP_OF_NORMAL + group)
         return sorted({member.meta for member in members}) if members else []
 
@@ -204,7 +204,7 @@ class LocalLayer:
     # ---------------------------------------------------------------- messages
 
     async def publish(self, group: str, data: bytes) -> int:
-        """Send a message to the consumers of a group, and return how many have no room for it."""
+        """Send a message to the consumers of a group, and return how many of them are full."""
         receipt = await self._publish(GROUP + group, data)
         if receipt is None or receipt.complete or not receipt.owners:
             return 0
@@ -222,7 +222,7 @@ class LocalLayer:
         except TimeoutError:
             if patience_s:
                 self._note_hung([address.node])
-        except QueueFullError:  # thousands at once: wait for room
+        except QueueFullError:  # thousands at once: wait for queue space
             await self.scope.send(address, data)
         return True
 
@@ -235,7 +235,7 @@ class LocalLayer:
         if not self.kept:
             self._due.set()
         kept = self.kept.add(channel, Kept(monotonic() + self._expiry_s, data), capacity)
-        self._keep_house()
+        self._start_maintenance()
         return kept
 
     async def forward(self, channel: str) -> None:
@@ -262,8 +262,8 @@ class LocalLayer:
     ) -> Receipt | None:
         """Publish, and return when the processes of the members have the message.
 
-        If one of them hangs the result is None. It gets the message later, and in its order: also
-        while nobody waits for it, messages are confirmed ones.
+        Return None if a process hangs. That process receives the message later and in order,
+        because the message is confirmed even when the sender does not wait for the answer.
         """
         hung = self._hanging()
         one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
@@ -275,7 +275,7 @@ class LocalLayer:
         except TimeoutError:
             if not one_hangs:
                 await asyncio.gather(*map(self._probe, sorted(self._nodes_of(channel))))
-        except QueueFullError:  # thousands at once: wait for room
+        except QueueFullError:  # thousands at once: wait for queue space
             await self.scope.publish(channel, data, max_age_s=max_age_s)
         return None
 
@@ -291,8 +291,8 @@ class LocalLayer:
         self._note_hung([node])
 
     def _hanging(self) -> dict[NodeId, float]:
-        """The nodes that did not answer lately, and are suspected to be down since."""
-        if self._hung:  # hardly ever
+        """Return the nodes that timed out recently, or that timed out and are still suspected."""
+        if self._hung:
             now = monotonic()
             if min(self._hung.values()) <= now:
                 suspects = {peer.node for peer in self.node.peers() if peer.state == "suspect"}
@@ -303,7 +303,7 @@ class LocalLayer:
     def _note_hung(self, nodes: Iterable[NodeId]) -> None:
         self._hung = {**self._hung, **dict.fromkeys(nodes, monotonic() + HUNG_S)}
 
-    # ---------------------------------------------------------------- the end
+    # ---------------------------------------------------------------- shutdown
 
     async def flush(self) -> None:
         """End all groups, on all servers, and forget the messages of this process."""
@@ -313,7 +313,7 @@ class LocalLayer:
         await self.close()
 
     async def close(self) -> None:
-        """Close all inboxes, and forget what is kept. Who reads one gets another."""
+        """Close all inboxes, and drop kept messages. A waiting reader gets a new inbox."""
         self.kept.clear()
         for channel in [*self.inboxes]:
             await self._close_inbox(channel)
@@ -321,7 +321,7 @@ class LocalLayer:
             await self._listed.popitem()[1].close()
 
     async def _close_inbox(self, channel: str) -> list[Kept]:
-        """Return the messages that nobody has read."""
+        """Close an inbox, and return its unread messages."""
         with self._lock:
             inbox = self.inboxes.pop(channel, None)
         if inbox is None:
@@ -336,25 +336,25 @@ class LocalLayer:
                 left += [Kept(now + expiry_s - item.age_s, item.data) for item in messages]
         return left
 
-    def _keep_house(self) -> None:
-        """Have a thread do what is due, unless one does already."""
+    def _start_maintenance(self) -> None:
+        """Start the maintenance thread unless it is running."""
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
-                self._thread = Thread(target=self._housekeeping, daemon=True)
+                self._thread = Thread(target=self._run_maintenance, daemon=True)
                 self._thread.start()
 
-    def _housekeeping(self) -> None:
+    def _run_maintenance(self) -> None:
         with suppress(ClosedError):  # the node ended
             while True:
                 self._due.wait(FORWARD_S if self.kept else SWEEP_S)
                 self._due.clear()
-                asyncio.run(self._tidy_up())
+                asyncio.run(self._maintain())
                 with self._lock:
                     if not self.inboxes and not self.kept and not self._listed:
                         self._thread = None
                         return
 
-    async def _tidy_up(self) -> None:
+    async def _maintain(self) -> None:
         self.scope.count(GROUP)  # raises if the node has ended
         await close_dropped()
         if monotonic() >= self._sweep_at:
@@ -378,16 +378,16 @@ class LocalLayer:
 
 
 _dropped: Final = deque[LocalLayer]()
-"""Of layers that nobody refers to any more, such as those of `override_settings`."""
+"""The local parts of garbage-collected layers, such as those of `override_settings`."""
 
 
 def drop(layers: dict[str, LocalLayer]) -> None:
-    """Have them closed soon: for a finalizer, which must not wait."""
+    """Queue layers for `close_dropped`. The caller is a finalizer, which must not wait."""
     _dropped.extend(layers.values())
 
 
 async def close_dropped() -> None:
-    """Close them now, so that nothing of them is seen by the next test."""
+    """Close the dropped layers, so that the next test sees none of their members."""
     while _dropped:
         with suppress(IndexError, ClosedError, ForkedError):  # another thread was faster
             await _dropped.popleft().close()
@@ -406,10 +406,10 @@ async def shared_node(options: dict[str, Any]) -> Node:
     try:
         return await Node.shared(**options)
     except BindError as error:
-        return await Node.shared(**_beside(options, error.endpoint))
+        return await Node.shared(**_with_port_range(options, error.endpoint))
 
 
-def _beside(options: dict[str, Any], taken: str) -> dict[str, Any]:
+def _with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:
     """Return the options with the next free port: another worker of this host has this one."""
     host, _, port = taken.rpartition(":")
     if not port.isdecimal():

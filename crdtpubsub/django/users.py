@@ -1,4 +1,4 @@
-"""Who is at the other end of a web socket, by the session of Django."""
+"""The Django user of a web socket, found by the session cookie."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ __all__ = ["get_user"]
 async def get_user(scope: Mapping[str, Any]) -> Any:
     """Return the user of an ASGI connection, as `request.user` in a view.
 
-    The session cookie says who it is; the package `channels` is not needed. A user who logs out
-    later stays connected: call this again before something that needs the permission.
+    The session cookie identifies the user; the package `channels` is not needed. A user who logs
+    out later stays connected: call this again before something that needs the permission.
 
     Args:
         scope: the ASGI scope of a web socket or an HTTP request.

@@ -22,7 +22,7 @@ Object.assign(window, { Presence, Socket })
 
 
 async def authorize(join: Join) -> Presence | None:
-    """Everybody who says a name is let in."""
+    """Accept any user with a name."""
     if (name := join.params.get("name")) is None:
         return None
     meta = {"name": name, "worker": os.getpid()}

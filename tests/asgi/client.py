@@ -37,7 +37,7 @@ async def served(app: Any, **options: Any) -> AsyncIterator[int]:
 
 
 class Browser:
-    """What a page with the npm package would have: replies, events, and who is online."""
+    """The state of a page with the npm package: replies, events and the presence list."""
 
     def __init__(self, line: ClientConnection) -> None:
         self.line = line
@@ -80,11 +80,11 @@ class Browser:
 
     @property
     def people(self) -> dict[str, list[Any]]:
-        """Who is online: key -> metadata of each connection."""
+        """The presence list: key -> metadata of each connection."""
         return {key: list(metas.values()) for key, metas in self.online.items()}
 
     async def until(self, holds: Callable[[], Any]) -> Any:
-        """Wait until that is true, and return it."""
+        """Wait until `holds()` is true, and return its result."""
         async with asyncio.timeout(WAIT_S):
             while not (found := holds()):
                 self.came.clear()
@@ -97,7 +97,7 @@ class Browser:
         return [one[4] for one in texts if one[3] == name and topic in {None, one[2]}]
 
     async def event(self, name: str, count: int = 1) -> Any:
-        """Wait for the so manieth event of that name, and return its payload."""
+        """Wait for event number `count` of that name, and return its payload."""
         return (await self.until(lambda: self.events(name)[count - 1 :]))[0]
 
     async def send(self, *frame: Any) -> None:

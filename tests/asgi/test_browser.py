@@ -86,7 +86,7 @@ class Page:
         )
 
     async def hears(self, count: int) -> list[Any]:
-        """Wait for so many messages, and return all."""
+        """Wait for `count` messages, and return all."""
         found = await self.until(Page.said, lambda said: len(said["messages"]) >= count)
         messages: list[Any] = found["messages"]
         return messages
@@ -167,7 +167,7 @@ async def test_users_on_three_workers_share_a_room() -> None:
         assert await process.wait() == 0
         assert (await bob.hears(3))[2:] == [{"text": "from a script"}]
 
-        # Who is refused, and a page of another origin, get nothing.
+        # A refused user and a page of another origin get nothing.
         nobody = await here.visit(two)
         stranger = await here.visit(two, "localhost", name="Eve")
         await nobody.until(Page.said, lambda said: said["refused"] == "unauthorized")

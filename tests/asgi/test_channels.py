@@ -23,7 +23,7 @@ pytestmark = pytest.mark.net
 
 
 async def by_name(join: Join) -> Presence | None:
-    """Everybody who says a name."""
+    """Accept any user with a name."""
     name = join.params.get("name") or join.query.get("name")
     return Presence(name.lower(), {"name": name}, "hidden" not in join.params) if name else None
 
@@ -44,7 +44,7 @@ class Worker:
 
 @asynccontextmanager
 async def workers(count: int = 2, **options: Any) -> AsyncIterator[list[Worker]]:
-    """So many workers of one application."""
+    """Start `count` workers of one application."""
     async with nodes(count) as made, AsyncExitStack() as stack:
         started = []
         for node in made:
@@ -170,7 +170,7 @@ async def test_any_node_publishes_to_browsers_and_reads_them() -> None:
 
 
 @story
-async def test_who_is_refused_gets_nothing() -> None:
+async def test_a_refused_user_gets_nothing() -> None:
     async with workers() as (here, _), here.browser("Ann") as ann, here.browser() as nobody:
         await ann.join("room:1")
         refused = ("error", {"reason": "unauthorized"})
@@ -364,7 +364,7 @@ async def test_invisible_users_hear_and_are_not_listed() -> None:
 
 
 @story
-async def test_what_authorize_is_told() -> None:
+async def test_authorize_receives_the_details_of_the_join() -> None:
     joins: list[Join] = []
 
     async def authorize(join: Join) -> Presence:

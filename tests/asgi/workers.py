@@ -42,7 +42,7 @@ class Worker:
 
 
 def answers(port: int) -> bool:
-    """Whether something listens there."""
+    """Return whether a server listens on the port."""
     with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
         return True
     return False
@@ -52,7 +52,7 @@ def answers(port: int) -> bool:
 async def workers(
     count: int = 3, command: Sequence[str] = UVICORN, cwd: Path = ROOT
 ) -> AsyncIterator[list[Worker]]:
-    """Start so many servers, whose nodes find only each other."""
+    """Start `count` servers, whose nodes find only each other."""
     started: list[Worker] = []
     with private_cluster(), tempfile.TemporaryFile() as said:
         try:
@@ -129,7 +129,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 @asynccontextmanager
 async def balancer(workers: list[Worker]) -> AsyncIterator[Balancer]:
-    """One port for all of them."""
+    """Serve all workers on one port."""
     made = Balancer(workers)
     async with serving(made.forward) as port:
         made.port = port

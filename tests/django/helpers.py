@@ -1,4 +1,4 @@
-"""What the tests of the channel layer share."""
+"""Helpers for the tests of the channel layer."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def got(layer: ChannelLayer, channel: str) -> Any:
 
 
 async def nothing_waits(layer: ChannelLayer, channel: str) -> bool:
-    """Whether no message has come: the next one is the one that is sent here."""
+    """Return whether the queue is empty, by sending a marker and reading the next message."""
     await layer.send(channel, {"type": "last"})
     return await got(layer, channel) == {"type": "last"}
 

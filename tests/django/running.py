@@ -67,7 +67,7 @@ async def browser(port: int, query: str = "") -> AsyncIterator[tuple[ClientConne
 
 
 async def heard(socket: ClientConnection) -> Any:
-    """What the browser gets next."""
+    """Return the next message to the browser."""
     async with asyncio.timeout(WAIT_S):
         return json.loads(await socket.recv())
 

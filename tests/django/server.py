@@ -1,4 +1,4 @@
-"""What the servers of tests/django/test_processes.py serve."""
+"""The Django project of tests/django/test_processes.py."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Room(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
 
 
 class Worker(AsyncConsumer):  # type: ignore[misc]
-    """What `runworker` runs for each job."""
+    """The consumer that `runworker` runs for each job."""
 
     async def work(self, event: dict[str, Any]) -> None:
         text = {"job": event["job"], "worker": os.getpid()}
@@ -52,7 +52,7 @@ def say(request: HttpRequest, text: str) -> JsonResponse:
 
 
 def online(request: HttpRequest) -> JsonResponse:
-    """The same for who is there."""
+    """List the consumers of the group, in a synchronous view."""
     return JsonResponse({"online": async_to_sync(LAYER.group_channels)("room")})
 
 

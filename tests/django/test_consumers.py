@@ -33,7 +33,7 @@ def _sweep_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Let so many seconds pass, from the beginning of the test, for all that the layer does."""
+    """Return a function that sets the clock of the layer ahead by some seconds."""
 
     def pass_by(seconds: float) -> None:
         for module in (inbox, kept, local, message_module):
@@ -75,7 +75,7 @@ async def connected() -> WebsocketCommunicator:
 
 
 async def said(socket: WebsocketCommunicator, text: str) -> bool:
-    """Whether that is what the browser gets next."""
+    """Return whether `text` is the next message to the browser."""
     return bool(await socket.receive_json_from(timeout=WAIT_S) == text)
 
 

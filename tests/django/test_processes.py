@@ -38,7 +38,7 @@ def say(text):
 
 
 def uvicorn(port: int, *options: str) -> tuple[str, ...]:
-    """The command."""
+    """Return the arguments that start uvicorn."""
     return ("-m", "uvicorn", "--log-level", "error", "--port", str(port), *options, APPLICATION)
 
 
@@ -50,7 +50,7 @@ async def command(text: str, *, strict: bool = True, code: int = 0) -> None:
 
 
 async def heard_until(socket: ClientConnection, last: object) -> list[Any]:
-    """What the browser gets, up to that."""
+    """Return the messages to the browser, up to and including `last`."""
     told = [await heard(socket)]
     while told[-1] != last:
         told.append(await heard(socket))

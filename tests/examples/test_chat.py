@@ -37,7 +37,7 @@ COMMAND: Final = (
 
 
 def fetch(port: int, path: str) -> Any:
-    """What a page of the application says."""
+    """Return the body of a page of the application."""
     with urlopen(f"http://127.0.0.1:{port}{path}", timeout=WAIT_S) as answer:
         return answer.read()
 
@@ -71,7 +71,7 @@ async def test_workers_of_the_example_share_a_room() -> None:
 
 
 async def text_of(tab: Tab, selector: str) -> list[str]:
-    """What people read in a page."""
+    """Return the text of each element that matches the selector."""
     found: list[str] = await tab.eval(
         f"[...document.querySelectorAll({selector!r})].map((one) => one.textContent)"
     )
@@ -79,7 +79,7 @@ async def text_of(tab: Tab, selector: str) -> list[str]:
 
 
 async def shows(tab: Tab, selector: str, expected: Callable[[list[str]], bool]) -> list[str]:
-    """Wait until a page shows that."""
+    """Wait until the texts of the matching elements satisfy `expected`."""
     deadline = time.monotonic() + WAIT_S
     while not expected(seen := await text_of(tab, selector)):
         assert time.monotonic() < deadline, f"{selector} shows {seen}"

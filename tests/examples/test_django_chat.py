@@ -45,7 +45,7 @@ async def until_told(socket: Any, holds: Callable[[Any], object]) -> Any:
 
 
 async def worker_of(socket: Any, name: str, told: Any) -> int:
-    """The process that serves it, by the list of who is online."""
+    """Return the pid of the worker that serves the socket, from the presence list."""
     while not (found := re.findall(rf"\b{name} on worker (\d+)", str(told.get("online")))):
         told = await heard(socket)
     return int(found[0])
@@ -97,7 +97,7 @@ async def shows(tab: Tab, selector: str, expected: Callable[[str], object]) -> N
 async def test_in_a_browser_two_visitors_see_and_hear_each_other() -> None:
     async with (
         served() as port,
-        browser(port, "?name=Cid"),  # who waits until the server answers
+        browser(port, "?name=Cid"),  # waits until the server answers
         chromium(installed() or "") as opened,
     ):
         ann, bob = [await opened.tab(f"http://127.0.0.1:{port}/") for _ in range(2)]

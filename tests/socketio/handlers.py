@@ -1,4 +1,4 @@
-"""What clients can ask of each server in these tests."""
+"""The event handlers of each server in these tests."""
 
 from __future__ import annotations
 

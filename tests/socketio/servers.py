@@ -76,7 +76,7 @@ class Cluster:
 
 @contextmanager
 def cluster() -> Iterator[Cluster]:
-    """Start no server yet, and end all of them."""
+    """Yield an empty cluster, and kill its servers at the end."""
     with tempfile.TemporaryDirectory(prefix="rt-") as directory, ExitStack() as stack:
         environ = {**os.environ, "PYTHONPATH": str(ROOT), "XDG_RUNTIME_DIR": directory}
         yield Cluster(environ, stack)

@@ -27,7 +27,7 @@ from tests.socketio.servers import KINDS, WAIT_S, Cluster, Visitor, Worker, clus
 pytestmark = pytest.mark.net
 
 SLOW_S: Final = 2.0
-"""What a busy machine adds."""
+"""The allowance for a busy machine."""
 
 
 @pytest.fixture(scope="module")
