@@ -40,7 +40,7 @@ async def test_messages_reach_subscribers_in_other_processes() -> None:
         for name in NAMES:
             for text in ("first", "again, after unsubscribing"):
                 async with b.subscribe(name) as here, a.subscribe(name) as there:
-                    await (await Node.shared(name="b")).synced(timeout=WAIT_S)
+                    await (await Node.shared(name="b")).scope("broadcaster").synced(timeout=WAIT_S)
                     await a.publish(name, text)
                     for reader in (here, there):
                         event = await asyncio.wait_for(reader.get(), WAIT_S)
