@@ -59,7 +59,7 @@ class ShardedViews(Views):
     def members(self, channel: str) -> tuple[Member, ...]:
         """See `Views.members`."""
         self._check(channel)
-        known = self._rosters.listed.get(channel)
+        known = self._cache.listed.get(channel)
         return super().members(channel) if known is None else known
 
     def members_with_down(self, channel: str) -> tuple[Member, ...]:

@@ -203,10 +203,10 @@ class Views:
         self._runtime = runtime
         self._scope = scope
         self._member = member_maker(runtime.codec)
-        self._rosters = MemberCache[Member](scope, self)
-        self.listed = self._rosters.listed
+        self._cache = MemberCache[Member](scope, self)
+        self.listed = self._cache.listed
         """Channel -> cached members, for channels that have not changed since their last read."""
-        runtime.member_caches.keep(self._rosters)
+        runtime.member_caches.keep(self._cache)
 
     def members(self, channel: str) -> tuple[Member, ...]:
         """Return the visible members. Callers try the `listed` cache first."""
@@ -217,7 +217,7 @@ class Views:
         with runtime.core.lock:
             if (known := self.listed.get(channel)) is not None:
                 return known
-            entry = self._rosters.begin(channel)
+            entry = self._cache.begin(channel)
             if entry.members is not None:
                 return self._patch(channel, entry, entry.members)
             if engine.count(self._scope, channel) <= _BUILT_UNDER_LOCK:
@@ -226,7 +226,7 @@ class Views:
         # A large channel: copying its tables under the lock is fast; build the list outside.
         found = self._to_members(listings)
         with runtime.core.lock:
-            kept = self._rosters.member_caches.get(channel)
+            kept = self._cache.member_caches.get(channel)
             if kept is not entry:
                 return tuple(found)  # the cache entry was invalidated meanwhile
             # If another thread built the list first, `touched` is relative to that list.
@@ -265,9 +265,9 @@ class Views:
     def _store(
         self, channel: str, entry: CachedMembers[Member], members: tuple[Member, ...]
     ) -> tuple[Member, ...]:
-        self._rosters.renewed(channel, entry, members)
+        self._cache.renewed(channel, entry, members)
         if self._runtime.closed:  # closed meanwhile: later reads must raise
-            self._rosters.lost()
+            self._cache.lost()
         return members
 
     def members_with_down(self, channel: str) -> tuple[Member, ...]:
