@@ -158,3 +158,31 @@ def test_seed_that_claims_the_address_of_this_node_stays_a_seed() -> None:
     assert node.peers() == ()
     assert node.counters["foreign_claim"] == 1
     assert ef.Disconnect(seed) not in node.take()
+
+
+def hellos(node: Engine) -> int:
+    """Return how many HELLOs the node has sent since the last call."""
+    return sum(isinstance(e, ef.Greet) and isinstance(e.message, msg.Hello) for e in node.take())
+
+
+def test_crossing_hellos_are_not_repeated_at_once() -> None:
+    node = engine()
+    node.handle(ev.SeedsChanged((HERS,)), 0.0)
+    node.handle(ev.LinkUp(HERS, 1), 0.0)
+    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
+    node.handle(ev.Tick(), 0.2)
+    assert hellos(node) == 1
+    node.handle(ev.Tick(), 0.8)
+    assert hellos(node) == 1
+
+
+def test_node_with_many_new_links_repeats_hellos_later() -> None:
+    node = engine()
+    seeds = tuple(f"tcp://127.0.0.1:{100 + number}" for number in range(40))
+    node.handle(ev.SeedsChanged(seeds), 0.0)
+    for number, seed in enumerate(seeds, 1):
+        node.handle(ev.LinkUp(seed, number), 0.0)
+    node.handle(ev.Tick(), 1.0)
+    assert hellos(node) == 40
+    node.handle(ev.Tick(), 1.6)
+    assert hellos(node) == 40

@@ -47,6 +47,10 @@ Such a seed may be a load balancer, and nodes that it sent to different backends
 never meet. The interval is exponentially distributed, because a round-robin balancer would send two
 nodes that dial alternately to the same backends for ever.
 """
+HELLO_WAIT_PER_LINK_S = 0.05
+HELLO_WAIT_MAX_S = 1.5
+"""The more links a node has, the later it repeats a HELLO to a new peer, up to this limit. Dozens
+of nodes that start on a few cores answer late, and each repetition would delay them further."""
 COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
@@ -121,6 +125,8 @@ class Introduction:
         cluster = self._cluster
         down = link.node_id is not None and not cluster.listed(link.node_id)
         wait_s = cluster.config.redial_interval_s if down else cluster.config.hello_interval_s
+        if link.node_id is None:
+            wait_s = max(wait_s, min(HELLO_WAIT_PER_LINK_S * len(cluster.links), HELLO_WAIT_MAX_S))
         link.hello_at = now + wait_s
         link.greeted_at = now
         self._links_at = min(self._links_at, link.hello_at)
@@ -219,8 +225,10 @@ class Introduction:
                 cluster.counters["welcomes_refused"] += 1
                 return
             self._welcome(link, sender, hello.nonce)
-            if not link.up:
-                link.hello_at = now  # the sender is running, so it may answer now
+            # The first HELLOs of two new nodes cross. Repeating each in reply to the other would
+            # bounce them for as long as the nodes are too busy to answer.
+            if not link.up and link.node_id is not None:
+                link.hello_at = now  # the sender is back, so it may answer now
                 self._links_at = now
         elif len(link.owed) < 16 or sender in link.owed:
             link.owed[sender] = hello.nonce
