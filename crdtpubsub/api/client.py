@@ -74,7 +74,8 @@ class Client:
     @property
     def channels(self) -> tuple[str, ...]:
         """The channels of which the client is a member, and its pattern, sorted."""
-        return self._home._views.channels_of(self.id)  # noqa: SLF001
+        channels = self._home._views.channels_of(self.id)  # noqa: SLF001
+        return channels if self._mailbox.channels else ()  # a newer client may have this id
 
     @property
     def pending(self) -> int:

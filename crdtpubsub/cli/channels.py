@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING
 
 from crdtpubsub.cli.output import notify, print_json, table
-from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers, warn_of_silent
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -35,6 +35,7 @@ def add_parser(subparsers: Subparsers) -> None:
 async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "channels") as node:
         await wait_for_peers(node, args)
+        warn_of_silent(node)
         counts = [(channel, node.count(channel)) for channel in node.channels(args.prefix)]
     if args.json:
         for channel, members in counts:

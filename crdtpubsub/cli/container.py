@@ -20,9 +20,9 @@ def own_endpoints(bind: str | None, advertise: str | None) -> tuple[str | None, 
     if bind is None or not bind.startswith("tcp://"):
         return None, None
     host, _, port = bind.rpartition(":")
-    if "/" in port:  # no port, which `start` reports
-        return bind, advertise
     low, _, high = port.partition("-")
+    if "/" in port or (high and not (low.isdecimal() and high.isdecimal())):
+        return bind, advertise  # no valid port, which `start` reports
     # A firewall may name the range, and the seeds of others its first port.
     own = f"{int(low) + 1}-{high}" if high and int(low) < int(high) else "*"
     if advertise is None or not advertise.startswith("tcp://"):

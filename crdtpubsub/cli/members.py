@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub import Member, PayloadError
 from crdtpubsub.cli.output import notify, print_json, table
-from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
+from crdtpubsub.cli.session import add_verb, joined, wait_for_peers, warn_of_silent
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -32,6 +32,7 @@ def add_parser(subparsers: Subparsers) -> None:
 async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "members") as node:
         await wait_for_peers(node, args)
+        warn_of_silent(node)
         names = {peer.node: peer.name for peer in node.peers()}
         members = node.members(args.channel, include_down=args.down)
     if args.json:

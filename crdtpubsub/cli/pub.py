@@ -88,8 +88,7 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
                 receipt = await node.publish(args.channel, data, headers=dict(args.header))
                 sent += 1
                 outcomes = (*receipt.owners.values(), *receipt.groups.values())
-                refused += any(outcome.refused for outcome in outcomes)
-                refused += not receipt.owners
+                refused += not outcomes or any(outcome.refused for outcome in outcomes)
                 if sent % SHOW_EVERY == 0:
                     bar.at(sent)
         except (ConfigError, PayloadError, PayloadTooLargeError) as error:

@@ -250,7 +250,7 @@ def warn_of_silent(node: Node) -> int:
     """Name the nodes that others know and that this one cannot reach; return how many."""
     silent = [peer for peer in node.peers() if not peer.linked and peer.state != "down"]
     for peer in silent:
-        notify(f"node {peer.name!r} at {peer.endpoint} does not answer: it gets no message")
+        notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
     return len(silent)
 
 

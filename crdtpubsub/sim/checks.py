@@ -118,7 +118,7 @@ class Checks:
         yield
         minted = members.next_seq - before
         if minted != (live is None):
-            self.fail(f"a join of {client} in {channel} minted {minted} births")
+            self.fail(f"a join of {client} in {channel} minted {minted} seqs")
 
     def leaving(self, process: Process, scope: str, channel: str, client: str) -> None:
         """Record a leave through the client's own handle, before the engine handles it."""
@@ -209,10 +209,10 @@ class Checks:
         history = self.journal.history(effect.scope, effect.owner)
         for channel, client, seq, _ in effect.left:
             if view.pop((channel, client), None) != seq:
-                self.fail(f"node {process.index} un-lists {client} in {channel}, birth {seq}")
+                self.fail(f"node {process.index} un-lists {client} in {channel}, seq {seq}")
         for channel, client, seq, _ in effect.joined:
             if not history.added >> seq & 1 or history.keys[seq] != (channel, client):
-                self.fail(f"phantom {client} in {channel}, birth {seq}, on node {process.index}")
+                self.fail(f"phantom {client} in {channel}, seq {seq}, on node {process.index}")
             if view.setdefault((channel, client), seq) != seq:
                 self.fail(f"node {process.index} lists {client} in {channel} twice")
         for channel, client, seq, _ in effect.updated:
@@ -268,7 +268,7 @@ class Checks:
             history = self.journal.history(scope, owner)
             if bad := (seen & ~history.added) | (live & ~seen):
                 self.fail(
-                    f"node {process.index} has births {list(bits(bad))} of {owner[:6]}: invented"
+                    f"node {process.index} has seqs {list(bits(bad))} of {owner[:6]}: invented"
                 )
             if bad := seen & ~live & ~history.removed:
                 self.fail(
@@ -324,7 +324,7 @@ class Checks:
             for peer in process.engine.peers():
                 if peer.up and peer.node not in alive:
                     # Even if no members of the dead peer are visible yet, gossip could add some.
-                    return f"node {process.index} still holds the dead life {peer.node[:6]} up"
+                    return f"node {process.index} still holds the dead node {peer.node[:6]} up"
         for scope in sorted({s for p in running for s in self.scopes[p.node]}):
             inside = [p for p in running if scope in self.scopes[p.node]]
             for process in inside:
@@ -341,7 +341,7 @@ class Checks:
                 up = {p.node for p in inside}
                 for owner_node, members in self.listed[scope, process.node].items():
                     for channel, client in members if owner_node not in up else ():
-                        return f"node {process.index} lists {client} in {channel} of a dead life"
+                        return f"node {process.index} lists {client} in {channel} of a dead node"
         return None
 
     def _wrong(self, process: Process, owner: Process, scope: str) -> str | None:
@@ -367,7 +367,7 @@ class Checks:
         if reported != want:
             return f"{context}: lists {sorted(reported)}, holds {sorted(want)}"
         if due := self.journal.exits_due(scope, owner.node):
-            return f"{context}: Exits missing for births {list(bits(due))}"
+            return f"{context}: Exits missing for seqs {list(bits(due))}"
         return None
 
     def final(self) -> None:

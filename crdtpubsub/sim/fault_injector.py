@@ -68,9 +68,9 @@ class FaultInjector:
 
     # ---------------------------------------------------------------- faults
 
-    def fault(self) -> None:
-        """Try to inject one fault of a kind that is enabled in this simulation."""
-        kind = self.rng.choice(self.kinds)
+    def fault(self, kind: Fault | None = None) -> None:
+        """Try to inject one fault: of this `kind`, or else of a random enabled one."""
+        kind = kind or self.rng.choice(self.kinds)
         if self.injectors[kind]():
             self.summary.faults[kind.value] = self.summary.faults.get(kind.value, 0) + 1
 

@@ -100,7 +100,7 @@ class Journal:
         if seq is None:
             return f"Exit of {key}, which is no member (twice, or after its own leave)"
         if not history.by_others >> seq & 1:
-            return f"Exit of {key}, birth {seq}, which nobody removed"
+            return f"Exit of {key}, seq {seq}, which nobody removed"
         history.exited |= 1 << seq
         history.own_end |= 1 << seq
         return None

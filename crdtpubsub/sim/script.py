@@ -201,6 +201,9 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
         shared = Work(world, seed) if work or seed % _WORK_IN == 2 else None
         shards = Shards(world, seed) if sharded or seed % _WORK_IN == 4 else None
         script.act(ops, faults, shared, shards)
+        if partition and Fault.PARTITION not in summary.faults:
+            script.fault(Fault.PARTITION)
+            world.run_for(config.suspicion_max_s(summary.nodes))
         if until is not None:
             world.run_for(max(0.0, until - world.now))
         if script.any_active():

@@ -89,7 +89,8 @@ class SocketFile:
     def pause(self) -> None:
         """See `Listener`. The path is replaced atomically."""
         with contextlib.suppress(OSError):
-            self._kept.unlink(missing_ok=True)  # of a process that was killed
+            for leftover in (self._kept, self._loop):  # of a process that was killed
+                leftover.unlink(missing_ok=True)
             os.link(self._path, self._kept)
             self._loop.symlink_to(self._path.name)
             self._loop.rename(self._path)

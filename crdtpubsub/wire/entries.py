@@ -46,7 +46,7 @@ def read_entries(flat: list[Any]) -> tuple[Entries, list[int]]:
     if len(names) != len(numbers):
         refuse("entries do not come in twos")
     check_types("name", names, str)
-    check_types("number of clients, or birth", numbers, int)
+    check_types("number of clients, or sequence number", numbers, int)
     if (
         "".join(names).encode().translate(None, _PRINTABLE_ASCII)
         or max(map(len, names)) > NAME_BYTES_MAX

@@ -47,7 +47,7 @@ def node_id(value: object) -> NodeId:
 def node_ids(packed: object) -> tuple[NodeId, ...]:
     """Read at most `RELAYS_MAX` node ids from one bin."""
     if type(packed) is not bytes or len(packed) % 16 or len(packed) > 16 * RELAYS_MAX:
-        bad("sequence of lives", packed)
+        bad("sequence of node ids", packed)
     return tuple([node_id(packed[at : at + 16]) for at in range(0, len(packed), 16)])
 
 
@@ -93,7 +93,7 @@ def ranges(packed: object) -> Ranges:
     """Read well-formed ranges of sequence numbers."""
     flat = u64s(packed)
     if not is_ranges(flat) or (flat and flat[-1] > SEQ_MAX + 1):
-        refuse("malformed runs")
+        refuse("malformed ranges")
     return flat
 
 
@@ -113,7 +113,7 @@ def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
         found = sum(bisect_left(seqs, hi) - bisect_left(seqs, lo) for lo, hi in pairs(ranges))
         inside = found == len(seqs)
     if not inside:
-        refuse("a birth outside of the runs")
+        refuse("a sequence number outside of the ranges")
 
 
 def check_headers(headers: object) -> None:

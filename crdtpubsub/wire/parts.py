@@ -22,7 +22,7 @@ def read_writes(part: object) -> Writes:
     flat = fields.u64s(updates)
     seqs = flat[0::2]
     if len(flat) % 2 or not all(map(lt, seqs, seqs[1:])) or (seqs and seqs[0] < 1):
-        refuse("updates are no rising births with one version each")
+        refuse("updates are not rising sequence numbers with one version each")
     if max(seqs, default=1) > SEQ_MAX or max(flat[1::2], default=0) > U32_MAX:
         refuse("an update is out of range")
     return Writes(
@@ -43,6 +43,6 @@ def read_digest_entry(entry: object) -> DigestEntry:
     return DigestEntry(
         fields.node_id(owner),
         ranges,
-        fields.number("count of live births", live, count(ranges)),
+        fields.number("count of live sequence numbers", live, count(ranges)),
         fields.number("sum", sum_, U64_MAX),
     )

@@ -326,15 +326,15 @@ class _Reader:
         ranges = fields.ranges(packed_ranges)
         seqs = fields.u64s(packed_seqs)
         if not all(map(lt, seqs, seqs[1:])):
-            refuse("live births do not rise")
+            refuse("live sequence numbers do not rise")
         fields.check_inside(seqs, ranges)
         live = dict.fromkeys(seqs, 0)
         versions = fields.u64s(packed_versions)
         if len(versions) % 2 or not all(map(lt, versions[0::2], versions[2::2])):
-            refuse("versions are no rising births with one each")
+            refuse("versions are not rising sequence numbers with one each")
         for seq, version in pairs(versions):
             if seq not in live:
-                refuse(f"version of birth {seq}, which is not listed")
+                refuse(f"version of sequence number {seq}, which is not listed")
             if not 0 < version <= U32_MAX:
                 bad("version to tell", version)
             live[seq] = version
@@ -388,11 +388,11 @@ class _Reader:
         owner, packed_ranges, packed_entries, packed_extras = delta
         ranges = fields.ranges(packed_ranges)
         entries, seqs = (
-            read_entries(fields.unchunked(packed_entries)) if packed_entries else ({}, [])
+            read_entries(fields.unchunked(packed_entries)) if packed_entries != () else ({}, [])
         )
         live = set(seqs)
         if len(live) != len(seqs):
-            refuse("a birth is listed twice")
+            refuse("a sequence number is listed twice")
         seqs.sort()  # they come sorted within a channel: cheaper than `min` and `max`
         fields.check_inside(seqs, ranges)
         extras = fields.unchunked(packed_extras)
@@ -409,7 +409,7 @@ class _Reader:
         fields.check_types("queue group", groups, str)
         fields.check_types("metadata", metas, bytes)
         if not live.issuperset(seqs):
-            refuse("an extra of a birth that is not listed")
+            refuse("an extra of a sequence number that is not listed")
         if min(versions) < 0 or max(versions) > U32_MAX:
             refuse("a version is out of range")
         if max(map(len, metas)) > META_BYTES_MAX:
@@ -418,7 +418,7 @@ class _Reader:
         values = zip(versions, map(known.__getitem__, groups), metas, strict=True)
         extras: dict[int, Extra] = dict(zip(seqs, values, strict=True))
         if len(extras) != len(seqs):
-            refuse("two extras of one birth")
+            refuse("two extras of one sequence number")
         if PLAIN in extras.values():
             refuse("an extra that says nothing")
         return extras

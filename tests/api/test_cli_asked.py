@@ -355,3 +355,9 @@ def test_cli_bench_also_writes_its_result_to_a_file(
     assert json.loads(file.read_text("utf-8")) == json.loads(capsys.readouterr().out)
     assert main(["bench", "--output", str(tmp_path / "nowhere" / "bench.json")]) == 2
     assert "the directory of --output" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("port", ["a-b", "-1", "7400-x"])
+def test_invalid_port_of_the_service_is_left_for_start_to_report(port: str) -> None:
+    bind = f"tcp://127.0.0.1:{port}"
+    assert own_endpoints(bind, None) == (bind, None)

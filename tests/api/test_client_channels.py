@@ -134,3 +134,13 @@ async def test_closing_a_scope_clears_the_channels_of_its_clients() -> None:
         assert [*player.channels] == ["go"]
         await player.close()
         assert again.members("go") == ()
+
+
+@story
+async def test_closed_client_does_not_report_the_channels_of_its_successor() -> None:
+    async with Node() as node:
+        old = node.client("ann")
+        await old.close()
+        new = node.client("ann")
+        await new.join("room")
+        assert (old.channels, new.channels) == ((), ("room",))

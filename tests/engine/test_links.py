@@ -186,3 +186,12 @@ def test_node_with_many_new_links_repeats_hellos_later() -> None:
     assert hellos(node) == 40
     node.handle(ev.Tick(), 1.6)
     assert hellos(node) == 40
+
+
+def test_rejected_probe_requests_leave_no_debt() -> None:
+    node = engine()
+    linked(node)
+    for seq in range(2, 2000):
+        node.handle(said(HER, msg.ProbeFor(seq, HIM), seq=seq), 0.2)
+    assert not cluster_of(node).allows(HER, 0.2)
+    assert cluster_of(node).allows(HER, 0.3)

@@ -68,18 +68,25 @@ def test_all_are_met_through_one_of_them(
             assert node.publish("room", "hello", confirm=WAIT_S).members == 3
 
 
+@pytest.mark.parametrize(
+    ("command", "code", "result"),
+    [("pub room hello", 1, "delivered to 2 clients"), ("members room", 0, "bob")],
+)
 def test_a_process_that_hangs_is_named(
+    command: str,
+    code: int,
+    result: str,
     subscribers: dict[str, tuple[str, subprocess.Popen[str]]],
 ) -> None:
     os.kill(subscribers["cat"][1].pid, signal.SIGSTOP)
     seed = subscribers["ann"][0]
     ran = subprocess.run(
-        [sys.executable, "-m", "crdtpubsub.cli", "pub", "room", "hello", "--seed", seed],
+        [sys.executable, "-m", "crdtpubsub.cli", *command.split(), "--seed", seed],
         cwd=ROOT,
         check=False,
         capture_output=True,
         text=True,
     )
-    assert ran.returncode == 1
-    assert "delivered to 2 clients" in ran.stdout
+    assert ran.returncode == code
+    assert result in ran.stdout
     assert "'cat'" in ran.stderr

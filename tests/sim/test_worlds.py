@@ -78,3 +78,7 @@ def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     """It was sent under an answer table that no longer exists (seed 847)."""
     summary = run_world(847, work=True)
     assert summary.converged, summary.failure
+
+
+def test_partition_happens_if_it_is_asked_for() -> None:
+    assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1

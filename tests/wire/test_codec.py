@@ -480,6 +480,7 @@ DELTA_LIES: dict[str, list[object]] = {
     "less than no client": [NODE_ID, q(1, 3), [["a", -1, "x", 1]], []],
     "a channel twice": [NODE_ID, q(1, 3), [["a", 1, "x", 1, "a", 1, "y", 2]], []],
     "a client twice": [NODE_ID, q(1, 3), [["a", 2, "x", 1, "x", 1]], []],
+    "entries that are no list": [NODE_ID, q(1, 3), None, []],
     "a client without a birth": [NODE_ID, q(1, 3), [["a", 1, "x"]], []],
     "less than any birth": [NODE_ID, q(1, 3), [["a", 1, "x", -1]], []],
     "a map, as it was": [NODE_ID, q(1, 3), {"a": {"x": 1}}, []],

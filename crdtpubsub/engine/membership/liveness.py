@@ -141,7 +141,8 @@ class Liveness:
         refused = self._has_refused(request.target)
         allowance = cluster.peers[sender].allowance
         busy = len(self._relays) >= RELAYING_MAX or not allowance.allows(now)
-        allowance.spend(PROBE_FOR_COST)
+        if not busy:  # or a burst would leave a debt that outlasts it
+            allowance.spend(PROBE_FOR_COST)
         if not known or refused or busy:
             no = RelayedAck(request.nonce, request.target, None, refused)
             cluster.send([sender], no)
