@@ -33,8 +33,11 @@ HELD: Final = (
 )
 """Nodes, channels and memberships."""
 
-FULL_MAX: Final = 500_000
+FULL_MAX: Final = 1_000_000
 """Above this many memberships, the cost of a full scope is extrapolated."""
+
+FULL_NODES_MAX: Final = 100
+"""Above this many nodes, the traffic of a full scope is extrapolated."""
 
 LOOKED_UP: Final = 2000
 SCOPE: Final = "chat"
@@ -107,30 +110,41 @@ def held(sizes: Sequence[tuple[int, int, int]]) -> Iterator[tuple[str, dict[str,
 
 
 def spread(sizes: Sequence[int]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """What a cluster sends for the first client of a node in a channel, and for the second."""
+    """Yield the cost of the first client of a node in a channel, and of the second."""
     for nodes in sizes:
-        row: dict[str, Any] = {"spread_nodes": nodes}
-        for kind in ("full", "sharded"):
-            world = Crowd(1, nodes=nodes)
-            world.run_until(world.met, within=120.0, what="all met")
-            for process in world.slots:
-                process.feed(OpenScope(SCOPE, sharded=kind == "sharded"))
-            world.run_for(SPREAD_S)
-            idle = _sent(world)
-            world.run_for(SPREAD_S)
-            idle = [after - before for before, after in zip(idle, _sent(world), strict=True)]
-            for client in ("first", "second"):
-                before, began_s = _sent(world), process_time()
-                for process in world.slots:
-                    rows = [(f"channel {n}", f"{client} {process.index}") for n in range(JOINS)]
-                    process.feed(JoinMany(SCOPE, rows))
-                world.run_for(SPREAD_S)
-                cpu_us, joins = (process_time() - began_s) * 1e6, nodes * JOINS
-                sent = [n - m - i for m, n, i in zip(before, _sent(world), idle, strict=True)]
-                row[f"{kind}_{client}_frames_join"] = round(max(0, sent[0]) / joins, 2)
-                row[f"{kind}_{client}_bytes_join"] = round(max(0, sent[1]) / joins, 1)
-                row[f"{kind}_{client}_cpu_us_join"] = round(cpu_us / joins)
+        simulated = min(nodes, FULL_NODES_MAX)
+        scale = (nodes - 1) / (simulated - 1)  # a join in a full scope goes to every peer
+        row: dict[str, Any] = {"spread_nodes": nodes, "full_calculated": simulated < nodes}
+        for key, cost in _join_costs(simulated, sharded=False).items():
+            row[f"full_{key}"] = round(cost * scale, 2)
+        for key, cost in _join_costs(nodes, sharded=True).items():
+            row[f"sharded_{key}"] = round(cost, 2)
         yield f"{nodes} simulated nodes", row
+
+
+def _join_costs(nodes: int, *, sharded: bool) -> dict[str, float]:
+    """Return the frames, bytes and CPU time of all nodes together for one join."""
+    world = Crowd(1, nodes=nodes)
+    world.run_until(world.met, within=120.0, what="all met")
+    for process in world.slots:
+        process.feed(OpenScope(SCOPE, sharded=sharded))
+    world.run_for(SPREAD_S)
+    idle = _sent(world)
+    world.run_for(SPREAD_S)
+    idle = [after - before for before, after in zip(idle, _sent(world), strict=True)]
+    costs: dict[str, float] = {}
+    for client in ("first", "second"):
+        before, began_s = _sent(world), process_time()
+        for process in world.slots:
+            rows = [(f"channel {n}", f"{client} {process.index}") for n in range(JOINS)]
+            process.feed(JoinMany(SCOPE, rows))
+        world.run_for(SPREAD_S)
+        cpu_us, joins = (process_time() - began_s) * 1e6, nodes * JOINS
+        sent = [n - m - i for m, n, i in zip(before, _sent(world), idle, strict=True)]
+        costs[f"{client}_frames_join"] = max(0, sent[0]) / joins
+        costs[f"{client}_bytes_join"] = max(0, sent[1]) / joins
+        costs[f"{client}_cpu_us_join"] = cpu_us / joins
+    return costs
 
 
 def _sent(world: Crowd) -> list[int]:

@@ -233,7 +233,44 @@ def _cut(found: Found) -> str:
     return f"15 min: {short}; 30 min: {long}; with `forget_after_s=3600`: {remembered}"
 
 
+def _first_message(found: Found) -> str:
+    return f"{found['first_message', '4 subscribers']['published_ms']:.0f} ms"
+
+
+def _micro(unit: str, *cases: str) -> Callable[[Found], str]:
+    def format_cases(found: Found) -> str:
+        return " / ".join(f"{found['micro', case][unit]:.3g}" for case in cases) + f" {unit}"
+
+    return format_cases
+
+
 ROWS: Final[Sequence[tuple[str, str, Callable[[Found], str]]]] = (
+    ("from `Node()` in a script to its first message, 4 peers", "first_message", _first_message),
+    (
+        "making a client / one with `max_pending=0`",
+        "micro",
+        _micro("us", "Node.client", "Node.client that is only listed"),
+    ),
+    (
+        "memory of the same",
+        "micro",
+        _micro("bytes", "memory of a client", "memory of a client that is only listed"),
+    ),
+    (
+        "a join / while another channel is watched",
+        "micro",
+        _micro("us", "Node.join, alone", "Node.join, another channel is watched"),
+    ),
+    (
+        "route of a known channel / beside 1,000 patterns / of a new channel beside them",
+        "micro",
+        _micro(
+            "us",
+            "Engine.route, cached",
+            "Engine.route, cached, beside 1000 patterns",
+            "Engine.route, new channel, beside 1000 patterns",
+        ),
+    ),
     ("100,000 joins by `join_many`, until another node sees them", "joins_bulk", _many),
     ("memory of a membership on a node that watches it", "joins_bulk", _memory),
     ("a new node receives 1,000,000 memberships", "join_under_load", _bootstrap),

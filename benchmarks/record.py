@@ -34,6 +34,8 @@ README: Final = ROOT / "README.md"
 PERFORMANCE: Final = ROOT / "docs" / "performance.md"
 
 OURS: Final = (
+    ("first_message",),
+    ("micro",),
     ("join_under_load",),
     ("detection", "--kills", "30", "--silences", "20"),
     ("joins_bulk",),

@@ -1,6 +1,6 @@
 """Run the same benchmarks on crdtpubsub and on its alternatives.
 
-Sketch    TARGETS of issue 5: ahead of Redis, NATS, zenoh, pyre and Erlang pg wherever CPython and
+Sketch    Ahead of Redis, NATS, zenoh, pyre and Erlang pg wherever CPython and
           ZeroMQ allow, close to bare batched ZeroMQ.
 Setup     Every node a process of its own; servers are children on free ports; all of it in a
           network namespace of its own where that can be had (as root, or with user namespaces).

@@ -378,7 +378,7 @@ QUESTIONS: Final = {
         Question("fan-out", {"1,000 subscribers": (1000, 10)}, fan_out, ("1,000 subscribers",)),
         Question(
             "formation",
-            {f"{nodes} nodes": (nodes,) for nodes in (2, 8, 16)},
+            {f"{nodes} nodes": (nodes,) for nodes in (2, 8, 16, 40)},
             formation,
             ("2 nodes", "8 nodes"),
         ),

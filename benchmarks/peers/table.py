@@ -74,7 +74,7 @@ class Line:
 
 _FAST: Final = Target(0.5, "bare-batched", higher=True, ahead=("zenoh",))
 _LONG: Final = Target(0.65, "bare-batched", higher=True, ahead=("pg", "redis", "nats", "pyre"))
-_LATE: Final = Target(1.6, "bare")
+_LATE: Final = Target(1.3, "bare")
 _SEEN: Final = Target(1.5, "bare")
 _ONE: Final = "1 x 100,000"
 _MANY: Final = "10,000 x 10"
@@ -144,7 +144,7 @@ LINES: Final = (
     ),
     *(
         Line("formation", f"{n} nodes", "ms", f"{n} new nodes until connected, ms", "", target)
-        for n, target in ((2, Target(50)), (8, Target(150)), (16, Target(400)))
+        for n, target in ((2, Target(50)), (8, Target(150)), (16, Target(300)), (40, Target(1500)))
     ),
     Line(
         *("kill", "owner of 1,000", "ms", "SIGKILL of a node with 1,000 members until seen, ms"),

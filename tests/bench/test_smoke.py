@@ -40,6 +40,7 @@ QUICK: dict[str, tuple[str, ...]] = {
         *("--repeat", "1", "--consumers", "3", "--messages", "40"),
         *("--calls", "3", "--layers", "ours"),
     ),
+    "first_message": ("--repeat", "1", "--subscribers", "1"),
     "files_passed": ("--repeat", "2"),
     "growth": ("--quick", "--heal", "0", "--cut", "0"),  # a silence is waited for nightly
     "browsers": (*("--repeat", "1", "--browsers", "3", "--rounds", "2", "--connections", "3"),),

@@ -1,0 +1,69 @@
+"""How long from the start of a script's node until its first message has left, and has been read?
+
+Sketch    30 ms at most: the node starts, and needs a few round trips with each other node.
+Setup     `--subscribers` processes that run already, and a new process for each repeat. All use
+          `Node()` with its defaults, in a cluster of their own.
+Measures  From before `Node()` until `start`, `met` and `publish` return, and until the last
+          subscriber has read the message.
+Excludes  The start of the interpreter, and imports.
+Run       python -m benchmarks.first_message
+Prints    One JSON line with medians.
+"""
+
+from __future__ import annotations
+
+import os
+from time import monotonic
+
+from benchmarks.common import HEAR_S, Children, Pipe, emit, medians, parser
+from crdtpubsub import Node
+
+CHANNEL = "room"
+
+
+async def subscriber(pipe: Pipe, cluster: str, subscribers: int, repeat: int) -> None:
+    """Report the time at which each message is read."""
+    async with Node(cluster=cluster) as node, node.subscribe(CHANNEL) as messages:
+        await node.wait_for(CHANNEL, subscribers, timeout=HEAR_S)
+        pipe.tell("ready")
+        for _ in range(repeat):
+            await messages.get(timeout=HEAR_S)
+            pipe.tell(monotonic())
+        await pipe.heard()
+
+
+async def script(pipe: Pipe, cluster: str) -> None:
+    """Publish one message, and report the time of each step."""
+    began_at = monotonic()
+    async with Node(cluster=cluster) as node:
+        times = {"started": monotonic()}
+        await node.met(timeout=HEAR_S)
+        times["met"] = monotonic()
+        await node.publish(CHANNEL, "hello")
+        times["published"] = monotonic()
+    pipe.tell((began_at, times))
+
+
+def main() -> None:
+    cli = parser(__doc__)
+    cli.add_argument("--subscribers", type=int, default=4)
+    cli.add_argument("--repeat", type=int, default=21)
+    args = cli.parse_args()
+    cluster, runs = f"first-message-{os.getpid()}", []
+    with Children() as children:
+        readers = [
+            children.start(subscriber, cluster, args.subscribers, args.repeat)
+            for _ in range(args.subscribers)
+        ]
+        for reader in readers:
+            reader.hear()
+        for _ in range(args.repeat):
+            with Children() as scripts:
+                began_at, times = scripts.start(script, cluster).hear()
+            times["read"] = max(reader.hear() for reader in readers)
+            runs.append({f"{step}_ms": (at - began_at) * 1e3 for step, at in times.items()})
+    emit("first_message", f"{args.subscribers} subscribers", **medians(runs))
+
+
+if __name__ == "__main__":
+    main()
