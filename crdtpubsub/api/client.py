@@ -90,13 +90,13 @@ class Client:
     @property
     def dropped(self) -> int:
         """The number of messages lost because the queue was full, or because they were too old."""
-        self._mailbox.look()
+        self._mailbox.flush()
         return self._mailbox.dropped + self._mailbox.expired
 
     @property
     def closed(self) -> bool:
         """Whether the client is closed. Messages in its queue can still be read."""
-        self._mailbox.look()
+        self._mailbox.flush()
         return self._mailbox.closed
 
     async def join(
@@ -479,7 +479,7 @@ class Subscription:
                 else:
                     await ring(mailbox.bell, mailbox.ready)
                     continue
-            if mailbox.exits_told == self._exits_noted:  # the common case: no new exits
+            if mailbox.exits_total == self._exits_noted:  # the common case: no new exits
                 return items  # type: ignore[return-value]  # `cast()` could be interrupted
             try:
                 if messages := self._messages(items):
@@ -516,7 +516,7 @@ class Subscription:
         def dispatch() -> bool:
             """Pass queued items to the handler; return whether the client is closed."""
             messages: list[Any] = mailbox.take_many(_AT_MOST)
-            if mailbox.exits_told != self._exits_noted:  # hardly ever
+            if mailbox.exits_total != self._exits_noted:  # hardly ever
                 messages = self._messages(messages)
             if messages:
                 handler(messages)

@@ -233,7 +233,7 @@ class Node(Overlay):
         if runtime.closed:
             raise ClosedError(f"node {self.name} was closed while it started")
         if loop is not None:
-            runtime.lead.serve(loop, at_once)
+            runtime.loop_receiver.serve(loop, at_once)
         forget_earlier_run(self)
         return self
 

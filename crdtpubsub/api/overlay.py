@@ -423,7 +423,7 @@ class Overlay:
             check_flag("replace", replace)
         if max_age_s is not None:
             check_seconds("max_age_s", max_age_s)
-            core.fan_out.ages = True  # set first, so that all later reads check the age
+            core.fan_out.expiring = True  # set first, so that all later reads check the age
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
         mailbox: Inbox
         if max_pending == 0:

@@ -380,6 +380,6 @@ class _ShardedWatch(Watch):
         self._follow = follow
 
     async def __anext__(self) -> Snapshot | Change:
-        if not self._reader.feed.fed and not self._reader.ended:
+        if not self._reader.feed.registered and not self._reader.ended:
             await self._follow()
         return await super().__anext__()

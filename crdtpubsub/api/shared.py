@@ -56,8 +56,8 @@ async def shared_node(
     if entry.error is not None:
         raise entry.error
     entry.runtime.check()  # it may be closed by now
-    if (loop := loop_here()) is not None and not entry.runtime.lead.has_loop:
-        entry.runtime.lead.serve(loop, at_once)
+    if (loop := loop_here()) is not None and not entry.runtime.loop_receiver.has_loop:
+        entry.runtime.loop_receiver.serve(loop, at_once)
     return entry.node
 
 

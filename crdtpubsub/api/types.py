@@ -206,7 +206,7 @@ class Views:
         self._cache = MemberCache[Member](scope, self)
         self.listed = self._cache.listed
         """Channel -> cached members, for channels that have not changed since their last read."""
-        runtime.member_caches.keep(self._cache)
+        runtime.member_caches.register(self._cache)
 
     def members(self, channel: str) -> tuple[Member, ...]:
         """Return the visible members. Callers try the `listed` cache first."""
@@ -226,7 +226,7 @@ class Views:
         # A large channel: copying its tables under the lock is fast; build the list outside.
         found = self._to_members(listings)
         with runtime.core.lock:
-            kept = self._cache.member_caches.get(channel)
+            kept = self._cache.entries.get(channel)
             if kept is not entry:
                 return tuple(found)  # the cache entry was invalidated meanwhile
             # If another thread built the list first, `touched` is relative to that list.
@@ -265,9 +265,9 @@ class Views:
     def _store(
         self, channel: str, entry: CachedMembers[Member], members: tuple[Member, ...]
     ) -> tuple[Member, ...]:
-        self._cache.renewed(channel, entry, members)
+        self._cache.store(channel, entry, members)
         if self._runtime.closed:  # closed meanwhile: later reads must raise
-            self._cache.lost()
+            self._cache.clear()
         return members
 
     def members_with_down(self, channel: str) -> tuple[Member, ...]:

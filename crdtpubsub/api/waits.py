@@ -68,11 +68,11 @@ async def next_of(
 async def wait_until_told(ticket: Ticket, timeout_s: float | None = None) -> None:
     """Wait until the ticket has an outcome or the timeout expires."""
     until = None if timeout_s is None else monotonic() + timeout_s
-    while not ticket.told:
+    while not ticket.ready:
         left_s = None if until is None else until - monotonic()
         if left_s is not None and left_s <= 0:
             return
-        await next_signal(ticket.bell, lambda: ticket.told, left_s)
+        await next_signal(ticket.bell, lambda: ticket.ready, left_s)
 
 
 async def wait_for_room(runtime: Runtime, endpoint: str) -> None:

@@ -138,7 +138,7 @@ class WatchReader:
         runtime.check()
         self._next_at = monotonic() + self._interval_s
         with runtime.core.lock:
-            if not self.feed.fed:
+            if not self.feed.registered:
                 return self._snapshot(runtime.core.watchers.begin(self.feed))
             self._changes.extend(self.feed.take())
         return self._begin() if self._changes else None

@@ -125,7 +125,7 @@ class Addresses:
                 return bound
         raise AssertionError("not reached")
 
-    def look(self, core: Core, now: float) -> tuple[str, ...] | None:
+    def poll(self, core: Core, now: float) -> tuple[str, ...] | None:
         """Refresh the seeds; return them if they changed, else None.
 
         Once per discovery interval, also restore a deleted socket file and check the address of the
@@ -161,7 +161,7 @@ class Addresses:
         with core.lock:
             peers = [peer.endpoint for peer in core.engine.peers()]
         before = self._own.endpoint
-        if not self._own.look(core.transport, peers):
+        if not self._own.poll(core.transport, peers):
             return
         if self._own.lost:
             about = (

@@ -12,7 +12,7 @@ from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.delivery import offer
 from crdtpubsub.runtime.node import RunningNode
-from crdtpubsub.runtime.queue_groups import pick, plain_exclude
+from crdtpubsub.runtime.queue_groups import pick, ungrouped_exclude
 from crdtpubsub.runtime.receipts import Receipt
 from crdtpubsub.runtime.recipient import To, own_client
 from crdtpubsub.runtime.requests import Requests
@@ -74,7 +74,7 @@ class Confirmations:
         core.perform()
         if local_clients is not None:
             local_message = core.message(to.channel, message.payload, me, message.headers)
-            core.expires(local_message, message.max_age_ms)
+            core.set_age(local_message, message.max_age_ms)
             accepted, full = offer(core, local_message, local_clients, to_all=to.owner is None)
             refusal = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
             ticket.settle(me, Outcome.DELIVERED if accepted else refusal, accepted)
@@ -86,7 +86,7 @@ class Confirmations:
             return {to.owner: 1}
         engine = self._runtime.core.engine
         listed = dict(engine.route(to.scope, to.channel).counts)
-        excluded = plain_exclude(engine.set_of(to.scope), message)
+        excluded = ungrouped_exclude(engine.set_of(to.scope), message)
         if excluded is not None and excluded[0] in listed:
             listed[excluded[0]] -= 1
         return listed
@@ -183,11 +183,11 @@ class Confirmations:
                 [
                     client
                     for client in own_client(core.engine, to)
-                    if core.reader(client) is not None
+                    if core.mailbox_of(client) is not None
                 ]
             )
             message = core.message(to.channel, payload, owner, headers)
-            core.expires(message, max_age_ms)
+            core.set_age(message, max_age_ms)
             core.queue(message, local_clients)
             outcome = Outcome.DELIVERED if local_clients else Outcome.REFUSED_NOBODY
             return Receipt(len(local_clients), {owner: outcome})

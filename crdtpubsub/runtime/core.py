@@ -25,7 +25,7 @@ from crdtpubsub.runtime.exits import ExitDue, exits_due
 from crdtpubsub.runtime.fast.fan_out import FanOut
 from crdtpubsub.runtime.fast.stream import Stream
 from crdtpubsub.runtime.inbox import Inbox
-from crdtpubsub.runtime.limits import COUNTED, LIMIT_TOLD
+from crdtpubsub.runtime.limits import COUNTED, LIMIT_NOTICES
 from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.member_cache import MemberCaches
 from crdtpubsub.runtime.message import Exit, MakeMessage, Message, Run
@@ -81,7 +81,7 @@ class Core:
         self.config = config
         self.name = engine.info.name
         sender.sent.on_loss = self._on_loss
-        sender.sent.on_limit = self.limit
+        sender.sent.on_limit = self.report_limit
         self.performer: Performer  # set by `Runtime`
         self.tickets: dict[int, Ticket] = {}
         self.counters: Counter[str] = Counter()
@@ -181,9 +181,9 @@ class Core:
             with self.lock:
                 self.performer.send_taken()
 
-    def limit(self, what: str, subject: str, times: int) -> None:
+    def report_limit(self, what: str, subject: str, times: int) -> None:
         """Tally a notice that the limit `what` was reached. The caller updates the counter."""
-        self.tallies.add(LIMIT_TOLD[what], subject, times)
+        self.tallies.add(LIMIT_NOTICES[what], subject, times)
 
     def _on_loss(self, node_id: NodeId, unsent: int, unknown: int) -> None:
         if self.lost_in_drain is not None:
@@ -205,19 +205,19 @@ class Core:
             self.engine.handle(ev.Flush(scope), monotonic())
             self.perform()
 
-    def expires(self, message: Message | Run, max_age_ms: int, waited_ms: int = 0) -> None:
+    def set_age(self, message: Message | Run, max_age_ms: int, waited_ms: int = 0) -> None:
         """Add `waited_ms` to the age of `message`, and set its age limit (0 for none)."""
         message._set_age(waited_ms, max_age_ms)  # noqa: SLF001  (hidden from users)
         if max_age_ms:
-            self.fan_out.ages = True
+            self.fan_out.expiring = True
 
-    def tell(self, ticket: Ticket) -> None:
+    def wake_ticket(self, ticket: Ticket) -> None:
         """Schedule a wake-up for the waiters of `ticket`."""
-        ticket.told = True  # first, because a new waiter checks this flag
+        ticket.ready = True  # first, because a new waiter checks this flag
         if ticket.bell.wakers:
             self.to_wake.add(ticket.bell)
 
-    def reader(self, client: str) -> Mailbox | None:
+    def mailbox_of(self, client: str) -> Mailbox | None:
         """Return the mailbox of `client`, or None if it is unknown or receives no messages."""
         mailbox = self.mailboxes.get(client)
         return mailbox if isinstance(mailbox, Mailbox) else None
@@ -262,7 +262,7 @@ class Core:
         """Fail all open tickets and run the `at_end` callbacks, because this node is closing."""
         for ticket in dict.fromkeys(self.tickets.values()):
             ticket.give_up()
-            self.tell(ticket)
+            self.wake_ticket(ticket)
         self.tickets.clear()
         for end in self.at_end:
             end()
@@ -270,7 +270,7 @@ class Core:
     def attach_caches(self, member_caches: MemberCaches) -> None:
         """Attach `member_caches`, so that membership changes keep them current."""
         self.member_caches, member_caches.expected.to_wake = member_caches, self.to_wake
-        self.watchers.read(member_caches)
+        self.watchers.set_cached(member_caches)
 
     def _is_observed(self, scope: str, channel: str) -> bool:
         """Return whether the channel has a watcher, or a caller that waits for its members."""
@@ -366,17 +366,17 @@ class Core:
         for counter, ticket in list(self.tickets.items()):
             if not self.engine.picking.is_open(counter):  # settled, but the effect was lost
                 ticket.give_up()
-                self.tell(ticket)
+                self.wake_ticket(ticket)
                 del self.tickets[counter]
         self.sender.recover()
-        self.member_caches.lost()
+        self.member_caches.clear()
         self.to_wake.update([feed.bell for feed in self.watchers.feeds()])
-        self.watchers.lose()
+        self.watchers.reset()
         scopes = self.engine.scopes()
         for exit_due, before in self.exits_owed:
             scope, channel, client = exit_due
             mailbox, closed = self.mailboxes.get(client), scope not in scopes
-            if mailbox is None or mailbox.exits_told > before:
+            if mailbox is None or mailbox.exits_total > before:
                 continue
             if closed or client not in self.engine.set_of(scope).clients(self.engine.me, channel):
                 mailbox.put_exit(Exit(channel, "closed" if closed else "removed"))
@@ -398,7 +398,7 @@ class Core:
 
         Call without the lock.
         """
-        self.to_wake.update([box.bell for box in [*self.mailboxes.values()] if box.made])
+        self.to_wake.update([box.bell for box in [*self.mailboxes.values()] if box.has_bell])
         self.to_wake.update([feed.bell for feed in self.watchers.feeds()])
         self.member_caches.expected.touch_all()
         self.ring_due = True
@@ -447,7 +447,7 @@ class Core:
             self.fan_out.settle()
             for mailbox in self.mailboxes.values():
                 mailbox.closed = True
-                if mailbox.made:
+                if mailbox.has_bell:
                     self.to_wake.add(mailbox.bell)
         self.run_deferred(wake=False)
 

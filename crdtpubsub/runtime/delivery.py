@@ -26,9 +26,9 @@ def deliver_publication(
     if isinstance(publication, Request):
         message = make_request(publication, effect.sender)
     if (age := effect.age) is not None:
-        core.expires(message, age.max_ms, age.waited_ms)
+        core.set_age(message, age.max_ms, age.waited_ms)
     elif isinstance(publication, Addressed) and publication.max_age_ms:
-        core.expires(message, publication.max_age_ms)
+        core.set_age(message, publication.max_age_ms)
     if not isinstance(publication, Addressed):
         core.queue(message, effect.clients)
     elif publication.counter:
@@ -48,7 +48,7 @@ def deliver_run(core: Core, effect: DeliverRun) -> None:
     if len(effect.payloads) == 1 and not effect.headers:
         message = core.message(effect.channel, effect.payloads[0], effect.sender, {})
         if (age := effect.age) is not None:
-            core.expires(message, age.max_ms, age.waited_ms)
+            core.set_age(message, age.max_ms, age.waited_ms)
         core.queue(message, effect.clients)
         return
     if core.message is Message:
@@ -57,7 +57,7 @@ def deliver_run(core: Core, effect: DeliverRun) -> None:
         pairs = zip(effect.payloads, effect.headers or repeat({}), strict=False)
         run = Run.of([core.message(effect.channel, p, effect.sender, h) for p, h in pairs])
     if (age := effect.age) is not None:
-        core.expires(run, age.max_ms, age.waited_ms)
+        core.set_age(run, age.max_ms, age.waited_ms)
     core.fan_out.put_run(effect.clients, run)
 
 
@@ -83,7 +83,7 @@ def offer(
                     to_wake.add(mailbox.bell)
             else:
                 full += 1
-                core.limit("confirmed_full", client, 1)
+                core.report_limit("confirmed_full", client, 1)
     core.counters["delivered"] += took
     core.counters["confirmed_full"] += full
     return took, full

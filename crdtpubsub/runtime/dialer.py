@@ -64,7 +64,7 @@ class Dialer:
         """Whether a DNS lookup has finished since the last poll."""
         return self._names.news
 
-    def do(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
+    def perform(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
         """Connect, redial or disconnect. A host name is dialled once it has been resolved."""
         endpoint = effect.endpoint
         match effect:
@@ -81,7 +81,7 @@ class Dialer:
                 if (named := self._named.get(endpoint)) is not None:
                     self._redial(endpoint, named)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Dial the endpoints whose names were resolved, and start the lookups that are due.
 
         An error for one such endpoint is raised only after the others have been dialled.
@@ -127,7 +127,7 @@ class Dialer:
     def _resolve(self, named: _NamedEndpoint) -> None:
         named.dial_pending = True
         self._names.ask(named.host)
-        self.look(monotonic())
+        self.poll(monotonic())
 
     def _redial(self, endpoint: str, named: _NamedEndpoint) -> None:
         if named.host in self._names.failed:  # the next lookup is delayed: use the old addresses
@@ -166,7 +166,7 @@ class Dialer:
                 if made_room:
                     return
                 self._core.counters["dials_refused"] += 1
-                self._core.limit("dials_refused", endpoint, 1)
+                self._core.report_limit("dials_refused", endpoint, 1)
             if self._core.counters["dials_refused"] in LOGGED:
                 log.warning("%s: cannot connect to %.120s: %s", self._core.name, endpoint, error)
 

@@ -6,7 +6,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.runtime import notices
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.delivery import deliver_publication, deliver_run
-from crdtpubsub.runtime.limits import LIMIT_TOLD
+from crdtpubsub.runtime.limits import LIMIT_NOTICES
 from crdtpubsub.runtime.message import Exit
 from crdtpubsub.runtime.requests import Requests
 from crdtpubsub.transport.base import is_endpoint
@@ -65,14 +65,14 @@ class NodeDriver:
                 self._core.tallies.add(notices.gap, effect.node, effect.publications)
                 return
             case ef.Limited():
-                self._core.limit(effect.what, effect.whom, 1)
+                self._core.report_limit(effect.what, effect.whom, 1)
                 return
             case ef.PeerChanged():
-                self._requests.moved(effect)
+                self._requests.on_peer_changed(effect)
             case ef.Noted(what) if what in _CLAIMS:
                 self._core.tallies.add(notices.claimed, effect.whom, 1, effect.about)
-            case ef.Noted(what) if what in LIMIT_TOLD:
-                self._core.limit(what, effect.whom, 1)
+            case ef.Noted(what) if what in LIMIT_NOTICES:
+                self._core.report_limit(what, effect.whom, 1)
         self._core.ring_due = True
         self._core.notes.append(effect)
 
@@ -80,13 +80,13 @@ class NodeDriver:
         """Record the outcome of a confirmed message in its ticket or request."""
         ticket = self._core.tickets.get(effect.counter)
         if ticket is None:
-            self._requests.settled(effect)
+            self._requests.on_settled(effect)
             return
         ticket.settle(effect.node, effect.outcome, effect.clients, effect.counter)
         if not ticket.waits_for(effect.counter):
             del self._core.tickets[effect.counter]
         if not ticket.open:
-            self._core.tell(ticket)
+            self._core.wake_ticket(ticket)
 
     def on_changed(self, effect: ef.Changed) -> None:
         """Pass a membership change to watchers, waiters and member caches."""
@@ -100,7 +100,7 @@ class NodeDriver:
             channels.update(row[0] for row in effect.left)
             channels.update(row[0] for row in effect.updated)
             channels.update(effect.channels)
-        core.to_wake.update([feed.bell for feed in core.watchers.tell(effect, channels)])
+        core.to_wake.update([feed.bell for feed in core.watchers.dispatch(effect, channels)])
         core.member_caches.changed(effect, channels)
 
     def _update_client_channels(self, effect: ef.Changed) -> None:

@@ -36,7 +36,7 @@ class ExitBox(Inbox):
         return 0 if self._queue is None else len(self._queue)
 
     @property
-    def made(self) -> bool:
+    def has_bell(self) -> bool:
         """Whether the underlying mailbox exists."""
         return self._queue is not None
 
@@ -53,9 +53,9 @@ class ExitBox(Inbox):
         return self._ensure_queue().bell
 
     @property
-    def exits_told(self) -> int:  # type: ignore[override]  # never assigned
+    def exits_total(self) -> int:  # type: ignore[override]  # never assigned
         """The total number of exits queued so far."""
-        return 0 if self._queue is None else self._queue.exits_told
+        return 0 if self._queue is None else self._queue.exits_total
 
     def ready(self) -> bool:
         """Return whether a reader can proceed without waiting."""

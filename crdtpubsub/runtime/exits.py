@@ -52,7 +52,7 @@ def exits_due(
     for channel, client in due:
         mailbox = mailboxes.get(client)
         if mailbox is not None and client in members.clients(engine.me, channel):
-            before = mailbox.exits_told + earlier_exits[client]
+            before = mailbox.exits_total + earlier_exits[client]
             found.append((ExitDue(event.scope, channel, client), before))
             earlier_exits[client] += 1
     return found

@@ -103,7 +103,7 @@ class Flush:
         # frames), and when either value last changed.
         self._progress: dict[NodeId, tuple[int, float, float]] = {}
 
-    def goes_on(self, now: float) -> bool:
+    def should_wait(self, now: float) -> bool:
         """Return whether to keep waiting: time is left, and a peer still makes progress."""
         core = self._core
         with core.lock:

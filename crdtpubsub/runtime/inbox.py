@@ -25,7 +25,7 @@ class Inbox:
     bell: Bell
     dropped: int
     expired: int
-    exits_told: int
+    exits_total: int
 
     def __init__(self, scope: str, client: str) -> None:
         self.client = client
@@ -35,7 +35,7 @@ class Inbox:
         """The channels that the client has joined; derived from the member set."""
 
     @property
-    def made(self) -> bool:
+    def has_bell(self) -> bool:
         """Whether `bell` exists. If not, the inbox has neither waiters nor items."""
         return True
 
@@ -72,17 +72,17 @@ class Inbox:
     def ready(self) -> bool:
         """Return whether a reader can proceed without waiting."""
 
-    def look(self) -> None:
+    def flush(self) -> None:
         """Deliver the pending batch if it has messages for this inbox. Takes the node's lock."""
 
     def shut(self) -> None:
         """Deliver the pending batch, then refuse further items. Call without the node's lock."""
-        self.look()
+        self.flush()
         self.closed = True
 
     def wake(self) -> None:
         """Wake every waiter. Call without the node's lock."""
-        if self.made:
+        if self.has_bell:
             self.bell.ring()
 
     @abstractmethod

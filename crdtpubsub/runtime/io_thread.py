@@ -55,10 +55,10 @@ POLLS_FAILED_MAX = 10
 class IOThread:
     """The loop body and the shutdown sequence of a node's I/O thread."""
 
-    def __init__(self, core: Core, decoder: Decoder, place: Addresses) -> None:
+    def __init__(self, core: Core, decoder: Decoder, addresses: Addresses) -> None:
         self.core = core
-        self.place = place
-        self.dialler = Dialer(core)
+        self.addresses = addresses
+        self.dialer = Dialer(core)
         self.decoder = decoder
         engine = core.engine
         self.assemblies = Assemblies(
@@ -68,14 +68,14 @@ class IOThread:
             held=engine.listed,
             count=self._count,
         )
-        self.lead = LoopReceiver(core, self._process_frame_now)
+        self.loop_receiver = LoopReceiver(core, self._process_frame_now)
         self.failures = Failures(core)
         self._polls_failed = 0  # in a row
         self._tick_at = self._tick_backoff_s = 0.0  # retry time and backoff of a failed tick
         self._next_link = 0
         self._streaming = False
         self._malformed: list[str] = []  # errors for the I/O thread to log
-        self._rest: Iterator[None] | None = None  # events left by the last iteration
+        self._leftover: Iterator[None] | None = None  # events left by the last iteration
 
     def turn(self) -> None:
         """Run one iteration: wait for events and handle them. `Failures` isolates each step."""
@@ -94,23 +94,23 @@ class IOThread:
         if woke:  # early, so that readers run during the rest of the iteration
             attempt("wake", core.run_deferred, wake=False)
         now = monotonic()
-        attempt("lead", self.lead.look, now, happened=happened, woke=woke)
+        attempt("lead", self.loop_receiver.choose_thread, now, happened=happened, woke=woke)
         # Unprocessed events may contain answers that arrived in time, so timeouts wait for them.
-        due = self._rest is None and now >= deadline
+        due = self._leftover is None and now >= deadline
         if due:
             self._tick(now)
-        if due or self.place.news:
+        if due or self.addresses.news:
             attempt("seeds", self._refresh_addresses, now)
         while core.sender.lagging:
             attempt("lagging", self._lagging, core.sender.lagging.pop())
         if core.fan_out.messages:
-            attempt("fan_out", core.fan_out.look)
+            attempt("fan_out", core.fan_out.flush)
         if core.overflowed:  # one batch per iteration: a client may have thousands of memberships
             attempt("overflowed", self._remove_overflowed)
-        if due or self.dialler.news:
-            attempt("names", self.dialler.look, now)
+        if due or self.dialer.news:
+            attempt("names", self.dialer.poll, now)
         while core.dials:
-            attempt("dial", self.dialler.do, core.dials.pop(0))
+            attempt("dial", self.dialer.perform, core.dials.pop(0))
         if core.performer.taken:
             attempt("taken", core.send_taken)
         self._streaming = False
@@ -146,10 +146,10 @@ class IOThread:
         self.failures.attempt("assemblies", self.assemblies.sweep)
 
     def _refresh_addresses(self, now: float) -> None:
-        if (seeds := self.place.look(self.core, now)) is not None:
+        if (seeds := self.addresses.poll(self.core, now)) is not None:
             self._handle(ev.SeedsChanged(seeds))
-        if self.place.endpoint != self.core.engine.info.endpoint:
-            self._handle(ev.EndpointChanged(self.place.endpoint))
+        if self.addresses.endpoint != self.core.engine.info.endpoint:
+            self._handle(ev.EndpointChanged(self.addresses.endpoint))
 
     def _remove_overflowed(self) -> None:
         """End memberships of one client that a full queue or a finalizer closed."""
@@ -182,7 +182,7 @@ class IOThread:
             sleep(PAUSE_S)
         with core.lock:
             deadline = core.sleep_until = max(core.engine.next_deadline(), self._tick_at)
-            if self._rest is not None:
+            if self._leftover is not None:
                 return deadline, 0
             busy = core.busy or core.ran_postponed
             # Callers wake a sleeping thread, and one wake-up per message would limit their
@@ -191,20 +191,20 @@ class IOThread:
             core.sleeping = not busy and not nap
         pause_s = 0.0 if busy else max(0.0, deadline - monotonic())
         try:
-            happened = self.lead.poll(min(pause_s, NAP_S) if nap else pause_s)
+            happened = self.loop_receiver.poll(min(pause_s, NAP_S) if nap else pause_s)
         finally:
             core.sleeping = False
         core.mid_frame = True
-        self._rest = self._process_events(happened)
+        self._leftover = self._process_events(happened)
         return deadline, len(happened)
 
     def _process_for(self, budget_s: float) -> None:
         """Process transport events for `budget_s` seconds; leave the rest to the next iteration."""
         until = monotonic() + budget_s
-        for _ in self._rest or ():
+        for _ in self._leftover or ():
             if monotonic() >= until:
                 return
-        self._rest, self.core.mid_frame = None, False
+        self._leftover, self.core.mid_frame = None, False
 
     def _process_frame_now(self, frame: Happening) -> None:
         """Process a whole frame in the event loop. The I/O thread retries and reports failures."""
@@ -260,14 +260,14 @@ class IOThread:
                 with self.core.lock:
                     self._next_link += 1
                     self.core.sender.connected(endpoint, self._next_link)
-                self.dialler.connected(endpoint)
+                self.dialer.connected(endpoint)
                 self._handle(ev.LinkUp(endpoint, self._next_link))
             case Disconnected(endpoint):
                 with self.core.lock:
                     self.core.sender.disconnected(endpoint)
                 self._handle(ev.LinkDown(endpoint))
             case Refused(endpoint):
-                if not self.dialler.next_address(endpoint):
+                if not self.dialer.next_address(endpoint):
                     self._handle(ev.LinkRefused(endpoint))
             case HandshakeFailed(endpoint, why):
                 what = "stranger_refused" if endpoint is None else "handshake_failed"
@@ -329,7 +329,7 @@ class IOThread:
     def _limit(self, what: str, subject: str) -> None:
         with self.core.lock:
             self.core.counters[what] += 1
-            self.core.limit(what, subject, 1)
+            self.core.report_limit(what, subject, 1)
 
     def leave(self) -> None:
         """Wait for peers to acknowledge all publications, and send each peer a goodbye.
@@ -345,16 +345,16 @@ class IOThread:
 
     def _wait_for_peers(self, flush: Flush) -> None:
         """Keep iterating while any peer makes progress on its unacknowledged publications."""
-        while flush.goes_on(monotonic()):
+        while flush.should_wait(monotonic()):
             # Acknowledgements must precede a goodbye, and they need fully processed frames.
-            if self._rest is None and (done := flush.done()):
+            if self._leftover is None and (done := flush.done()):
                 self._handle(ev.SayGoodbye(done))
             self.turn()
 
     def _say_goodbye(self) -> None:
         """Send a goodbye to the remaining peers."""
         self._process_for(GOODBYE_S)  # the leftover events may include a `Writable`
-        self.lead.take_back()
+        self.loop_receiver.take_back()
         self._handle(ev.SayGoodbye())
         self.core.send_taken()
         self._send_last()

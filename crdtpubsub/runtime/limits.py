@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-__all__ = ["COUNTED", "LIMITS", "LIMIT_TOLD", "TRANSPORT_LIMITS", "LimitReached"]
+__all__ = ["COUNTED", "LIMITS", "LIMIT_NOTICES", "TRANSPORT_LIMITS", "LimitReached"]
 
 LIMITS: Final[Mapping[str, str]] = {
     "assemblies_dropped": "a node began to send a long message and never finished it; check the "
@@ -107,5 +107,5 @@ def _limit_notice(limit: str, whom: str, times: int, _about: str) -> LimitReache
     return LimitReached(limit, whom, times)
 
 
-LIMIT_TOLD: Final = {limit: partial(_limit_notice, limit) for limit in LIMITS}
+LIMIT_NOTICES: Final = {limit: partial(_limit_notice, limit) for limit in LIMITS}
 """The notice factory of each limit. Created once, because `Tallies` uses factories as keys."""

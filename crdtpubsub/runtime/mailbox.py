@@ -51,7 +51,7 @@ class Pending:
     This base class never has a batch; `FanOut` adds batching.
     """
 
-    __slots__ = ("ages", "delivered", "dropped", "expired", "on_drop", "queued_bytes", "run")
+    __slots__ = ("delivered", "dropped", "expired", "expiring", "on_drop", "queued_bytes", "run")
 
     def __init__(
         self, on_drop: Callable[[str, int], object] = lambda _client, _messages: None
@@ -63,12 +63,12 @@ class Pending:
         self.dropped = 0  # total messages lost to overflow
         self.expired = 0  # total messages discarded as too old
         self.queued_bytes = 0  # in all queues of this node
-        self.ages = False  # true once any message or queue has an age limit
+        self.expiring = False  # true once any message or queue has an age limit
 
     def settle(self) -> None:
         """Move the batch into the mailboxes. Requires the node's lock."""
 
-    def look(self) -> None:
+    def flush(self) -> None:
         """Take the node's lock, and move the batch into the mailboxes."""
 
     def offer(self) -> None:
@@ -104,14 +104,14 @@ class Mailbox(Inbox):
         "_fan_out",
         "_items",
         "_leading_exits",
+        "_reader_lock",
         "_reader_stalled",
         "_removed",
         "_removed_bytes",
-        "_taking",
         "bell",
         "dropped",
         "due",
-        "exits_told",
+        "exits_total",
         "expired",
         "max_age_s",
         "max_pending",
@@ -123,12 +123,12 @@ class Mailbox(Inbox):
         self,
         scope: str = DEFAULT_SCOPE,
         client: str = "",
-        underway: Pending = _NO_FAN_OUT,
+        fan_out: Pending = _NO_FAN_OUT,
         max_pending: int | None = None,
         max_pending_bytes: int = MAX_PENDING_BYTES,
         overflow: Overflow = "drop_oldest",
     ) -> None:
-        """Create an empty mailbox whose reads include the pending batch of `underway`.
+        """Create an empty mailbox whose reads include the pending batch of `fan_out`.
 
         A program may have 100,000 mailboxes, mostly empty. So `_allocate` creates the deque and the
         lock on first use, and no argument is keyword-only, which would double the cost.
@@ -142,34 +142,34 @@ class Mailbox(Inbox):
         self.dropped = 0
         self.max_age_s = inf
         self.expired = 0  # messages discarded as too old
-        self.exits_told = 0  # running total; shows `Core.recover` whether an exit was queued
+        self.exits_total = 0  # running total; shows `Core.recover` whether an exit was queued
         self.due = False  # the pending batch has messages for this mailbox
         self.bell = Bell()
-        self._fan_out = underway
+        self._fan_out = fan_out
         self._items: deque[Message | Run | Exit] = _NO_ITEMS
         self._exits = 0
         self._leading_exits = 0  # lower bound of the exits at the head; each read resets it
         self._added = self._added_bytes = 0  # message totals; only writers change these two
         self._removed = self._removed_bytes = 0  # only reads and evictions change these two
         self._reader_stalled = False  # the last attempt to take the reader lock timed out
-        self._taking: Any = None  # excludes readers and eviction, but not appends
+        self._reader_lock: Any = None  # excludes readers and eviction, but not appends
         self._busy = False  # the holder of the reader lock is changing the queue
 
     def _allocate(self) -> None:
         """Create the deque and the reader lock, before the first item is queued."""
         items, taking = deque[Message | Run | Exit](), RLock()
-        if self._taking is None:  # atomic from here to the end
+        if self._reader_lock is None:  # atomic from here to the end
             self._items = items
-            self._taking = taking
+            self._reader_lock = taking
 
     def __len__(self) -> int:
-        self.look()
+        self.flush()
         return self._added - self._removed + self._exits
 
     def forget(self) -> None:
         """Detach from the totals of the node. Queued items stay readable."""
         detached = Pending()
-        detached.ages = self._fan_out.ages
+        detached.expiring = self._fan_out.expiring
         # Atomic from here to the end.
         self._fan_out.queued_bytes -= self._added_bytes - self._removed_bytes
         self._fan_out = detached
@@ -178,15 +178,15 @@ class Mailbox(Inbox):
         """Return whether a reader can proceed without waiting."""
         return bool(self._items or self.due or self.closed)
 
-    def look(self) -> None:
+    def flush(self) -> None:
         """Deliver the pending batch if it has messages for this mailbox. Takes the node's lock."""
         if self.due:
-            self._fan_out.look()
+            self._fan_out.flush()
 
     @property
     def pending_bytes(self) -> int:
         """The size of the unread messages, including the pending batch."""
-        self.look()
+        self.flush()
         return self.queued_bytes
 
     @property
@@ -198,7 +198,7 @@ class Mailbox(Inbox):
         """Return whether `size_bytes` fit, discarding expired messages if necessary."""
         if self._fits(size_bytes):
             return True
-        return self._fan_out.ages and self._with_reader_locked(self._expire, size_bytes)
+        return self._fan_out.expiring and self._with_reader_locked(self._expire, size_bytes)
 
     def _fits(self, size_bytes: int) -> bool:
         queued = self._added - self._removed
@@ -219,7 +219,7 @@ class Mailbox(Inbox):
         """
         if self.closed:
             return False
-        if self._taking is None:
+        if self._reader_lock is None:
             self._allocate()
         size_bytes = message.size_bytes
         if self._has_space(size_bytes):
@@ -253,7 +253,7 @@ class Mailbox(Inbox):
         """
         if self.closed:
             return False
-        if self._taking is None:
+        if self._reader_lock is None:
             self._allocate()
         if (
             self._added - self._removed + run.count <= self.max_pending
@@ -301,7 +301,7 @@ class Mailbox(Inbox):
 
         The caller must deliver the pending batch first, which it does once for many clients.
         """
-        if self._taking is None:
+        if self._reader_lock is None:
             self._allocate()
         size_bytes = message.size_bytes
         if self.closed or not (self._fits(size_bytes) or self._has_space(size_bytes)):
@@ -317,18 +317,18 @@ class Mailbox(Inbox):
         self._fan_out.settle()
         if self.closed:
             return
-        if self._taking is None:
+        if self._reader_lock is None:
             self._allocate()
         items = self._items
         self._exits += 1  # atomic from here to the end
-        self.exits_told += 1
+        self.exits_total += 1
         items += (notice,)
 
     def take(self) -> Message | Exit | None:
         """Remove and return the next item, or None. An interrupt leaves the item queued."""
         while True:
             taken = self._take_one()  # atomic from here to the `try`
-            if taken is None or not self._fan_out.ages:
+            if taken is None or not self._fan_out.expiring:
                 return taken
             try:
                 if is_fresh(taken, self.max_age_s):
@@ -340,9 +340,9 @@ class Mailbox(Inbox):
                 raise
 
     def _take_one(self) -> Message | Exit | None:
-        underway = self._fan_out
+        fan_out = self._fan_out
         if self.due:
-            underway.look()
+            fan_out.flush()
         items = self._items
         # Atomic from here to `return first`, so taking a plain message needs no lock unless the
         # holder of the lock is changing the queue.
@@ -354,13 +354,13 @@ class Mailbox(Inbox):
             self._leading_exits = 0
             self._removed += 1
             self._removed_bytes += size_bytes
-            underway.queued_bytes -= size_bytes
+            fan_out.queued_bytes -= size_bytes
             return first
-        if self._taking._is_owned():  # noqa: SLF001
+        if self._reader_lock._is_owned():  # noqa: SLF001
             raise WouldBlockError(_REENTRANT_READ)
         taken: Message | Exit | None = None
         try:
-            with self._taking:
+            with self._reader_lock:
                 self._busy, self._leading_exits = True, 0
                 if not items:
                     self._busy = False
@@ -376,7 +376,7 @@ class Mailbox(Inbox):
                     del items[0]  # atomic from here to the end of the `with` block
                     self._removed += 1
                     self._removed_bytes += size_bytes
-                    underway.queued_bytes -= size_bytes
+                    fan_out.queued_bytes -= size_bytes
                 self._busy = False
                 taken = item
         except BaseException:
@@ -387,7 +387,7 @@ class Mailbox(Inbox):
 
     def take_many(self, at_most: int) -> list[Message | Exit]:
         """Remove and return up to `at_most` items. An interrupt leaves them queued."""
-        return self._take_fresh(at_most) if self._fan_out.ages else self._take_some(at_most)
+        return self._take_fresh(at_most) if self._fan_out.expiring else self._take_some(at_most)
 
     def _take_fresh(self, at_most: int) -> list[Message | Exit]:
         """Take up to `at_most` items, discarding expired messages."""
@@ -409,15 +409,15 @@ class Mailbox(Inbox):
         if self.due:
             if (direct := self._take_batch(at_most)) is not None:
                 return direct
-            self._fan_out.look()
+            self._fan_out.flush()
         items = self._items  # only now: delivering the batch may have allocated the deque
         taken: list[Message | Run | Exit] = []
         if not items:
             return []
-        if self._taking._is_owned():  # noqa: SLF001
+        if self._reader_lock._is_owned():  # noqa: SLF001
             raise WouldBlockError(_REENTRANT_READ)
         try:
-            with self._taking:
+            with self._reader_lock:
                 self._busy, self._leading_exits = True, 0
                 if self._added - self._removed + self._exits <= at_most:
                     # Atomic from here to the end of the `with` block.
@@ -448,15 +448,15 @@ class Mailbox(Inbox):
 
         The queue must be empty, and the whole batch must fit both the queue and `at_most`.
         """
-        underway = self._fan_out
-        if underway.run is None:
-            underway.offer()
-        if (run := underway.run) is None:
+        fan_out = self._fan_out
+        if fan_out.run is None:
+            fan_out.offer()
+        if (run := fan_out.run) is None:
             return None
         taken: list[Message | Exit] = [*run.built]
         # Atomic from here to the end.
         if (
-            underway.run is not run
+            fan_out.run is not run
             or not self.due
             or self._items
             or self.closed
@@ -466,7 +466,7 @@ class Mailbox(Inbox):
         ):
             return None
         self.due = False
-        underway.delivered += run.count
+        fan_out.delivered += run.count
         return taken
 
     def _move_oldest(self, taken: list[Message | Run | Exit]) -> int:
@@ -486,9 +486,9 @@ class Mailbox(Inbox):
 
     def give_back(self, taken: Sequence[Message | Run | Exit]) -> None:
         """Put `taken` back at the head of the queue, after an interrupted read."""
-        if self._taking is None:  # the items bypassed the queue: see `_take_batch`
+        if self._reader_lock is None:  # the items bypassed the queue: see `_take_batch`
             self._allocate()
-        with self._taking:
+        with self._reader_lock:
             busy, self._busy, self._leading_exits = self._busy, True, 0
             for item in reversed(taken):
                 if isinstance(item, Exit):
@@ -524,10 +524,12 @@ class Mailbox(Inbox):
         A signal handler may interrupt a read and wait for the node's lock, which the caller holds.
         Waiting for that reader without a timeout would deadlock.
         """
-        if self._taking._is_owned():  # noqa: SLF001
+        if self._reader_lock._is_owned():  # noqa: SLF001
             return False
         try:
-            if not self._taking.acquire(timeout=0.0 if self._reader_stalled else READER_TIMEOUT_S):
+            if not self._reader_lock.acquire(
+                timeout=0.0 if self._reader_stalled else READER_TIMEOUT_S
+            ):
                 self._reader_stalled = True
                 return False
             self._reader_stalled = False
@@ -537,7 +539,7 @@ class Mailbox(Inbox):
             return done
         finally:
             try:  # noqa: SIM105 - a context manager would be more code to be interrupted in
-                self._taking.release()
+                self._reader_lock.release()
             except RuntimeError:  # the lock was not acquired
                 pass
 

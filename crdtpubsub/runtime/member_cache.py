@@ -16,7 +16,7 @@ from crdtpubsub.engine.effects import Changed
 from crdtpubsub.names import NodeId
 
 __all__ = [
-    "ROSTERS_MAX",
+    "CACHED_CHANNELS_MAX",
     "TOUCHED_MAX",
     "CachedMembers",
     "ExpectedMembers",
@@ -24,7 +24,7 @@ __all__ = [
     "MemberCaches",
 ]
 
-ROSTERS_MAX: Final = 65_536
+CACHED_CHANNELS_MAX: Final = 65_536
 """The maximum number of cached channels per scope. One more clears the whole cache."""
 
 TOUCHED_MAX: Final = 1024
@@ -46,7 +46,7 @@ class CachedMembers(Generic[T]):
 class MemberCache(Generic[T]):
     """The member lists of one scope. All access requires the lock, except reading `listed`."""
 
-    __slots__ = ("listed", "member_caches", "reader", "scope")
+    __slots__ = ("entries", "listed", "reader", "scope")
 
     def __init__(self, scope: str, reader: object) -> None:
         """Create an empty cache, which receives changes for as long as `reader` is alive."""
@@ -54,56 +54,56 @@ class MemberCache(Generic[T]):
         self.reader = ref(reader)
         self.listed: dict[str, tuple[T, ...]] = {}
         """The up-to-date lists, by channel. Read without the lock."""
-        self.member_caches: dict[str, CachedMembers[T]] = {}
+        self.entries: dict[str, CachedMembers[T]] = {}
         """All entries, up to date or not, by channel."""
 
     def begin(self, channel: str) -> CachedMembers[T]:
         """Start tracking the changes of `channel`, whose list is being built; return its entry."""
-        entry = self.member_caches.get(channel)
+        entry = self.entries.get(channel)
         if entry is None:
-            if len(self.member_caches) >= ROSTERS_MAX:
-                self.lost()
-            entry = self.member_caches[channel] = CachedMembers()
+            if len(self.entries) >= CACHED_CHANNELS_MAX:
+                self.clear()
+            entry = self.entries[channel] = CachedMembers()
         return entry
 
-    def renewed(self, channel: str, entry: CachedMembers[T], members: tuple[T, ...]) -> None:
+    def store(self, channel: str, entry: CachedMembers[T], members: tuple[T, ...]) -> None:
         """Store `members` as the current list of `channel`.
 
         The order of the statements matters: an interrupt causes extra work, never a stale list.
         """
         entry.members = members
         entry.touched = set()
-        if self.member_caches.get(channel) is entry:
+        if self.entries.get(channel) is entry:
             self.listed[channel] = members
 
     def touch(self, channel: str, owner: NodeId, client: str) -> None:
         """Record that a member joined, left or was updated."""
-        entry = self.member_caches.get(channel)
+        entry = self.entries.get(channel)
         if entry is None:  # the common case: the channel was never read
             return
         entry.touched.add((owner, client))
         self.listed.pop(channel, None)
         if len(entry.touched) > TOUCHED_MAX:
-            del self.member_caches[channel]
+            del self.entries[channel]
 
     def changed(self, effect: Changed) -> None:
         """Mark the members and channels in `effect` as changed."""
-        if effect.scope != self.scope or not self.member_caches:
+        if effect.scope != self.scope or not self.entries:
             return
         if effect.whole:
-            self.lost()
+            self.clear()
             return
         rows: Iterable[MemberRow]
         for rows in (effect.joined, effect.left, effect.updated):
             for channel, client, _, _ in rows:
                 self.touch(channel, effect.owner, client)
         for channel in effect.channels:
-            self.member_caches.pop(channel, None)
+            self.entries.pop(channel, None)
             self.listed.pop(channel, None)
 
-    def lost(self) -> None:
+    def clear(self) -> None:
         """Discard all cached lists."""
-        self.member_caches.clear()
+        self.entries.clear()
         self.listed.clear()
 
 
@@ -162,28 +162,28 @@ class ExpectedMembers:
 class MemberCaches:
     """The member caches of all scopes. `in` tests whether any scope caches a channel."""
 
-    __slots__ = ("_of", "expected")
+    __slots__ = ("_caches", "expected")
 
     def __init__(self) -> None:
-        self._of: list[MemberCache[Any]] = []
+        self._caches: list[MemberCache[Any]] = []
         self.expected = ExpectedMembers()
 
     def __contains__(self, channel: object) -> bool:
-        for cache in self._of:  # noqa: SIM110  (called per channel; a generator is slower)
-            if channel in cache.member_caches:
+        for cache in self._caches:  # noqa: SIM110  (called per channel; a generator is slower)
+            if channel in cache.entries:
                 return True
         return False
 
-    def keep(self, cache: MemberCache[Any]) -> None:
+    def register(self, cache: MemberCache[Any]) -> None:
         """Register `cache` for changes, and drop the caches whose reader was garbage collected.
 
         Requires the lock once the node runs.
         """
-        self._of = [other for other in self._of if other.reader() is not None] + [cache]
+        self._caches = [other for other in self._caches if other.reader() is not None] + [cache]
 
     def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
         """Record that a member joined, left or was updated. Requires the lock."""
-        for cache in self._of:
+        for cache in self._caches:
             if cache.scope == scope:
                 cache.touch(channel, owner, client)
         if self.expected:
@@ -191,15 +191,15 @@ class MemberCaches:
 
     def changed(self, effect: Changed, channels: Iterable[str] | None) -> None:
         """Apply `effect`, and wake the waiters of `channels` (None: all). Requires the lock."""
-        for cache in self._of:
+        for cache in self._caches:
             cache.changed(effect)
         if channels is None:
             self.expected.touch_all()
         elif self.expected:
             self.expected.touch(effect.scope, channels)
 
-    def lost(self) -> None:
+    def clear(self) -> None:
         """Discard all lists and wake all waiters: after an interrupt or a fork, or on close."""
-        for cache in self._of:
-            cache.lost()
+        for cache in self._caches:
+            cache.clear()
         self.expected.touch_all()

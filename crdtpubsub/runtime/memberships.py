@@ -142,7 +142,9 @@ class MembershipWriter:
         core, scope = runtime.core, mailbox.scope
         status = 0
         watchers = core.watchers
-        needs_event = (watchers.any and watchers.see(channel)) or client in core.engine.replacing
+        needs_event = (
+            watchers.any and watchers.may_watch(channel)
+        ) or client in core.engine.replacing
         if self._fast_path and not needs_event:
             status = core.engine.add(scope, channel, client, group, meta or b"", monotonic())
         if status:
@@ -155,7 +157,7 @@ class MembershipWriter:
         core, scope = self._runtime.core, mailbox.scope
         if core.mailboxes.get(client) is not mailbox:
             return False
-        if (core.watchers.any and core.watchers.see(channel)) or not self._fast_path:
+        if (core.watchers.any and core.watchers.may_watch(channel)) or not self._fast_path:
             leave = ev.Leave(scope, channel, core.engine.me, client, by_client=True)
             left = core.engine.handle(leave, monotonic())
             self._after_write(scope, channel, client, 0)

@@ -32,7 +32,7 @@ class OwnAddress:
         self._bound = [bound]
         self._watched = not is_for_this_host(advertised) and is_here(advertised)
 
-    def look(self, transport: Transport, peers: Iterable[str]) -> bool:
+    def poll(self, transport: Transport, peers: Iterable[str]) -> bool:
         """Replace the address if the machine lost it; return whether an attribute changed.
 
         `peers` are the endpoints that this node must reach from the new address.

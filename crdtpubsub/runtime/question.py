@@ -35,7 +35,7 @@ class PendingRequest(Ticket):
         self.gone = False  # the recipient's node is down, or has left
         self.ended = False  # this node has closed
 
-    def to(self, to: To) -> None:
+    def set_recipient(self, to: To) -> None:
         """Set the recipient."""
         assert to.owner is not None
         self.owner, self.client, self.channel = to.owner, to.client, to.channel

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from crdtpubsub.crdt.memberset import MemberSet
     from crdtpubsub.runtime.core import Core
 
-__all__ = ["pick", "plain_exclude"]
+__all__ = ["pick", "ungrouped_exclude"]
 
 
 def pick(
@@ -37,7 +37,7 @@ def pick(
     owners: dict[NodeId, Outcome] = {}
     taken = 0
     if route.counts:
-        excluded = publication.exclude and plain_exclude(
+        excluded = publication.exclude and ungrouped_exclude(
             core.engine.set_of(publication.scope), publication
         )
         ungrouped = receipt_of(core.engine.me, route, refused, excluded)
@@ -59,7 +59,7 @@ def pick(
     return Receipt(taken, owners, groups=groups)
 
 
-def plain_exclude(members: MemberSet, publication: Addressed) -> tuple[NodeId, str] | None:
+def ungrouped_exclude(members: MemberSet, publication: Addressed) -> tuple[NodeId, str] | None:
     """Return `publication.exclude` if it names an ungrouped recipient, else None."""
     if publication.exclude is None:
         return None
@@ -100,7 +100,7 @@ class _Picker:
                 message = self._core.message(
                     channel, self._publication.payload, me, self._publication.headers
                 )
-                self._core.expires(message, self._publication.max_age_ms)
+                self._core.set_age(message, self._publication.max_age_ms)
                 done = deliver_one(self._core, message, member[:1])
             else:
                 done = owner not in refused and self._send(group, member)
@@ -116,7 +116,7 @@ class _Picker:
     def _is_slow(self, member: InGroup) -> bool:
         core, (client, owner) = self._core, member
         if owner == core.engine.me:
-            mailbox = core.reader(client)
+            mailbox = core.mailbox_of(client)
             return mailbox is None or not mailbox.has_room(len(self._publication.payload))
         line = core.sender.line(core.engine.link_of(owner) or "")
         if line is None:

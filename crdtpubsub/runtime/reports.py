@@ -14,7 +14,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime import notices
-from crdtpubsub.runtime.limits import LIMIT_TOLD, TRANSPORT_LIMITS
+from crdtpubsub.runtime.limits import LIMIT_NOTICES, TRANSPORT_LIMITS
 
 __all__ = ["LOGGED", "Reporter", "log"]
 
@@ -42,7 +42,7 @@ REPORT_INTERVAL_S = 0.1
 LOGGED = frozenset({1, 10, 100, 1_000, 10_000, 100_000, 1_000_000})
 """The occurrences at which a repeated event is logged."""
 
-FLAPS_TOLD = 1_000
+FLAPS_LOGGED_MAX = 1_000
 """How often "suspect", "down" or "back" is logged before `LOGGED` throttles these lines."""
 
 LOSS_QUIET_S = 60.0
@@ -86,7 +86,7 @@ class Reporter:
             if times := count - self._transport_reported[what]:
                 self._transport_reported[what] = count
                 with self._lock:
-                    self.tallies.add(LIMIT_TOLD[what], "", times)
+                    self.tallies.add(LIMIT_NOTICES[what], "", times)
         if not self.tallies:
             return
         with self._lock:
@@ -144,7 +144,7 @@ class Reporter:
             level = logging.DEBUG
         else:
             self._flaps += 1
-            if self._flaps > FLAPS_TOLD and self._flaps not in LOGGED:
+            if self._flaps > FLAPS_LOGGED_MAX and self._flaps not in LOGGED:
                 return
         status = "has left" if note.state == PeerState.LEFT else f"is {note.state}"
         log.log(level, "%s: node %s (%s) %s", self._name, note.name, note.node[:8], status)

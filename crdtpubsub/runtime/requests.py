@@ -115,7 +115,7 @@ class Requests:
         self._core = core
         core.at_end.append(self.give_up)
         core.engine.inviting.has_client = self.has_client
-        core.engine.inviting.takes_messages = lambda client: core.reader(client) is not None
+        core.engine.inviting.takes_messages = lambda client: core.mailbox_of(client) is not None
 
     def has_client(self, scope: str, client: str) -> bool:
         """Return whether peers may invite `client` to a channel of `scope`."""
@@ -201,10 +201,10 @@ class Requests:
         timeout_s: float,
     ) -> None:
         core = self._core
-        pending.to(to)
+        pending.set_recipient(to)
         if len(self._open) >= REQUESTS_MAX:
             core.counters["requests_full"] += 1
-            core.limit("requests_full", "", 1)
+            core.report_limit("requests_full", "", 1)
             raise QueueFullError(
                 f"{REQUESTS_MAX} requests of this node are open, the limit; nothing was sent: wait "
                 "for answers"
@@ -246,7 +246,7 @@ class Requests:
         self, pending: PendingRequest, to: To, meta: bytes | None, group: str, timeout_s: float
     ) -> None:
         core, now = self._core, monotonic()
-        pending.to(to)
+        pending.set_recipient(to)
         core.flush(to.scope)
         if core.engine.link_of(pending.owner) is None:
             pending.outcome = Outcome.REFUSED_NO_LINK
@@ -288,26 +288,26 @@ class Requests:
 
     # ---------------------------------------------------------------- outcomes and replies
 
-    def settled(self, effect: ef.Settled) -> None:
+    def on_settled(self, effect: ef.Settled) -> None:
         """Record the outcome of a delivery, and wake the caller unless a reply may still come."""
         pending = self._by_counter.pop(effect.counter, None)
         if pending is None:
             return
         pending.outcome = effect.outcome
         if not pending.id or effect.outcome.refused:
-            self._core.tell(pending)
+            self._core.wake_ticket(pending)
         elif effect.outcome is Outcome.UNKNOWN and not self._core.engine.listed(pending.owner):
             pending.gone = True
-            self._core.tell(pending)
+            self._core.wake_ticket(pending)
 
-    def moved(self, peer: ef.PeerChanged) -> None:
+    def on_peer_changed(self, peer: ef.PeerChanged) -> None:
         """Fail the unanswered requests to a peer that is down or has left."""
         if peer.state not in (PeerState.DOWN, PeerState.LEFT):
             return
         for pending in {**self._open, **{-n: a for n, a in self._by_counter.items()}}.values():
             if pending.owner == peer.node and pending.reply is None:
                 pending.gone = True
-                self._core.tell(pending)
+                self._core.wake_ticket(pending)
 
     def on_reply(self, effect: ef.Replied) -> None:
         """Pass a peer's reply to the waiting caller, and confirm it to the peer."""
@@ -321,14 +321,14 @@ class Requests:
             return False
         pending.reply = self._core.message(pending.channel, reply.payload, sender, reply.headers)
         self._core.counters["replies"] += 1
-        self._core.tell(pending)
+        self._core.wake_ticket(pending)
         return True
 
     def give_up(self) -> None:
         """Fail all open requests, because this node is closing."""
         for pending in {*self._open.values(), *self._by_counter.values()}:
             pending.ended = True
-            self._core.tell(pending)
+            self._core.wake_ticket(pending)
 
     # ---------------------------------------------------------------- incoming requests
 

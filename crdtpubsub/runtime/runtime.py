@@ -94,8 +94,8 @@ class Runtime:
         self.confirmations = Confirmations(self)
         self.membership_writer = MembershipWriter(self)
         self.core: Core  # set by the I/O thread at startup
-        self.lead: LoopReceiver  # set by the I/O thread at startup
-        self._place = Addresses(bind, advertise, seeds, cluster, config)
+        self.loop_receiver: LoopReceiver  # set by the I/O thread at startup
+        self._addresses = Addresses(bind, advertise, seeds, cluster, config)
         self._tag = cluster_tag(cluster)
         self._security = security
         self._thread: Thread | None = None
@@ -146,7 +146,7 @@ class Runtime:
             return
         self._closing = True  # also aborts a concurrent `start`
         self.streams.stopped = True
-        self.member_caches.lost()
+        self.member_caches.clear()
         if self.endpoint:
             self.core.transport.wake()
 
@@ -190,7 +190,7 @@ class Runtime:
     def awaited(self) -> frozenset[str]:
         """Return the dialled endpoints that have neither answered nor refused yet."""
         self.check()
-        names = self._place.seeds.names
+        names = self._addresses.seeds.names
         resolving = {"a name"} if names is not None and names.busy else set()
         with self.core.lock:
             return self.core.engine.awaited() | resolving
@@ -257,7 +257,7 @@ class Runtime:
             for mailbox in self.core.mailboxes.values():
                 if isinstance(mailbox, Mailbox):
                     mailbox.due = False  # the child must not take the parent's lock
-        self.member_caches.lost()
+        self.member_caches.clear()
         if not self._forked:
             self._new_identity()
 
@@ -415,7 +415,7 @@ class Runtime:
         """Return why the calling thread must not wait for this node, or "" if it may."""
         if self._thread is not None and self._thread.ident == get_ident():
             return "this is the I/O thread of the node, where log handlers run"
-        if self.endpoint and (self.core.lock.held_here() or self.lead.held_here()):
+        if self.endpoint and (self.core.lock.held_here() or self.loop_receiver.held_here()):
             return "this thread is inside another call of the same node"
         return ""
 
@@ -464,7 +464,7 @@ class Runtime:
         if route.clients:
             message = self.core.message(channel, payload, self.id, headers)
             if max_age_ms:
-                self.core.expires(message, max_age_ms)
+                self.core.set_age(message, max_age_ms)
             self.core.fan_out.add(route.clients, exclude, message)
         self._published += not gathered  # the sender counts batched publications
         if route.groups:
@@ -535,36 +535,36 @@ class Runtime:
         finally:
             self._closing = True
             self._refuse_new_work()
-            loop.lead.take_back()
+            loop.loop_receiver.take_back()
             loop.failures.attempt("end", core.end)
             loop.failures.report()
             core.transport.close(GOODBYE_S)
-            self._place.close()
+            self._addresses.close()
 
     def _refuse_new_work(self) -> None:
         """Refuse even callers that already wait for the lock: they would never be answered."""
-        self.member_caches.lost()
+        self.member_caches.clear()
         with self.core.lock:
             self.draining = self.streams.stopped = True
 
     def _open(self) -> IOThread:
-        self._place.choose_key(self._security, lambda: self._closing)
+        self._addresses.choose_key(self._security, lambda: self._closing)
         transport = ZmqTransport(security=self._security)
         try:
-            endpoint = self._place.open(transport, lambda: self._closing)
+            endpoint = self._addresses.open(transport, lambda: self._closing)
             if self._given_name is not None:
-                self.name = self._place.name_of(self._given_name)
-            return self._introduce(transport, endpoint)
+                self.name = self._addresses.name_of(self._given_name)
+            return self._assemble(transport, endpoint)
         except BaseException:
             transport.close()
             raise
 
-    def _introduce(self, transport: ZmqTransport, endpoint: str) -> IOThread:
+    def _assemble(self, transport: ZmqTransport, endpoint: str) -> IOThread:
         engine = Engine(
             self.id,
             name=self.name,
             endpoint=endpoint,
-            seeds=self._place.seeds.look(monotonic()),
+            seeds=self._addresses.seeds.look(monotonic()),
             config=self.config,
             rng=random.SystemRandom(),
             now=monotonic(),
@@ -584,8 +584,8 @@ class Runtime:
         requests.serve(self.core)
         self.core.performer = Performer(engine, sender, NodeDriver(self.core, requests))
         self.streams.serve(self.core)
-        loop = IOThread(self.core, Decoder(self._tag), self._place)
-        self.lead = loop.lead
+        loop = IOThread(self.core, Decoder(self._tag), self._addresses)
+        self.loop_receiver = loop.loop_receiver
         self.endpoint = endpoint  # last, because this makes the node visible to callers
         return loop
 

@@ -32,14 +32,14 @@ class Ticket:
         "maybe",
         "owners",
         "picks",
-        "told",
+        "ready",
         "took",
         "waiting",
     )
 
     def __init__(self) -> None:
         self.bell = Bell()
-        self.told = False  # the result is ready; set before the bell rings
+        self.ready = False  # the result is ready; set before the bell rings
         self.counter = 0  # of the message sent to the owners of ungrouped members
         self.waiting: set[NodeId] = set()  # the owners that have not answered
         self.picks: dict[int, str] = {}  # counter -> queue group that has not answered

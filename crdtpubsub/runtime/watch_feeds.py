@@ -37,8 +37,8 @@ class WatchFeed:
         "changes_max",
         "channel",
         "closed",
-        "fed",
         "prefix",
+        "registered",
         "scope",
     )
 
@@ -51,7 +51,7 @@ class WatchFeed:
         self.channel = channel
         self.prefix = prefix
         self.bell = Bell()
-        self.fed = False
+        self.registered = False
         self.closed = False
         self._waiting: deque[Changed] = deque()
         self._rows = 0
@@ -64,7 +64,7 @@ class WatchFeed:
     @property
     def ready(self) -> bool:
         """Whether there are changes to read, or a snapshot to make."""
-        return bool(self._waiting) or not self.fed
+        return bool(self._waiting) or not self.registered
 
     def wants(self, channel: str) -> bool:
         """Return whether changes of that channel belong into this feed."""
@@ -77,7 +77,7 @@ class WatchFeed:
         rows = len(change.joined) + len(change.left) + len(change.updated)
         waiting = self._waiting
         if waiting and (len(waiting) >= self.changes_max or self._rows + rows > ROWS_MAX):
-            return self.lose() + 1
+            return self.reset() + 1
         waiting.append(change)
         self._rows += rows
         return 0
@@ -89,10 +89,10 @@ class WatchFeed:
         self._rows = 0
         return taken
 
-    def lose(self) -> int:
+    def reset(self) -> int:
         """Drop all changes and require a new snapshot; return the number of changes dropped."""
         lost = len(self.take())
-        self.fed = False
+        self.registered = False
         return lost
 
     def wake(self) -> None:
@@ -149,9 +149,9 @@ class Watchers:
 
     def __contains__(self, channel: object) -> bool:
         """Return whether each change must name the members of `channel`."""
-        return channel in self._cached_channels or (self.any and self.see(str(channel)))
+        return channel in self._cached_channels or (self.any and self.may_watch(str(channel)))
 
-    def see(self, channel: str) -> bool:
+    def may_watch(self, channel: str) -> bool:
         """Return whether `channel` may have a watcher, in any scope."""
         if channel in self._by_channel:
             return True
@@ -160,7 +160,7 @@ class Watchers:
                 return True
         return False
 
-    def read(self, channels: Container[str]) -> None:
+    def set_cached(self, channels: Container[str]) -> None:
         """Make changes name the members of the cached `channels`, even without a watcher."""
         self._cached_channels = channels
 
@@ -173,20 +173,20 @@ class Watchers:
             if listed(owner)
         ]
         self._remove_collected()
-        if not feed.fed:
+        if not feed.registered:
             feed_ref = _FeedRef(feed, self._collected.append)
             table, key = self._locate(feed_ref)
             table.setdefault(key, {})[feed_ref] = feed_ref
-            feed.fed = True
+            feed.registered = True
             self._set_watching(True)
         return listings
 
     def end(self, feed: WatchFeed) -> None:
         """Unregister `feed`, and drop its unread changes."""
         self._drop([_FeedRef(feed, self._collected.append)])
-        feed.lose()
+        feed.reset()
 
-    def tell(self, change: Changed, channels: set[str] | None) -> list[WatchFeed]:
+    def dispatch(self, change: Changed, channels: set[str] | None) -> list[WatchFeed]:
         """Queue a change for the watchers of `channels`; return the feeds whose readers to wake.
 
         If `channels` is None, the channels are taken from the listings in `change`.
@@ -211,10 +211,10 @@ class Watchers:
         feeds = [feed_ref() for feed_ref in self._by_channel.get(channel, {}).values()]
         return any(feed is not None and feed.scope == scope for feed in feeds)
 
-    def lose(self) -> None:
+    def reset(self) -> None:
         """Make all watchers restart with a snapshot, after an interrupt."""
         for feed in self.feeds():
-            feed.lose()
+            feed.reset()
         # Clear the tables last: a feed that is in no table, but was not reset, would wait forever.
         self._by_channel.clear()
         self._by_prefix.clear()

@@ -51,13 +51,13 @@ WORK: Final[dict[str, Callable[[Any], tuple[Any, str]]]] = {
     "transport": lambda loop: (loop.core.transport, "_on_connected"),
     "frame": lambda loop: (loop.core.engine, "receive_in_order"),
     "link": lambda loop: (loop.core.sender, "connected"),
-    "lead": lambda loop: (loop.lead, "look"),
+    "lead": lambda loop: (loop.loop_receiver, "choose_thread"),
     "tick": lambda loop: (loop.core.engine, "handle"),
     "assemblies": lambda loop: (loop.assemblies, "sweep"),
-    "seeds": lambda loop: (loop.place, "look"),
-    "fan_out": lambda loop: (loop.core.fan_out, "look"),
-    "names": lambda loop: (loop.dialler, "look"),
-    "dial": lambda loop: (loop.dialler, "do"),
+    "seeds": lambda loop: (loop.addresses, "poll"),
+    "fan_out": lambda loop: (loop.core.fan_out, "flush"),
+    "names": lambda loop: (loop.dialer, "poll"),
+    "dial": lambda loop: (loop.dialer, "perform"),
     "taken": lambda loop: (loop.core, "send_taken"),
     "send": lambda loop: (loop.core.transport, "try_send"),
     "notes": lambda loop: (loop.core, "report_notes"),
@@ -68,7 +68,7 @@ WORK: Final[dict[str, Callable[[Any], tuple[Any, str]]]] = {
 
 def loop_of(node: Node) -> Any:
     """What runs in the node's I/O thread."""
-    return runtime_of(node).lead._take.__self__  # type: ignore[attr-defined]
+    return runtime_of(node).loop_receiver._take.__self__  # type: ignore[attr-defined]
 
 
 async def all_hear(*fleet: Node) -> None:

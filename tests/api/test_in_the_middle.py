@@ -189,7 +189,7 @@ def test_handler_in_the_middle_of_a_read_does_not_block() -> None:
             node.publish_nowait("room", number)
         assert client.pending == 2
         others = [threading.Thread(target=node.publish_nowait, args=("room", n)) for n in (2, 3, 4)]
-        with mailbox_of(client)._taking:  # as in the middle of `get`
+        with mailbox_of(client)._reader_lock:  # as in the middle of `get`
             for other in others:
                 other.start()
             node.publish_nowait("room", 5)  # what a handler may do

@@ -211,7 +211,7 @@ def test_interrupt_while_waking_waiters_forgets_none() -> None:
                 ticket.bell.subscribe(partial(told.append, name))
             with core.lock:
                 for ticket in tickets:
-                    core.tell(ticket)
+                    core.wake_ticket(ticket)
             broken = interrupted(place, lambda: core.run_deferred(wake=False), spared=SPARED)
             if broken:
                 core.wake_all()

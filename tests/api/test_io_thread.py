@@ -74,7 +74,7 @@ class Turns:
         self.runtime = Runtime(
             bind=None, seeds=(), advertise=None, name="me", cluster="", config=Config()
         )
-        self.loop = self.runtime._introduce(cast("Any", self), "tcp://127.0.0.1:1")
+        self.loop = self.runtime._assemble(cast("Any", self), "tcp://127.0.0.1:1")
         self._seq = 0
         self.info = msg.NodeInfo(HER, "her", HERS, 0, (DEFAULT_SCOPE,))
         self.turn(self.said(msg.Hello(self.info, 7), to=msg.ANYBODY))
@@ -102,7 +102,7 @@ class Turns:
 
     def left(self) -> bool:
         """Whether the last turn left something to the next."""
-        return self.loop._rest is not None
+        return self.loop._leftover is not None
 
     def poll(self, _timeout_s: float) -> list[Happening]:
         happened, self.happened = self.happened, []
@@ -144,7 +144,7 @@ def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch: pytest.M
     monkeypatch.setattr(loop, "TURN_S", 0.0)
     here.turn(here.said(*here.much, msg.Publication(DEFAULT_SCOPE, "hall", b"")))
     while not len(mailbox):
-        here.loop.lead._settle()  # nor does the event loop say so
+        here.loop.loop_receiver._settle()  # nor does the event loop say so
         here.turn()
         assert msg.Taken(1, 2) not in here.sent
     while here.left():

@@ -38,7 +38,7 @@ async def led() -> AsyncIterator[tuple[Node, Subscription, LoopReceiver]]:
     async with nodes(2) as (here, there):
         messages = await there.subscribe("room")
         await here.wait_for("room", 1, timeout=WAIT_S)
-        lead = runtime_of(there).lead
+        lead = runtime_of(there).loop_receiver
         await come_to_lead(here, messages, lead)
         yield here, messages, lead
 
@@ -242,7 +242,7 @@ def test_a_loop_that_ended_is_not_waited_for() -> None:
             await there.start()
             messages = await there.subscribe("room")
             here.wait_for("room", 1, timeout=WAIT_S)
-            while runtime_of(there).lead._loop_reader is None:
+            while runtime_of(there).loop_receiver._loop_reader is None:
                 here.publish("room", "alone")
                 await messages.get(timeout=WAIT_S)
             return messages
@@ -264,7 +264,7 @@ def test_stopped_loop_is_not_asked_to_receive_again_and_again(
     closed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node is used in a second loop while the first one still exists."""
-    monkeypatch.setattr(leading, "QUIET_LOOKS_MAX", 2)
+    monkeypatch.setattr(leading, "IDLE_CHECKS_MAX", 2)
     first = asyncio.new_event_loop()
     with SyncNode("tcp://127.0.0.1:*") as here:
         there = Node("tcp://127.0.0.1:*", seeds=[here.endpoint])
@@ -275,7 +275,7 @@ def test_stopped_loop_is_not_asked_to_receive_again_and_again(
 
         async def hear(messages: Subscription) -> None:
             here.wait_for("room", 1, timeout=WAIT_S)
-            lead, core = runtime_of(there).lead, core_of(there)
+            lead, core = runtime_of(there).loop_receiver, core_of(there)
 
             async def say_until(holds: Callable[[], object]) -> None:
                 async with asyncio.timeout(WAIT_S):

@@ -76,7 +76,7 @@ async def test_get_of_a_client_without_a_queue_ends_at_close() -> None:
     async with nodes(1) as (node,):
         tab = node.client(max_pending=0)
         waiting = asyncio.create_task(tab.get())
-        await until(lambda: mailbox_of(tab).made)
+        await until(lambda: mailbox_of(tab).has_bell)
         await tab.close()
         with pytest.raises(ClosedError):
             await waiting

@@ -13,7 +13,7 @@ import zmq
 from crdtpubsub import Node, NodeId
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
-from crdtpubsub.runtime.reports import FLAPS_TOLD, Reporter
+from crdtpubsub.runtime.reports import FLAPS_LOGGED_MAX, Reporter
 from tests.api.helpers import WAIT_S, message, nodes, story, until
 
 PEER = NodeId("7" * 32)
@@ -117,10 +117,10 @@ def test_a_node_that_flaps_for_ever_is_told_ever_more_rarely(
     lock = RLock()
     reporter = Reporter("n", Counter(), lock)  # type: ignore[arg-type]  # a lock as any
     with caplog.at_level(logging.INFO, "crdtpubsub"):
-        for n in range(10 * FLAPS_TOLD):
+        for n in range(10 * FLAPS_LOGGED_MAX):
             state = PeerState.DOWN if n % 2 else PeerState.ALIVE
             reporter.report(ef.PeerChanged(PEER, "flappy", state, "tcp://127.0.0.1:1"))
-    assert FLAPS_TOLD <= len(ours(caplog, logging.INFO)) <= FLAPS_TOLD + 5
+    assert FLAPS_LOGGED_MAX <= len(ours(caplog, logging.INFO)) <= FLAPS_LOGGED_MAX + 5
 
 
 def test_the_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:

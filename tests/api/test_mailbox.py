@@ -178,7 +178,7 @@ def test_a_run_into_a_full_queue_takes_the_place_of_the_oldest(
     while broken:
         lost = list[int]()
         node = Pending(lambda _client, messages, lost=lost: lost.append(messages))
-        mailbox = Mailbox(underway=node, **bound)
+        mailbox = Mailbox(fan_out=node, **bound)
         mailbox.put_exit(Exit("hall", "removed"))
         for first in (0, 10, 20):
             broken = interrupted(

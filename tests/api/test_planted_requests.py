@@ -48,7 +48,7 @@ def a_death_is_not_told(patch: pytest.MonkeyPatch) -> None:
         for asked in self._open.values():
             asked.gone = asked.gone or asked.owner == peer.node
 
-    patch.setattr(Requests, "moved", moved)
+    patch.setattr(Requests, "on_peer_changed", moved)
 
 
 def who_went_away_had_refused(patch: pytest.MonkeyPatch) -> None:

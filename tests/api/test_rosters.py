@@ -51,7 +51,7 @@ async def test_a_list_that_was_read_is_mended(
         await one.converged(timeout=WAIT_S)
         await until(lambda: one.members("room") == other.members("room"))
         assert one.members("room") == built(one, "room")
-        assert views_of(one)._cache.member_caches, "they are kept"
+        assert views_of(one)._cache.entries, "they are kept"
         seen = one.members("room")
         assert one.members("room") is seen, "what did not change is not made anew"
         theirs = {m for m in seen if m.node == other.id}
@@ -70,7 +70,7 @@ async def test_channel_that_is_not_read_has_no_cached_members() -> None:
             await client.join("unread")
         await until(lambda: one.count("unread") == 20)
         await until(lambda: len(one.members("read")) == 20)
-        assert list(views_of(one)._cache.member_caches) == ["read"]
+        assert list(views_of(one)._cache.entries) == ["read"]
         assert one.members("unread") == built(one, "unread")
 
 
@@ -78,13 +78,13 @@ async def test_channel_that_is_not_read_has_no_cached_members() -> None:
 async def test_channels_beyond_the_cache_limit_can_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(member_caches, "ROSTERS_MAX", 3)
+    monkeypatch.setattr(member_caches, "CACHED_CHANNELS_MAX", 3)
     async with Node() as node:
         client = node.client("ann")
         for n in range(8):
             await client.join(f"room{n}")
             assert [m.id for m in node.members(f"room{n}")] == ["ann"]
-            assert len(views_of(node)._cache.member_caches) <= 3
+            assert len(views_of(node)._cache.entries) <= 3
         for n in range(8):
             assert [m.id for m in node.members(f"room{n}")] == ["ann"]
 

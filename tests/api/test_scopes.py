@@ -173,7 +173,7 @@ async def test_many_short_scopes_leave_nothing_behind() -> None:
             await session.client().join("room")
             assert session.count("room") == len(session.members("room")) == 1
             await session.close()
-        assert len(runtime_of(node).member_caches._of) < 5
+        assert len(runtime_of(node).member_caches._caches) < 5
         assert len(node._views_of) < 5
         again = node.scope("kept")
         assert kept.members("room") == again.members("room") == ()

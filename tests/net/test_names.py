@@ -318,7 +318,7 @@ async def test_advertised_invalid_host_name_harms_nobody(host: str) -> None:
     """Older nodes accept such a name. `getaddrinfo` raises UnicodeError for it, not OSError."""
     async with nodes(2) as (a, b):
         newcomer = Node(LOOPBACK, seeds=[a.endpoint, b.endpoint])
-        runtime_of(newcomer)._place._advertise = f"tcp://{host}:7400"
+        runtime_of(newcomer)._addresses._advertise = f"tcp://{host}:7400"
         async with newcomer:
             for node in (a, b):
                 await until(lambda node=node: node.stats().counters.get("endpoints_refused"))

@@ -330,8 +330,8 @@ def test_endpoint_refused_for_lack_of_files_is_dialled_later(
     try:
         with monkeypatch.context() as poor:
             poor.setattr(transport, "links_max", 0)
-            loop.dialler.do(Connect(there))
-        loop.dialler.do(Redial(there))
+            loop.dialer.perform(Connect(there))
+        loop.dialer.perform(Redial(there))
         ends = time.monotonic() + 10.0
         while Connected(there) not in transport.poll(1.0):
             assert time.monotonic() < ends

@@ -45,7 +45,7 @@ class FanOut(Pending):
 
     Putting ten messages into each of a thousand queues takes as long as putting one. So consecutive
     publications to the same clients collect in one list until a queue is read, another item must be
-    queued, or the batch is full. Readers cannot observe the delay. All methods except `look` and
+    queued, or the batch is full. Readers cannot observe the delay. All methods except `flush` and
     `offer` require the lock.
     """
 
@@ -165,7 +165,7 @@ class FanOut(Pending):
         delivered, self.delivered = self.delivered, 0
         self._core.counters["delivered"] += delivered
 
-    def look(self) -> None:
+    def flush(self) -> None:
         """Take the lock and deliver the batch, before a reader inspects its queue."""
         core = self._core
         if core.lock.held_here():

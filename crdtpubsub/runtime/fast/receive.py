@@ -37,7 +37,7 @@ a quarter of the probe timeout.
 LOCK_TIMEOUT_S: Final = 0.005
 """How long the loop waits for `_receive_lock`. An I/O thread iteration usually takes less."""
 
-QUIET_LOOKS_MAX: Final = 40
+IDLE_CHECKS_MAX: Final = 40
 """After this many idle checks (one second) the I/O thread takes over, and can sleep longer."""
 
 
@@ -135,7 +135,7 @@ class LoopReceiver:
         left, self._received = self._received, []
         return left + happened
 
-    def look(self, now: float, *, happened: int, woke: bool) -> None:
+    def choose_thread(self, now: float, *, happened: int, woke: bool) -> None:
         """Decide which thread receives next, after an iteration with `happened` events."""
         if self._loop_reader is None:
             if happened:
@@ -153,7 +153,7 @@ class LoopReceiver:
                     self._busy_s = BUSY_MIN_S
                 return
             self._idle_checks += 1
-            if self._idle_checks > QUIET_LOOKS_MAX:
+            if self._idle_checks > IDLE_CHECKS_MAX:
                 if self._served:  # otherwise the loop may have stopped
                     self._busy_s = BUSY_MIN_S
                 self.take_back()
