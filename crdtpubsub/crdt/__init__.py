@@ -1,1 +1,1 @@
-"""The set that can be merged in any order. Pure: no clock, no dice, no I/O."""
+"""The replicated set of members, a CRDT. Pure: no clock, no random numbers, no I/O."""

@@ -1,4 +1,4 @@
-"""What travels between sets, and what a merge says it changed."""
+"""`Delta`, which sets exchange, and `Change`, which a write or a merge returns."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ PLAIN: Final[Extra] = (0, "", b"")
 """The extra of nearly every membership; it is not stored."""
 
 HIDDEN: Final = b"\xde\x00\x01\xa7visible\xc2"
-"""The metadata of a member that gets messages and is not listed.
+"""The metadata that marks a member that receives messages and is not listed.
 
-It unpacks to `{"visible": False}`, but is written as a map of 16 bits, which no packer does for one
-key: no metadata of a user are equal to it. So the mark travels in a field that nodes without this
-feature pass on; they list such a member, with these metadata.
+The bytes unpack to `{"visible": False}` but use msgpack's map 16, which no packer chooses for one
+key, so they never equal a user's metadata. Nodes without this feature pass the mark on, and list
+the member with this metadata.
 """
 
 PATTERN: Final = b"\xde\x00\x01\xa7pattern\xc3"
-"""The same of a member whose channel is a pattern: it gets the messages of all that match."""
+"""Like `HIDDEN`, for a member whose channel is a pattern."""
 
 UNLISTED: Final = frozenset((HIDDEN, PATTERN))
 """Members with these metadata are in no list. A membership keeps such a mark until it ends."""
 
 GAP: Final = 4
-"""To look whether a membership ends here takes up to a quarter of what it takes to add one."""
+"""A slice may span this many seqs per entry: a check for removal costs up to 1/4 of an insert."""
 
 PARTS_MAX: Final = 256
-"""A node that has run for months leaves gaps of millions, in which nothing is live anywhere."""
+"""Limit on slices cut for width alone. After months, a node has gaps of millions of seqs."""
 
 MemberRow = tuple[str, str, int, Extra]
 """`(channel, client id, seq, extra)`: one membership of an owner that is known from context."""
@@ -45,24 +45,24 @@ MemberRow = tuple[str, str, int, Extra]
 
 @light
 class Delta:
-    """Owner `owner`, some births, and *every* one of them that is live.
+    """Some seq ranges of one owner, and *every* live entry in them.
 
-    A birth inside `ranges` and not in `entries` was removed: that is the only way to say so.
-    Whoever sends a delta has seen all births of its runs. A cut of a delta is a delta.
+    A seq inside `ranges` and not in `entries` was removed; removals have no other representation.
+    The sender must have seen all seqs in `ranges`. A delta cut to fewer seqs is a valid delta.
     """
 
     owner: NodeId
     ranges: Ranges
-    entries: dict[str, dict[str, int]]  # channel -> client id -> birth, all inside `ranges`
-    extras: dict[int, Extra] = field(default_factory=dict)  # only what is not PLAIN
+    entries: dict[str, dict[str, int]]  # channel -> client id -> seq, all inside `ranges`
+    extras: dict[int, Extra] = field(default_factory=dict)  # by seq; PLAIN is omitted
 
     def seqs(self) -> Iterator[int]:
-        """The live births named here, in no particular order."""
+        """Yield the live seqs, in no particular order."""
         for clients in self.entries.values():
             yield from clients.values()
 
     def cut(self, ranges: Ranges) -> Delta:
-        """The same statement about fewer births."""
+        """Return this delta restricted to `ranges`."""
         kept = intersection(self.ranges, ranges)
         entries: dict[str, dict[str, int]] = {}
         extras: dict[int, Extra] = {}
@@ -75,16 +75,15 @@ class Delta:
         return Delta(self.owner, kept, entries, extras)
 
     def slices(self, seqs_max: int) -> Iterator[Delta]:
-        """The same statement in parts of at most `seqs_max` live births, lowest first.
+        """Split the delta into parts of at most `seqs_max` live seqs, lowest first.
 
-        Nor is a part wider than `GAP` times as many, unless these were more than `PARTS_MAX`: each
-        number without a member may be that of one which ends here. Merged one after the other they
-        change what the whole would; between two of them a caller who waits for the lock may go
-        first.
+        Each seq without an entry may be a removal, which costs time too. So a part also spans at
+        most `GAP * seqs_max` seqs, unless that would make more than `PARTS_MAX` parts. Merging all
+        parts equals merging the whole, and other threads can take the lock between parts.
         """
         count, width = sum(map(len, self.entries.values())), self.width
-        wide = max(GAP * seqs_max, width // PARTS_MAX + 1)
-        if count <= seqs_max and width <= wide:
+        width_max = max(GAP * seqs_max, width // PARTS_MAX + 1)
+        if count <= seqs_max and width <= width_max:
             yield self
             return
         rows = sorted(
@@ -94,7 +93,7 @@ class Delta:
         )
         at, lower, end = 0, self.ranges[0], self.ranges[-1]
         while lower < end:
-            upper = min(lower + wide, end)
+            upper = min(lower + width_max, end)
             beyond = bisect_left(rows, (upper,), at)
             if beyond - at > seqs_max:
                 beyond = at + seqs_max
@@ -109,24 +108,24 @@ class Delta:
 
     @property
     def width(self) -> int:
-        """How many numbers lie between its first and its last."""
+        """The span from the first seq to the last, gaps included."""
         return self.ranges[-1] - self.ranges[0] if self.ranges else 0
 
 
 @dataclass(slots=True)
 class Change:
-    """What a write or a merge did to the memberships of one owner. Declarations are not here."""
+    """The effect of a write or a merge on one owner's memberships, without declarations."""
 
     owner: NodeId
     joined: list[MemberRow] = field(default_factory=list)
     removed: list[MemberRow] = field(default_factory=list)
     updated: list[MemberRow] = field(default_factory=list)
     channels: list[str] = field(default_factory=list)
-    """Where others joined, who are not in `joined` since nobody is told: see `MemberSet.told`."""
+    """Unwatched channels that had bulk joins, which `joined` omits: see `MemberSet.told`."""
     seqs_met: int = 0
-    """How often a newer birth took the place of an older one of the same client."""
+    """How often a newer seq replaced an older one of the same client."""
     touched: bool = False
-    """Whether anything at all is different now: memberships, declarations or births seen."""
+    """Whether any state changed: memberships, declarations or seen ranges."""
 
     def __bool__(self) -> bool:
         return bool(self.joined or self.removed or self.updated or self.channels)

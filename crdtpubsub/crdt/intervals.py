@@ -1,7 +1,7 @@
-"""Sets of births as runs: sorted, disjoint, half-open intervals that do not touch.
+"""Sets of sequence numbers as sorted, disjoint, non-adjacent, half-open intervals.
 
-`Ranges` is one flat tuple `(lo, hi, lo, hi, ...)`, so that the usual case, one interval, is
-two ints, and equal sets are equal tuples. Births start at 1.
+`Ranges` is one flat tuple `(lo, hi, lo, hi, ...)`, so that the usual case, one interval, is two
+ints, and equal sets are equal tuples. Sequence numbers (seqs) start at 1.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ EMPTY: Final[Ranges] = ()
 
 
 def pairs(ranges: Ranges) -> Iterator[tuple[int, int]]:
-    """The intervals one by one: `(lo, hi)` stands for births lo .. hi - 1."""
+    """Iterate over the intervals: `(lo, hi)` stands for seqs lo .. hi - 1."""
     flat = iter(ranges)
     return zip(flat, flat, strict=True)
 
 
 def is_ranges(flat: tuple[int, ...]) -> bool:
-    """Whether `flat` is well formed: even length, strictly rising, from 1 on."""
+    """Return whether `flat` is well formed: of even length, positive and strictly increasing."""
     if len(flat) % 2:
         return False
     last = 0
@@ -48,24 +48,24 @@ def is_ranges(flat: tuple[int, ...]) -> bool:
 
 
 def contains(ranges: Ranges, seq: int) -> bool:
-    """Whether `seq` lies in one of the runs. O(log runs)."""
+    """Return whether `seq` is in `ranges`. O(log ranges)."""
     if len(ranges) == 2:  # the usual case
         return ranges[0] <= seq < ranges[1]
     return bisect_right(ranges, seq) % 2 == 1
 
 
 def count(ranges: Ranges) -> int:
-    """How many births the runs hold."""
+    """Return the number of seqs in `ranges`."""
     return sum(ranges[1::2]) - sum(ranges[0::2])
 
 
 def top(ranges: Ranges) -> int:
-    """The first birth beyond all runs; 1 if there are none."""
+    """Return the first seq above all ranges; 1 if there are none."""
     return ranges[-1] if ranges else 1
 
 
 def from_seqs(seqs: Iterable[int]) -> Ranges:
-    """The runs that hold exactly `seqs`, given in any order, repeats allowed."""
+    """Return the ranges of `seqs`, which may be unordered and contain duplicates."""
     flat: list[int] = []
     for seq in sorted(seqs):
         if flat and seq <= flat[-1]:
@@ -77,7 +77,7 @@ def from_seqs(seqs: Iterable[int]) -> Ranges:
 
 
 def union(a: Ranges, b: Ranges) -> Ranges:
-    """Births in either. O(a + b); O(1) when one extends or holds the other's single run."""
+    """Return the seqs in `a` or `b`. O(a + b); O(1) if one interval extends another."""
     if not b:
         return a
     if not a:
@@ -95,7 +95,7 @@ def union(a: Ranges, b: Ranges) -> Ranges:
 
 
 def intersection(a: Ranges, b: Ranges) -> Ranges:
-    """Births in both. O(a + b)."""
+    """Return the seqs in both `a` and `b`. O(a + b)."""
     if len(a) == 2 and len(b) == 2:  # the usual case
         lo, hi = max(a[0], b[0]), min(a[1], b[1])
         return (lo, hi) if lo < hi else EMPTY
@@ -113,7 +113,7 @@ def intersection(a: Ranges, b: Ranges) -> Ranges:
 
 
 def difference(a: Ranges, b: Ranges) -> Ranges:
-    """Births in `a` and not in `b`. O(a + b)."""
+    """Return the seqs in `a` and not in `b`. O(a + b)."""
     if len(b) == 2 and a and b[0] <= a[0] and a[-1] <= b[1]:
         return EMPTY  # the usual case
     flat: list[int] = []

@@ -1,8 +1,9 @@
-"""Who is in which channel, on every node: one observed-remove set per scope.
+"""`MemberSet`: the members of all channels on all nodes, as one observed-remove set per scope.
 
-Only the owner adds, so a birth is the owner's counter and a dot is `(owner, seq)`.
-Anyone removes. There are no tombstones and no log: per owner the set keeps the births it
-has *seen*, as runs, and the entries that are *live*; seen and not live means removed.
+Only the owner of a client adds its memberships. The owner gives each join the next sequence number
+(seq), so a dot is `(owner, seq)`. Any node may remove. There are no tombstones and no log: for each
+owner the set keeps the ranges of seqs that it has *seen*, and the entries that are *live*. A seq
+that is seen and not live was removed.
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ __all__ = ["RANGES_MAX", "Claimed", "MemberSet", "Owner"]
 
 
 class Claimed(Exception):
-    """A peer asserted births of mine, below `beyond`, that I never minted; state unchanged."""
+    """A peer sent seqs of this node, up to `beyond` - 1, that this node never issued."""
 
-    def __init__(self, beyond: int, minted: int) -> None:
-        super().__init__(f"births up to {beyond - 1}; the last minted is {minted}")
+    def __init__(self, beyond: int, issued: int) -> None:
+        super().__init__(f"seqs up to {beyond - 1}; the last one issued is {issued}")
         self.beyond = beyond
 
 
-_NOBODY: Final[Mapping[NodeId, Clients]] = {}
+_NO_OWNERS: Final[Mapping[NodeId, Clients]] = {}
 NO_MARKS: Final[Mapping[str, bytes]] = {}
 
 
 class MemberSet:
-    """Mergeable in any order; of a concurrent join and removal, the join wins.
+    """A set that merges in any order. A join wins over a concurrent removal.
 
     Laws, for all states a, b, c reached by histories (tests/crdt/test_memberset_laws.py):
 
@@ -53,17 +54,17 @@ class MemberSet:
         (a | b) | c = a | (b | c)  in any grouping
         a | a = a                  any number of times
         a <= a | b                 nothing seen is ever unseen
-        m(a) = a | delta(m, a)     a write and its delta say the same
+        m(a) = a | delta(m, a)     a write and its delta are equivalent
 
-    Precondition: a `NodeId` names one life of one process, and it adds only through its own
-    set. Two lives that mint births under one id lose members when they merge.
+    Precondition: a `NodeId` names one run of one process, which adds only through its own
+    set. Two processes that issue seqs under one id lose members when they merge.
 
     Sources: Bieniusa et al., arXiv:1210.3368 (the optimised OR-set);
     Almeida, Shoker, Baquero, arXiv:1603.01529 (delta-state CRDTs and causal deltas).
     """
 
     def __init__(self, me: NodeId, *, first_seq: int = 1) -> None:
-        """An empty set of node `me`, whose next join gets a birth of at least `first_seq`."""
+        """Create the empty set of node `me`, whose next join gets a seq of at least `first_seq`."""
         self.me = me
         self._owners: dict[NodeId, Owner] = {}
         # channel -> owner -> that owner's own `channels[channel]`, the same object.
@@ -72,108 +73,108 @@ class MemberSet:
         self.patterns = Patterns()
         self._by_table = fast.enabled
         self.told: Container[str] | None = None
-        """Of who joined other channels than these in a row, `Change.channels` tells; None: all."""
-        # What a closed scope of the same life had minted is over.
+        """The channels whose bulk joins are itemised in `Change.joined`; None means all."""
+        # If this node had the scope open before, the seqs issued then count as removed.
         self._mine = self.hold(me)
         self._mine.seen = (1, first_seq) if first_seq > 1 else EMPTY
 
-    # ---------------------------------------------------------------- what it holds
+    # ---------------------------------------------------------------- reading
 
     @property
     def next_seq(self) -> int:
-        """The birth my next join will get."""
+        """The seq of this node's next join."""
         return self._next
 
     def owners(self) -> Iterable[NodeId]:
-        """Every life held, mine included, in the order of admission."""
+        """Return all known owners, this node included, in the order of admission."""
         return self._owners.keys()
 
     def holds(self, owner: NodeId) -> bool:
-        """Whether `owner` was admitted and not purged."""
+        """Return whether `owner` was admitted and not purged."""
         return owner in self._owners
 
     def hold(self, owner: NodeId) -> Owner:
-        """Admit a life: only what is held is ever stored. Idempotent."""
+        """Admit `owner` and return its state. Idempotent. Only admitted owners are stored."""
         return self._owners.get(owner) or self._owners.setdefault(
             owner, Owner(owner, self.patterns)
         )
 
     def seen(self, owner: NodeId) -> Ranges:
-        """The births of `owner` seen here; empty if it is not held."""
-        held = self._owners.get(owner)
-        return EMPTY if held is None else held.seen
+        """Return the seen seqs of `owner`; empty for an unknown owner."""
+        state = self._owners.get(owner)
+        return EMPTY if state is None else state.seen
 
     def size(self, owner: NodeId) -> int:
-        """How many entries of `owner` are live here, declarations included."""
+        """Return the number of live entries of `owner`, declarations included."""
         return self.tally(owner)[1]
 
     def total(self) -> int:
-        """How many entries are live here, of all owners."""
-        return sum([len(held.seqs) for held in self._owners.values()])
+        """Return the number of live entries of all owners."""
+        return sum([len(state.seqs) for state in self._owners.values()])
 
     def sum(self, owner: NodeId) -> int:
-        """The order-free 64-bit sum over the live `(seq, version)` of `owner`."""
+        """Return the order-independent 64-bit checksum of the live `(seq, version)` of `owner`."""
         return self.tally(owner)[2]
 
     def tallies(self) -> list[tuple[NodeId, Ranges, int]]:
-        """`(owner, seen, sum)` of every life held: who changed says another one."""
-        return [(owner, held.seen, held.seqs.sum) for owner, held in self._owners.items()]
+        """Return `(owner, seen, checksum)` for each owner. Any change alters its owner's tuple."""
+        return [(owner, state.seen, state.seqs.sum) for owner, state in self._owners.items()]
 
     def tally(self, owner: NodeId) -> tuple[Ranges, int, int]:
-        """`(seen, size, sum)` of one owner."""
-        held = self._owners.get(owner)
-        return (EMPTY, 0, 0) if held is None else (held.seen, len(held.seqs), held.seqs.sum)
+        """Return `(seen, size, checksum)` of one owner."""
+        state = self._owners.get(owner)
+        return (EMPTY, 0, 0) if state is None else (state.seen, len(state.seqs), state.seqs.sum)
 
     def sum_within(self, owner: NodeId, ranges: Ranges) -> int:
-        """The same over the live births inside `ranges`."""
-        held = self._owners.get(owner)
-        return 0 if held is None else held.seqs.sum_within(ranges, held.extras)
+        """Return the checksum of the live seqs of `owner` inside `ranges`."""
+        state = self._owners.get(owner)
+        return 0 if state is None else state.seqs.sum_within(ranges, state.extras)
 
     def channel_names(self) -> Iterable[str]:
-        """Every channel that somebody held is in or has declared."""
+        """Return every channel that has a member or a declaration."""
         return self._by_channel.keys()
 
     def names(self, owners: Iterable[NodeId]) -> set[str]:
-        """The channels in which these have members or a declaration."""
-        return set().union(*[held.names() for held in map(self._owners.get, owners) if held])
+        """Return the channels in which `owners` have listed members or a declaration."""
+        return set().union(*[state.names() for state in map(self._owners.get, owners) if state])
 
     def census(self, owners: Sequence[NodeId]) -> tuple[int, int]:
-        """How many channels that are, and how many members."""
+        """Count the channels and the listed members of `owners`."""
         members = 0
-        for held in filter(None, map(self._owners.get, owners)):
-            declared = sum([DECLARATION in clients for clients in held.channels.values()])
-            members += len(held.seqs) - declared - sum(map(len, held.unlisted.values()))
+        for state in filter(None, map(self._owners.get, owners)):
+            declared = sum([DECLARATION in clients for clients in state.channels.values()])
+            members += len(state.seqs) - declared - sum(map(len, state.unlisted.values()))
         return len(self.names(owners)), members
 
     def by_owner(self, channel: str) -> dict[NodeId, Mapping[str, int]]:
-        """Owner -> client id -> birth in `channel`. Declarations are the client id `''`.
+        """Return owner -> client id -> seq for `channel`. A declaration has the client id `''`.
 
         The inner mappings are live views: read them under the lock.
         """
         return {
             owner: clients
-            for owner, clients in self._by_channel.get(channel, _NOBODY).items()
-            # By identity: what a detached owner left behind is not shown when it returns.
-            if (held := self._owners.get(owner)) and held.channels.get(channel) is clients
+            for owner, clients in self._by_channel.get(channel, _NO_OWNERS).items()
+            # Compare by identity, so that a readmitted owner does not show its unswept tables.
+            if (state := self._owners.get(owner)) and state.channels.get(channel) is clients
         }
 
     def clients(self, owner: NodeId, channel: str) -> Mapping[str, int]:
-        """Client id -> birth of one owner in one channel. A live view."""
-        held = self._owners.get(owner)
-        return NO_CLIENTS if held is None else held.channels.get(channel, NO_CLIENTS)
+        """Return a live view of client id -> seq for one owner and channel."""
+        state = self._owners.get(owner)
+        return NO_CLIENTS if state is None else state.channels.get(channel, NO_CLIENTS)
 
     def grouped(self, owner: NodeId, channel: str) -> Mapping[str, str]:
-        """Client id -> queue group, of the clients in one. A live view."""
-        held = self._owners.get(owner)
-        return NO_GROUPS if held is None else held.grouped.get(channel, NO_GROUPS)
+        """Return a live view of client id -> queue group, for the clients that have a group."""
+        state = self._owners.get(owner)
+        return NO_GROUPS if state is None else state.grouped.get(channel, NO_GROUPS)
 
     def unlisted(self, owner: NodeId, channel: str) -> Mapping[str, bytes]:
-        """Client id -> `HIDDEN` or `PATTERN`, of the clients that are not listed. A live view."""
-        held = self._owners.get(owner)
-        return NO_MARKS if held is None else held.unlisted.get(channel, NO_MARKS)
+        """Return a live view of client id -> `HIDDEN` or `PATTERN`, for unlisted clients."""
+        state = self._owners.get(owner)
+        return NO_MARKS if state is None else state.unlisted.get(channel, NO_MARKS)
 
     def subscribers(self, channel: str) -> dict[NodeId, set[str]]:
-        """Owner -> clients that subscribe to a pattern that matches `channel`."""
+        """Return owner -> clients that subscribe to a pattern that matches `channel`."""
         found: dict[NodeId, set[str]] = {}
         for pattern in self.patterns.matching(channel) if self.patterns else ():
             by_owner = self.by_owner(pattern)
@@ -186,65 +187,65 @@ class MemberSet:
         return found
 
     def hears(self, owner: NodeId, channel: str, client: str) -> bool:
-        """Whether that client gets what is published to `channel`, as a member or by a pattern."""
+        """Return whether `client` receives messages of `channel`, as a member or by a pattern."""
         if client in self.clients(owner, channel):
             return True
         return client in self.subscribers(channel).get(owner, ())
 
     def channels_of(self, owner: NodeId) -> Iterable[str]:
-        """The channels `owner` is in or has declared. A live view."""
-        held = self._owners.get(owner)
-        return () if held is None else held.channels.keys()
+        """Return a live view of the channels that `owner` has members in or has declared."""
+        state = self._owners.get(owner)
+        return () if state is None else state.channels.keys()
 
     def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
-        """Whether one of these births of `owner` is live here."""
-        held = self._owners.get(owner)
-        return held is not None and next(held.seqs.within(ranges), None) is not None
+        """Return whether any seq of `owner` inside `ranges` is live."""
+        state = self._owners.get(owner)
+        return state is not None and next(state.seqs.within(ranges), None) is not None
 
     def extra(self, owner: NodeId, seq: int) -> Extra:
-        """Version, group and metadata of a live birth."""
-        held = self._owners.get(owner)
-        return PLAIN if held is None else held.extras.get(seq, PLAIN)
+        """Return the version, queue group and metadata of a live seq."""
+        state = self._owners.get(owner)
+        return PLAIN if state is None else state.extras.get(seq, PLAIN)
 
     def listing(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Listing:
-        """Every membership of `owner`, or of one channel or a prefix; declarations left out."""
-        held = self._owners.get(owner)
-        return Listing({}, {}) if held is None else held.listing(channel, prefix)
+        """Return a snapshot of the memberships of `owner`: all, or by channel or prefix."""
+        state = self._owners.get(owner)
+        return Listing({}, {}) if state is None else state.listing(channel, prefix)
 
-    # ---------------------------------------------------------------- telling others
+    # ---------------------------------------------------------------- building deltas
 
     def delta(self, owner: NodeId, ranges: Ranges) -> Delta:
-        """What is known here about those of `ranges` that were seen."""
-        held = self._owners.get(owner)
-        return Delta(owner, EMPTY, {}) if held is None else held.delta(ranges)
+        """Return the delta of `owner` for the seen part of `ranges`."""
+        state = self._owners.get(owner)
+        return Delta(owner, EMPTY, {}) if state is None else state.delta(ranges)
 
     def live(self, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
-        """The same without bodies: the runs seen, and birth -> version of what is live in them."""
-        held = self._owners.get(owner)
-        return (EMPTY, {}) if held is None else held.live(ranges)
+        """Return the seen part of `ranges`, and seq -> version of the live entries in it."""
+        state = self._owners.get(owner)
+        return (EMPTY, {}) if state is None else state.live(ranges)
 
     def prefix(self, owner: NodeId, ranges: Ranges, live_max: int) -> Ranges:
-        """As much of `ranges`, from the lowest on, as holds at most `live_max` live births here."""
-        held = self._owners.get(owner)
-        return ranges if held is None else held.prefix(ranges, live_max)
+        """Return the longest prefix of `ranges` that has at most `live_max` live seqs."""
+        state = self._owners.get(owner)
+        return ranges if state is None else state.prefix(ranges, live_max)
 
-    # ---------------------------------------------------------------- lives
+    # ---------------------------------------------------------------- forgetting an owner
 
     def detach(self, owner: NodeId) -> Owner | None:
-        """Forget a life at once, as if never met; `sweep` what is returned, in slices.
+        """Forget `owner` in O(1) and return its state, which the caller must `sweep` in batches.
 
-        `seen` and the entries go together: entries without what was seen would be taken for
-        news, what was seen without entries for removals.
+        The seen ranges and the entries must be dropped together. Entries without their ranges would
+        look like new joins, and ranges without their entries like removals.
         """
         assert owner != self.me, "a node does not forget itself"
         return self._owners.pop(owner, None)
 
     def sweep(self, gone: Owner, channels_max: int) -> bool:
-        """Drop up to `channels_max` channels of a detached owner; True when nothing is left."""
+        """Drop up to `channels_max` channels of a detached owner; return True when done."""
         for _ in range(min(channels_max, len(gone.channels))):
             channel, clients = gone.channels.popitem()
             by_owner = self._by_channel.get(channel)
-            # By identity: the life may have been admitted again in the meantime.
+            # Compare by identity: the owner may have been admitted again in the meantime.
             if by_owner is not None and by_owner.get(gone.node) is clients:
                 del by_owner[gone.node]
                 if not by_owner:
@@ -256,11 +257,11 @@ class MemberSet:
     def join(
         self, channel: str, client: str, *, group: str = "", meta: bytes | None = None
     ) -> tuple[Change, Ranges]:
-        """Make my `client` a member of `channel`; the births to push are returned beside it.
+        """Add the local `client` to `channel`; return the change and the seqs to push.
 
-        If it is one already this is an update: same birth, next version, so that it loses to
-        a concurrent removal. `meta` None leaves the metadata as they are; if then nothing
-        would differ, nothing is done.
+        Joining again is an update. An update keeps the seq and raises the version, so that it loses
+        to a concurrent removal. `meta=None` keeps the metadata. An update that would change nothing
+        is skipped.
         """
         seq = self.add(channel, client, group=group, meta=meta or b"")
         if not seq:
@@ -272,51 +273,51 @@ class MemberSet:
         return change, (seq, seq + 1)
 
     def add(self, channel: str, client: str, *, group: str = "", meta: bytes = b"") -> int:
-        """The same for one that is no member there: its birth. Of a member 0, and nothing is done.
+        """Add the local `client` to `channel`; return its seq, or 0 if it is a member already.
 
-        Nothing is made that is not kept: who calls knows what has changed.
+        Unlike `join`, this method allocates no `Change`: the caller knows what has changed.
         """
-        held = self._mine
-        clients = held.channels.get(channel)
+        state = self._mine
+        clients = state.channels.get(channel)
         if clients is not None and client in clients:
             return 0
         seq = self._next
         try:
             self._next = seq + 1
-            held.seen = (1, seq + 1)  # my own births have no gap
+            state.seen = (1, seq + 1)  # this node's own seqs have no gap
             if clients is None:
-                clients = self._begin(held, channel)
+                clients = self._add_channel(state, channel)
             if group or meta:
-                held.put_extra(channel, client, seq, (0, group, meta))
+                state.put_extra(channel, client, seq, (0, group, meta))
             clients[client] = seq
-            held.seqs.put(seq, (channel, client), 0)
+            state.seqs.put(seq, (channel, client), 0)
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
         return seq
 
     def add_many(
         self, rows: Iterable[tuple[str, str]], *, group: str = "", meta: bytes = b""
     ) -> tuple[Change, Ranges]:
-        """`add` for each `(channel, client)`, table by table: their births are one run to push.
+        """Add each `(channel, client)` in bulk; return the change and one range of seqs to push.
 
-        Who is a member there already, or is named twice, is passed over.
+        Existing members and duplicates are skipped.
         """
-        held, first = self._mine, self._next
-        seq, before, there = first, None, NO_CLIENTS
+        state, first = self._mine, self._next
+        seq, previous, existing = first, None, NO_CLIENTS
         entries: dict[str, Clients] = {}
         clients: Clients = {}
-        run: list[str | None] = []
+        keys: list[str | None] = []
         for channel, client in rows:
-            if channel != before:  # else the name that came first is kept, and the others are not
-                before, there = channel, held.channels.get(channel, NO_CLIENTS)
+            if channel != previous:  # consecutive equal names share one string object
+                previous, existing = channel, state.channels.get(channel, NO_CLIENTS)
                 clients = entries.setdefault(channel, {})
-            if client not in there and client not in clients:
+            if client not in existing and client not in clients:
                 clients[client] = seq
-                run += (before, client)
+                keys += (previous, client)
                 seq += 1
         if not all(entries.values()):
-            entries = {channel: some for channel, some in entries.items() if some}
+            entries = {channel: added for channel, added in entries.items() if added}
         if seq == first:
             return Change(self.me), EMPTY
         extra = (0, group, meta)
@@ -324,135 +325,135 @@ class MemberSet:
         seqs = (first, seq)
         try:
             self._next = seq
-            return self._put_in_a_row(held, Delta(self.me, seqs, entries, extras), run), seqs
+            return self._put_in_a_row(state, Delta(self.me, seqs, entries, extras), keys), seqs
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
 
     def end(self, channel: str, client: str) -> int:
-        """My client is no member any more: the birth that ended, or 0 if it was none."""
-        held = self._mine
-        seq = held.channels.get(channel, NO_CLIENTS).get(client, 0)
+        """Remove the local `client` from `channel`; return its seq, or 0 if it was no member."""
+        state = self._mine
+        seq = state.channels.get(channel, NO_CLIENTS).get(client, 0)
         if seq:
             try:
-                self._take_out(held, channel, client, seq)
+                self._remove_entry(state, channel, client, seq)
             except BaseException:
-                self._rebuild(held)
+                self._rebuild(state)
                 raise
         return seq
 
     def _update(
-        self, held: Owner, channel: str, client: str, seq: int, group: str, meta: bytes | None
+        self, state: Owner, channel: str, client: str, seq: int, group: str, meta: bytes | None
     ) -> tuple[Change, Ranges]:
-        version, old_group, old_meta = held.extras.get(seq, PLAIN)
-        if meta is None or not UNLISTED.isdisjoint((meta, old_meta)):  # a mark stays to the end
+        version, old_group, old_meta = state.extras.get(seq, PLAIN)
+        if meta is None or not UNLISTED.isdisjoint((meta, old_meta)):  # visibility is fixed
             meta = old_meta
         extra = (version + 1, group or old_group, meta)
         change = Change(self.me, touched=True)
         if extra[1:] == (old_group, old_meta):
             return Change(self.me), EMPTY
         try:
-            self._reversion(held, channel, client, seq, extra, change)
+            self._reversion(state, channel, client, seq, extra, change)
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
         return change, (seq, seq + 1)
 
     def remove(self, owner: NodeId, ranges: Ranges) -> tuple[Change, Ranges]:
-        """End every membership of `owner` among `ranges` that is live here.
+        """Remove the live seqs of `owner` in `ranges`; return the change and the seqs to push.
 
-        Anyone may. Only dots observed here end: runs are cut to what was seen. Returned
-        beside the change: the births that did end, to push.
+        Any node may remove, but only dots that it has observed, so `ranges` is cut to the seen
+        part.
         """
-        held = self._owners.get(owner)
-        if held is None:
+        state = self._owners.get(owner)
+        if state is None:
             return Change(owner), EMPTY
-        ended = from_seqs(held.seqs.within(intersection(ranges, held.seen)))
+        ended = from_seqs(state.seqs.within(intersection(ranges, state.seen)))
         if not ended:
             return Change(owner), EMPTY
         return self.merge(Delta(owner, ended, {})), ended
 
     def skip(self, beyond: int) -> Ranges:
-        """Mint no birth below `beyond`: others were told lies about them. Returned: what to push.
+        """Skip this node's seqs below `beyond` after `Claimed`; return the range to push.
 
-        At most `JUMP_MAX` are skipped at a time, which others follow; then call it again.
+        One call skips at most `JUMP_MAX` seqs, the most that peers accept in one merge. Call again
+        for the rest.
         """
         beyond = min(beyond, self._next + JUMP_MAX, SEQS_END)
         if beyond <= self._next:
             return EMPTY
         skipped = (self._next, beyond)
-        held = self._owners[self.me]
+        state = self._owners[self.me]
         try:
             self._next = beyond
-            held.seen = union(held.seen, skipped)
+            state.seen = union(state.seen, skipped)
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
         return skipped
 
     # ---------------------------------------------------------------- merging
 
     def merge(self, delta: Delta) -> Change:
-        """Join `delta` into this set; say what changed. O(delta), whatever the set holds.
+        """Merge `delta` and return the change. O(delta), whatever the size of the set.
 
-        The delta must come from one who had seen all of its runs. Of an owner that is not
-        held nothing is stored. About my own life I am the authority: of births beyond my own
-        top, and of entries I do not have, nothing is believed.
+        The sender must have seen all ranges of the delta. A delta of an unknown owner is ignored.
+        This node is the authority on its own members, so it accepts only removals of them.
 
         Raises:
-            Claimed: births of mine that I never minted; nothing was changed.
+            Claimed: the delta has seqs that this node never issued; the set is unchanged.
         """
-        held = self._owners.get(delta.owner)
-        if held is None:
+        state = self._owners.get(delta.owner)
+        if state is None:
             return Change(delta.owner)
         mine = delta.owner == self.me
         if mine and top(delta.ranges) > self._next:
             raise Claimed(top(delta.ranges), self._next - 1)
-        if self._by_table and not mine and (run := in_a_row(held.seen, delta)) is not None:
-            fresh = self._merge_in_a_row(held, delta, run)
+        if self._by_table and not mine and (keys := in_a_row(state.seen, delta)) is not None:
+            fresh = self._merge_in_a_row(state, delta, keys)
             if fresh is not None:
                 return fresh
-        ranges = admissible(held.seen, delta.ranges)
-        seen_before = held.seen
+        ranges = admissible(state.seen, delta.ranges)
+        seen_before = state.seen
         seen = union(seen_before, ranges)
         change = Change(delta.owner, touched=seen != seen_before)
         listed = set(delta.seqs())
         try:
-            for seq in [b for b in held.seqs.within(ranges) if b not in listed]:
-                self._drop(held, seq, change)
+            for seq in [b for b in state.seqs.within(ranges) if b not in listed]:
+                self._drop(state, seq, change)
             if not mine:
-                self._merge_entries(held, delta, ranges, change)
-            held.seen = seen
+                self._merge_entries(state, delta, ranges, change)
+            state.seen = seen
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
         return change
 
-    def _merge_in_a_row(self, held: Owner, delta: Delta, run: list[str | None]) -> Change | None:
-        """The same for births beyond all those seen, table by table in place of row by row.
+    def _merge_in_a_row(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change | None:
+        """Merge a dense range of new seqs in bulk: the fast path of `merge`.
 
-        None: somebody is a member there already, by an older birth; nothing was changed.
+        Return None, with the set unchanged, if a client is a member already under an older seq.
         """
         for channel, clients in delta.entries.items():
-            mine = held.channels.get(channel)
-            if mine is not None and not mine.keys().isdisjoint(clients):
+            existing = state.channels.get(channel)
+            if existing is not None and not existing.keys().isdisjoint(clients):
                 return None
         try:
-            return self._put_in_a_row(held, delta, run)
+            return self._put_in_a_row(state, delta, keys)
         except BaseException:
-            self._rebuild(held)
+            self._rebuild(state)
             raise
 
-    def _put_in_a_row(self, held: Owner, delta: Delta, run: list[str | None]) -> Change:
-        """All of `delta`, of which nobody is a member there yet; `run`: see `in_a_row`."""
+    def _put_in_a_row(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change:
+        """Insert all of `delta`, whose members must be new. `keys` is as from `dense_keys`."""
         first, extras, told = delta.ranges[0], delta.extras, self.told
-        seen = union(held.seen, delta.ranges)
-        change = Change(held.node, touched=True)
-        for seq, extra in extras.items():  # first, as for one by one
+        seen = union(state.seen, delta.ranges)
+        change = Change(state.node, touched=True)
+        for seq, extra in extras.items():  # extras first: see `_insert`
             at = 2 * (seq - first)
-            held.put_extra(run[at] or "", run[at + 1] or "", seq, extra)
+            state.put_extra(keys[at] or "", keys[at + 1] or "", seq, extra)
         for channel, clients in delta.entries.items():
-            (held.channels.get(channel) or self._begin(held, channel)).update(clients)
+            (state.channels.get(channel) or self._add_channel(state, channel)).update(clients)
             if told is not None and channel not in told:
                 change.channels.append(channel)
                 continue
@@ -461,161 +462,162 @@ class MemberSet:
                 for client, seq in clients.items()
                 if client != DECLARATION
             ]
-        held.seqs.put_run(first, run, extras)
-        held.seen = seen
+        state.seqs.put_run(first, keys, extras)
+        state.seen = seen
         return change
 
-    def _merge_entries(self, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+    def _merge_entries(self, state: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
         whole = ranges == delta.ranges
-        frontier = top(held.seen)
+        frontier = top(state.seen)
         for channel, clients in delta.entries.items():
-            mine = held.channels.get(channel, NO_CLIENTS)
+            existing = state.channels.get(channel, NO_CLIENTS)
             for client, seq in clients.items():
-                current = mine.get(client)
+                current = existing.get(client)
                 if current == seq:
                     extra = delta.extras.get(seq, PLAIN)
-                    if extra[0] > held.extras.get(seq, PLAIN)[0]:
-                        self._reversion(held, channel, client, seq, extra, change)
+                    if extra[0] > state.extras.get(seq, PLAIN)[0]:
+                        self._reversion(state, channel, client, seq, extra, change)
                     continue
                 if not whole and not contains(ranges, seq):
-                    continue  # its run was not admitted: it comes again
-                if seq < frontier and contains(held.seen, seq):
+                    continue  # the range was not admitted; gossip repeats it
+                if seq < frontier and contains(state.seen, seq):
                     continue  # seen and not live: it was removed here
                 if current is not None:
-                    # The owner minted the larger one after the smaller had ended.
+                    # The owner issued the larger seq after the smaller one was removed.
                     if current > seq:
                         continue
                     change.seqs_met += 1
-                    self._drop(held, current, change)
-                self._insert(held, channel, client, seq, delta.extras.get(seq, PLAIN), change)
-                mine = held.channels[channel]
+                    self._drop(state, current, change)
+                self._insert(state, channel, client, seq, delta.extras.get(seq, PLAIN), change)
+                existing = state.channels[channel]
 
     def merge_live(
         self, owner: NodeId, ranges: Ranges, listed: Mapping[int, int]
     ) -> tuple[Change, Ranges, Ranges]:
-        """Merge a delta without bodies: of `ranges`, exactly `listed` is live there.
+        """Merge a peer's result of `live`: inside `ranges`, exactly `listed` is live there.
 
-        `listed` is birth -> version.
+        `listed` maps seq -> version. Only the seqs missing from `listed` become seen, because a seq
+        that is seen before its entry arrives would count as removed.
 
         Returns:
-            The change, the births to tell the sender about (removed or newer here), and the
-            births to pull from it (unseen or older here). Only what is unlisted is marked
-            as seen: a listed birth is not seen before its entry is in.
+            The change, the seqs to push to the sender (removed or newer here), and the seqs to pull
+            from the sender (unseen or older here).
         """
-        held = self._owners.get(owner)
-        if held is None:
+        state = self._owners.get(owner)
+        if state is None:
             return Change(owner), EMPTY, EMPTY
         if owner == self.me:
             ranges = intersection(ranges, (1, self._next)) if self._next > 1 else EMPTY
-        tell: list[int] = []
+        push: list[int] = []
         pull: list[int] = []
         for seq, version in listed.items():
             if not contains(ranges, seq):
                 continue
-            if not contains(held.seen, seq):
+            if not contains(state.seen, seq):
                 pull.append(seq)
-            elif held.seqs.get(seq) is None:
-                tell.append(seq)
+            elif state.seqs.get(seq) is None:
+                push.append(seq)
             else:
-                here = held.extras.get(seq, PLAIN)[0]
+                here = state.extras.get(seq, PLAIN)[0]
                 if here > version:
-                    tell.append(seq)
+                    push.append(seq)
                 elif here < version and owner != self.me:
                     pull.append(seq)
         unlisted = difference(ranges, from_seqs(listed))
-        return self.merge(Delta(owner, unlisted, {})), from_seqs(tell), from_seqs(pull)
+        return self.merge(Delta(owner, unlisted, {})), from_seqs(push), from_seqs(pull)
 
-    # ---------------------------------------------------------------- the only hands on entries
+    # ---------------------------------------------------------------- changing single entries
 
-    def _begin(self, held: Owner, channel: str) -> Clients:
-        clients = held.channels[channel] = {}
-        self._by_channel.setdefault(channel, {})[held.node] = clients
+    def _add_channel(self, state: Owner, channel: str) -> Clients:
+        clients = state.channels[channel] = {}
+        self._by_channel.setdefault(channel, {})[state.node] = clients
         return clients
 
     def _insert(
-        self, held: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
+        self, state: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
     ) -> None:
-        clients = held.channels.get(channel)
+        clients = state.channels.get(channel)
         if clients is None:
-            clients = self._begin(held, channel)
+            clients = self._add_channel(state, channel)
         change.touched = True
-        # The extra first: an entry caught between the two without it would stay wrong for ever
-        # (version 0 either way: no sum differs). An extra without its entry is swept up.
+        # Store the extra first, in case of an interrupt. An entry without its extra would stay
+        # wrong for ever, as version 0 has the same checksum either way. An extra without its entry
+        # is dropped by `_rebuild`.
         if extra != PLAIN:
-            held.put_extra(channel, client, seq, extra)
+            state.put_extra(channel, client, seq, extra)
         clients[client] = seq
-        held.seqs.put(seq, (channel, client), extra[0])
+        state.seqs.put(seq, (channel, client), extra[0])
         if client != DECLARATION:
             change.joined.append((channel, client, seq, extra))
 
     def _reversion(
-        self, held: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
+        self, state: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
     ) -> None:
         change.touched = True
-        held.seqs.reversion(seq, held.extras.get(seq, PLAIN)[0], extra[0])
-        held.put_extra(channel, client, seq, extra)
+        state.seqs.reversion(seq, state.extras.get(seq, PLAIN)[0], extra[0])
+        state.put_extra(channel, client, seq, extra)
         if client != DECLARATION:
             change.updated.append((channel, client, seq, extra))
 
-    def _drop(self, held: Owner, seq: int, change: Change) -> None:
-        key = held.seqs.get(seq)
+    def _drop(self, state: Owner, seq: int, change: Change) -> None:
+        key = state.seqs.get(seq)
         assert key is not None, "only what is live is dropped"
         channel, client = key
         change.touched = True
-        extra = self._take_out(held, channel, client, seq)
+        extra = self._remove_entry(state, channel, client, seq)
         if client != DECLARATION:
             change.removed.append((channel, client, seq, extra))
 
-    def _take_out(self, held: Owner, channel: str, client: str, seq: int) -> Extra:
-        """Every removal there is. It goes by the *birth*: the key may have a newer one."""
-        clients = held.channels[channel]
-        extra = held.extras.get(seq, PLAIN)
+    def _remove_entry(self, state: Owner, channel: str, client: str, seq: int) -> Extra:
+        """Remove an entry and return its extra. A newer seq of the same client stays."""
+        clients = state.channels[channel]
+        extra = state.extras.get(seq, PLAIN)
         if clients.get(client) == seq:
             del clients[client]
             if not clients:
-                del held.channels[channel]
+                del state.channels[channel]
                 by_owner = self._by_channel[channel]
-                if by_owner.get(held.node) is clients:
-                    del by_owner[held.node]
+                if by_owner.get(state.node) is clients:
+                    del by_owner[state.node]
                     if not by_owner:
                         del self._by_channel[channel]
-        # The extra last: an entry that outlived it would have fallen back to version 0.
+        # Drop the extra last, or an interrupt could leave the entry at version 0.
         if extra is not PLAIN:
-            held.drop_extra(channel, client, seq)
-        held.seqs.remove(seq, extra[0])
+            state.drop_extra(channel, client, seq)
+        state.seqs.remove(seq, extra[0])
         return extra
 
-    def _rebuild(self, held: Owner) -> None:
-        """Make the derived fields anew from `channels`, `extras` and `seen`.
+    def _rebuild(self, state: Owner) -> None:
+        """Recompute the derived fields from `channels`, `extras` and `seen`.
 
-        Called when an exception (a KeyboardInterrupt, say) broke into a commit. What is live
-        and not marked as seen was in the middle of being added; to mark it is honest.
+        Called when an exception such as KeyboardInterrupt interrupted a write. An entry that is
+        live and not seen was just being added, so marking it as seen is correct.
         """
         seqs = SeqIndex()
-        for channel, clients in list(held.channels.items()):
+        for channel, clients in list(state.channels.items()):
             if not clients:
-                del held.channels[channel]
+                del state.channels[channel]
                 continue
-            self._by_channel.setdefault(channel, {})[held.node] = clients
+            self._by_channel.setdefault(channel, {})[state.node] = clients
             for client, seq in clients.items():
-                seqs.put(seq, (channel, client), held.extras.get(seq, PLAIN)[0])
+                seqs.put(seq, (channel, client), state.extras.get(seq, PLAIN)[0])
         for channel, by_owner in list(self._by_channel.items()):
-            if channel not in held.channels:
-                by_owner.pop(held.node, None)
+            if channel not in state.channels:
+                by_owner.pop(state.node, None)
             if not by_owner:
                 del self._by_channel[channel]
-        live = from_seqs(b for clients in held.channels.values() for b in clients.values())
-        held.extras = {b: extra for b, extra in held.extras.items() if contains(live, b)}
-        held.derive(seqs)
-        held.seen = union(held.seen, live)
-        if held.node == self.me and self._next > 1:
-            held.seen = union(held.seen, (1, self._next))  # minted, never in: nobody will add it
+        live = from_seqs(b for clients in state.channels.values() for b in clients.values())
+        state.extras = {b: extra for b, extra in state.extras.items() if contains(live, b)}
+        state.derive(seqs)
+        state.seen = union(state.seen, live)
+        if state.node == self.me and self._next > 1:
+            state.seen = union(state.seen, (1, self._next))  # issued but not added: removed
 
     def check(self) -> None:
         """Assert every invariant by recomputation. O(everything): for tests and the simulator."""
-        for node, held in self._owners.items():
-            held.check()
-            for channel, clients in held.channels.items():
+        for node, state in self._owners.items():
+            state.check()
+            for channel, clients in state.channels.items():
                 assert self._by_channel[channel][node] is clients, "index out of step"
-            assert len(held.seen) <= 2 * RANGES_MAX, "too many runs"
-        assert count(self._owners[self.me].seen) == self._next - 1, "own births have a gap"
+            assert len(state.seen) <= 2 * RANGES_MAX, "too many ranges"
+        assert count(self._owners[self.me].seen) == self._next - 1, "own seqs have a gap"

@@ -1,6 +1,6 @@
-"""What a set holds of one life, and what can be said about that life alone.
+"""`Owner`: the part of a member set that belongs to one node.
 
-Only `memberset` writes here: it also keeps the index over all owners, and the two must agree.
+Only `memberset` changes an `Owner`, because its index over all owners must stay consistent.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ from crdtpubsub.names import DECLARATION, NodeId
 __all__ = ["NO_CLIENTS", "NO_GROUPS", "Clients", "Groups", "Listing", "Owner"]
 
 Clients = dict[str, int]
-"""client id -> birth. A dict of str and int is invisible to the garbage collector."""
+"""Client id -> seq. The garbage collector does not track a dict of str and int."""
 
 NO_CLIENTS: Final[Clients] = {}
-"""Read it where a channel is not there; never write to it."""
+"""The shared default for a missing channel. Never modify it."""
 
 Groups = dict[str, str]
-"""client id -> queue group, of those clients that are in one."""
+"""Client id -> queue group, for the clients that have a group."""
 
 NO_GROUPS: Final[Groups] = {}
-"""The same."""
+"""The shared default for a channel without queue groups. Never modify it."""
 
 
 class Listing:
-    """Every live membership of one owner at a moment, or those in some channels.
+    """A snapshot of one owner's live memberships, in all channels or in some.
 
-    Made under the lock by copying tables at the speed of C (50,000 of them in a millisecond or
-    two); its rows, which cost ten times as much, are built by who reads them, where nobody waits.
+    Under the lock only dicts are copied (50,000 in 1 to 2 ms). Building the rows costs ten times as
+    much, so the reader does that outside the lock.
     """
 
     __slots__ = ("_channels", "_extras")
 
     def __init__(self, channels: Mapping[str, Clients], extras: Mapping[int, Extra]) -> None:
-        """Of these tables, which must not change any more."""
+        """Wrap the tables, which must not change afterwards."""
         self._channels = channels
         self._extras = extras
 
@@ -47,7 +47,7 @@ class Listing:
         return sum([len(c) - (DECLARATION in c) for c in self._channels.values()])
 
     def __iter__(self) -> Iterator[MemberRow]:
-        """Its rows, by channel and client id; declarations are left out."""
+        """Yield the rows, sorted by channel and client id, without declarations."""
         extras = self._extras
         for channel in sorted(self._channels):
             clients = self._channels[channel]
@@ -58,47 +58,47 @@ class Listing:
 
     @property
     def channels(self) -> Mapping[str, Clients]:
-        """The tables themselves."""
+        """Channel -> client id -> seq, declarations included."""
         return self._channels
 
     def of(self, channel: str) -> Listing:
-        """The same for one channel. O(1)."""
+        """Return the listing of one channel. O(1)."""
         clients = self._channels.get(channel)
         return Listing({} if clients is None else {channel: clients}, self._extras)
 
 
 class Owner:
-    """What is known of one life: what it joined (live), and which of its births were seen."""
+    """One node's live memberships and seen seqs."""
 
     __slots__ = ("channels", "extras", "grouped", "node", "patterns", "seen", "seqs", "unlisted")
 
     def __init__(self, node: NodeId, patterns: Patterns) -> None:
         self.node = node
-        self.patterns = patterns  # of all owners
+        self.patterns = patterns  # shared by all owners
         self.seen: Ranges = EMPTY
         self.channels: dict[str, Clients] = {}
         self.extras: dict[int, Extra] = {}
-        # Derived from the three above; MemberSet._rebuild can make them anew.
+        # Derived from the three fields above; `MemberSet._rebuild` recomputes them.
         self.seqs = SeqIndex()
-        self.grouped: dict[str, Groups] = {}  # by channel; nothing for one without queue groups
+        self.grouped: dict[str, Groups] = {}  # by channel; only channels with queue groups
         self.unlisted: dict[str, dict[str, bytes]] = {}  # by channel: client id -> HIDDEN, PATTERN
 
     def put_extra(self, channel: str, client: str, seq: int, extra: Extra) -> None:
-        """That membership has this extra from now on."""
+        """Set the extra of a membership."""
         self.extras[seq] = extra
-        self._group(channel, client, extra[1])
+        self._set_group(channel, client, extra[1])
         if self.unlisted or extra[2] in UNLISTED:
-            self._mark(channel, client, extra[2])
+            self._set_mark(channel, client, extra[2])
 
     def drop_extra(self, channel: str, client: str, seq: int) -> None:
-        """It is gone; unless a newer one of that client is there, so is its place in a group."""
+        """Drop the extra of a removed membership. A client that rejoined keeps group and mark."""
         extra = self.extras.pop(seq, PLAIN)
         if extra[1] and client not in self.channels.get(channel, NO_CLIENTS):
-            self._group(channel, client, "")
+            self._set_group(channel, client, "")
         if extra[2] in UNLISTED and client not in self.channels.get(channel, NO_CLIENTS):
-            self._mark(channel, client, b"")
+            self._set_mark(channel, client, b"")
 
-    def _group(self, channel: str, client: str, group: str) -> None:
+    def _set_group(self, channel: str, client: str, group: str) -> None:
         if group:
             self.grouped.setdefault(channel, {})[client] = group
         elif (groups := self.grouped.get(channel)) is not None:
@@ -106,8 +106,8 @@ class Owner:
             if not groups:
                 del self.grouped[channel]
 
-    def _mark(self, channel: str, client: str, mark: bytes) -> None:
-        """Note whether that member is listed; `mark`: its metadata, or nothing if it has left."""
+    def _set_mark(self, channel: str, client: str, mark: bytes) -> None:
+        """Record whether the member is listed. `mark` is its metadata, or empty if it left."""
         marks = self.unlisted.get(channel, {})
         before = marks.pop(client, b"")
         if mark in UNLISTED:
@@ -119,48 +119,48 @@ class Owner:
             self.patterns.touch(channel)
 
     def names(self) -> Collection[str]:
-        """The channels with a declaration or a member that is listed. A live view, mostly."""
+        """Return the channels with a declaration or a listed member. May be a live view."""
         if not self.unlisted:
             return self.channels.keys()
-        hidden = {c for c, some in self.unlisted.items() if len(some) == len(self.channels[c])}
+        hidden = {c for c, marks in self.unlisted.items() if len(marks) == len(self.channels[c])}
         return self.channels.keys() - hidden
 
     def derive(self, seqs: SeqIndex) -> None:
-        """`seqs` is made anew; the groups and marks are to be."""
+        """Install the rebuilt index `seqs`, and recompute the groups and marks."""
         self.seqs, self.grouped, self.unlisted = seqs, {}, {}
         for seq, extra in self.extras.items():
             if (extra[1] or extra[2] in UNLISTED) and (key := seqs.get(seq)) is not None:
-                self._group(*key, extra[1])
-                self._mark(*key, extra[2])
+                self._set_group(*key, extra[1])
+                self._set_mark(*key, extra[2])
 
     def listing(self, channel: str | None = None, prefix: str = "") -> Listing:
-        """Its memberships at this moment: all, or those of one channel or of a prefix."""
+        """Return a snapshot of the memberships: all, or by channel or prefix."""
         if channel is not None:
             clients = self.channels.get(channel, NO_CLIENTS).copy()
-            few = {b: self.extras[b] for b in self.extras.keys() & clients.values()}
-            return Listing({channel: clients} if clients else {}, few)
-        held = self.channels.items()
-        channels = {name: c.copy() for name, c in held if name.startswith(prefix)}
+            extras = {b: self.extras[b] for b in self.extras.keys() & clients.values()}
+            return Listing({channel: clients} if clients else {}, extras)
+        stored = self.channels.items()
+        channels = {name: c.copy() for name, c in stored if name.startswith(prefix)}
         return Listing(channels, self.extras.copy())
 
     def delta(self, ranges: Ranges) -> Delta:
-        """What is known here about those of `ranges` that were seen."""
-        said = intersection(ranges, self.seen)
-        entries = self.seqs.entries(said)
+        """Return the delta for the seen part of `ranges`."""
+        seen = intersection(ranges, self.seen)
+        entries = self.seqs.entries(seen)
         extras: dict[int, Extra] = {}
-        if held := self.extras:
+        if stored := self.extras:
             for clients in entries.values():
-                extras.update([(b, held[b]) for b in clients.values() if b in held])
-        return Delta(self.node, said, entries, extras)
+                extras.update([(b, stored[b]) for b in clients.values() if b in stored])
+        return Delta(self.node, seen, entries, extras)
 
     def live(self, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
-        """The same without bodies: the runs seen, and birth -> version of what is live in them."""
-        said = intersection(ranges, self.seen)
+        """Return the seen part of `ranges`, and seq -> version of the live entries in it."""
+        seen = intersection(ranges, self.seen)
         extras = self.extras
-        return said, {b: extras.get(b, PLAIN)[0] for b in self.seqs.within(said)}
+        return seen, {b: extras.get(b, PLAIN)[0] for b in self.seqs.within(seen)}
 
     def prefix(self, ranges: Ranges, live_max: int) -> Ranges:
-        """As much of `ranges`, from the lowest on, as holds at most `live_max` live births."""
+        """Return the longest prefix of `ranges` that has at most `live_max` live seqs."""
         if count(ranges) <= live_max:
             return ranges
         for number, seq in enumerate(self.seqs.within(ranges)):
@@ -169,7 +169,7 @@ class Owner:
         return ranges
 
     def check(self) -> None:
-        """Assert that the derived fields are what their recomputation gives."""
+        """Assert that the derived fields equal their recomputation."""
         fresh = SeqIndex()
         for channel, clients in self.channels.items():
             assert clients, f"empty channel {channel!r} kept for {self.node}"

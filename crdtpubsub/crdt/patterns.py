@@ -17,15 +17,15 @@ class Patterns:
 
     def __init__(self) -> None:
         self._parts: dict[str, list[str]] = {}
-        self._matching: dict[str, list[str]] = {}  # channel -> the patterns that match, if asked
+        self._matching: dict[str, list[str]] = {}  # cache: channel -> matching patterns
         self.changed: Callable[[], object] = lambda: None
-        """Called when a client subscribes to a pattern, or ends that."""
+        """Called when a client subscribes to a pattern or unsubscribes."""
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
     def touch(self, pattern: str) -> None:
-        """Note that a client subscribes to `pattern`, or has ended that."""
+        """Record that a client subscribed to `pattern` or unsubscribed."""
         if pattern not in self._parts:
             self._parts[pattern] = pattern.split("*")
             self._matching.clear()
@@ -51,8 +51,9 @@ class Patterns:
 
 
 def _matches(parts: list[str], channel: str) -> bool:
-    """Whether these texts follow each other in `channel`, the first at its begin, the last at its
-    end. No regular expression: with many `*` one can take for ever, and other nodes choose it.
+    """Return whether `channel` matches the pattern `"*".join(parts)`.
+
+    A regular expression could backtrack almost endlessly on many `*`, and peers choose patterns.
     """
     first, last = parts[0], parts[-1]
     if len(parts) == 1:
