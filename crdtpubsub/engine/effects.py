@@ -128,8 +128,8 @@ class Send:
 class Deliver:
     """Put a publication into the queues of these local clients.
 
-    One that has a counter evicts nothing, and its sender gets an answer: hand what became of it
-    to `Engine.answered` before anything else.
+    A confirmed publication (one with a counter) evicts no queued message. The driver must report
+    its result to `Engine.answered` before any other call.
     """
 
     sender: NodeId
@@ -148,7 +148,7 @@ class Replied:
 
 @light
 class DeliverRun:
-    """Put all of these into the queues of the same local clients, in this order."""
+    """Put these payloads, in order, into the queues of the same local clients."""
 
     sender: NodeId
     channel: str
@@ -207,7 +207,7 @@ class Settled:
     counter: int  # what `Engine.ask` returned
     node: NodeId
     outcome: Outcome
-    clients: int  # of `node`, which took it into their queues
+    clients: int  # the clients of `node` that queued the message
 
 
 @light

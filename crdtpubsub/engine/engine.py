@@ -1,7 +1,7 @@
 """The engine: wires its components together and dispatches events to them.
 
-Reading order: `handle` (everything that can happen), then the section of what interests you.
-It does no I/O, reads no clock and draws no random numbers; remote input never raises here.
+Start reading at `Engine.handle`, which lists every event. The engine does no I/O, reads no clock
+and has no random source of its own. Input from a peer never raises here.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Engine:
 
         Args:
             node: the id of this node, new at each start.
-            name: its human label.
-            endpoint: where others can dial it.
+            name: a human-readable label.
+            endpoint: the address at which peers reach this node.
             seeds: endpoints to dial for ever.
             config: the settings.
             rng: the source of random numbers, for example a `random.Random`.
@@ -210,7 +210,7 @@ class Engine:
 
     @property
     def owes_answers(self) -> bool:
-        """Whether publishers wait to hear what became of confirmed messages."""
+        """Whether answers to confirmed messages wait to be sent."""
         return self._answering.due
 
     def answer(self) -> None:
@@ -222,10 +222,10 @@ class Engine:
     ) -> int:
         """Send a confirmed message to `owners`, retrying until `deadline`; return its counter.
 
-        `Settled` comes once for each owner.
+        The engine emits one `Settled` for each owner.
 
         Raises:
-            QueueFullError: one of them has too many unanswered; nobody was asked.
+            QueueFullError: an owner has too many unanswered messages; nothing was sent.
         """
         self._wake_up(now)
         return self._asking.ask(message, owners, deadline, now)
@@ -291,7 +291,7 @@ class Engine:
 
     @property
     def knowing(self) -> SeenTokens:
-        """What peers are known to know: tokens, and the answers to `AskSeen`."""
+        """The tokens of this node, and the peers' answers to `AskSeen`."""
         return self._knowing
 
     def watch(self, watched: bool, read: Container[str] = ()) -> None:
@@ -304,9 +304,9 @@ class Engine:
     # ---------------------------------------------------------------- frames in
 
     def receive_in_order(self, frame: Frame, size_bytes: int, now: float) -> DeliverRun | None:
-        """Fast path of `handle` for publications in their order, for clients of this node.
+        """Handle in-order publications for local clients: the fast path of `handle`.
 
-        None: the frame is something else, and nothing was done.
+        Return None, changing nothing, for any other frame.
         """
         header, record = frame.header, frame.messages[0] if len(frame.messages) == 1 else None
         sender, cluster = header.sender, self._cluster
@@ -363,22 +363,22 @@ class Engine:
         """Account for the publications of a frame, report losses, and acknowledge the frame."""
         header, cluster = frame.header, self._cluster
         sender, inbound = header.sender, cluster.inbound
-        known = sender in cluster.peers or sender in cluster.left  # this frame may be its last
-        here = unconfirmed(frame.messages)
+        known = sender in cluster.peers or sender in cluster.left  # the frame may end in a goodbye
+        count = unconfirmed(frame.messages)
         probed = msg.Probe in map(type, frame.messages)
-        lost = inbound.account(sender, header.published, here, frame.part)
+        lost = inbound.account(sender, header.published, count, frame.part)
         if known:
-            self.counters["publications_received"] += here
+            self.counters["publications_received"] += count
         else:
-            lost += here  # from a stranger: nobody got them
+            lost += count  # publications of an unknown sender are not delivered
         if lost:
             self.counters["publications_lost"] += lost
             cluster.out.append(Gap(sender, lost))
         # A probe ends a flush, whose sender waits for the acknowledgement; see `Flush`.
-        at_once = gap or (probed and (here > 0 or inbound.owes(sender)))
+        at_once = gap or (probed and (count > 0 or inbound.owes(sender)))
         if inbound.must_tell(sender, size_bytes, at_once=at_once):
             cluster.send([sender], msg.Taken(header.link, header.seq))
-        elif here and known:
+        elif count and known:
             inbound.owe(sender, now)
 
     def _acknowledge(self, now: float) -> None:
@@ -530,9 +530,9 @@ class Engine:
         return [(state.scope, state.departed) for state in states if state.departed is not None]
 
     def scopes(self) -> tuple[str, ...]:
-        """The open scopes, sorted."""
-        named, second = self._cluster.me.scopes, self._replication.sharded
-        return tuple([scope for scope in named if scope not in second]) if second else named
+        """Return the open scopes, sorted."""
+        names, aliases = self._cluster.me.scopes, self._replication.sharded
+        return tuple([scope for scope in names if scope not in aliases]) if aliases else names
 
     def followed(self, scope: str, channel: str) -> bool | None:
         """Return whether all owners have sent the channel's members; None if not followed."""
@@ -541,14 +541,14 @@ class Engine:
     def not_removed(self, scope: str, seqs: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
         """Return the owners that still have one of the given memberships."""
         members = self.set_of(scope)
-        return [owner for owner, some in seqs if members.has_some(owner, some)]
+        return [owner for owner, ranges in seqs if members.has_some(owner, ranges)]
 
     def serve_readers(self, wanted: Callable[[str, str], bool]) -> None:
         """Set the callback that reports whether a scope and channel still has readers."""
         self._replication.wanted = wanted
 
     def sharded(self, scope: str) -> bool:
-        """Whether that scope is open, and sharded."""
+        """Return whether `scope` is open and sharded."""
         return any(state.scope == scope for state in self._replication.sharded.values())
 
     def link_of(self, node_id: NodeId) -> str | None:
@@ -560,13 +560,13 @@ class Engine:
         return self._cluster.listed(node_id)
 
     def awaited(self) -> frozenset[str]:
-        """Return the endpoints that are dialled, and where nobody has answered or refused yet."""
+        """Return the dialled endpoints that have neither answered nor refused yet."""
         return self._cluster.awaited()
 
     def unmet(self, now: float) -> tuple[NodeInfo, ...]:
-        """Return the nodes that others name, and that have not answered here for a while."""
-        named = self._cluster.candidates.values()
-        silent = [c for c in named if not c.refused and (c.silences or now >= c.probe_at)]
+        """Return the unverified peers that have not answered this node for a while."""
+        candidates = self._cluster.candidates.values()
+        silent = [c for c in candidates if not c.refused and (c.silences or now >= c.probe_at)]
         return tuple([c.info for c in silent if c.info is not None])
 
     def peers(self) -> tuple[Peer, ...]:
@@ -576,7 +576,7 @@ class Engine:
     def members(
         self, scope: str, channel: str, *, include_down: bool = False
     ) -> tuple[MemberKey, ...]:
-        """The members of a channel, sorted."""
+        """Return the members of a channel, sorted."""
         state = self._replication.scopes.get(scope)
         if state is None:
             return ()
@@ -608,18 +608,18 @@ class Engine:
     def names(self, scope: str) -> set[str]:
         """Return the names of `channels` unsorted, without inspecting each channel."""
         state = self._replication.scopes.get(scope)
-        return set() if state is None else state.members.names(self._shown())
+        return set() if state is None else state.members.names(self._visible_nodes())
 
     def census(self, scope: str) -> tuple[int, int]:
         """Count the visible channels and members, at 0.1 us per channel."""
-        return self.set_of(scope).census(self._shown())
+        return self.set_of(scope).census(self._visible_nodes())
 
-    def _shown(self) -> tuple[NodeId, ...]:
+    def _visible_nodes(self) -> tuple[NodeId, ...]:
         """Return the nodes whose members are visible."""
         return self._cluster.me.node, *self._cluster.up()
 
     def route(self, scope: str, channel: str) -> Route:
-        """Where a publication to `channel` goes."""
+        """Return the links and local clients that receive publications to `channel`."""
         return self._replication.scopes[scope].router.route(channel)
 
     def routes(self, scope: str) -> Mapping[str, Route]:

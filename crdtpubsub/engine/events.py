@@ -50,7 +50,7 @@ class Join:
     channel: str
     client: str
     group: str = ""
-    meta: bytes | None = None  # packed; None leaves what is there
+    meta: bytes | None = None  # packed; None keeps the current metadata
 
 
 @light
@@ -90,7 +90,7 @@ class Leave:
 
 @light
 class LeaveMany:
-    """Memberships end, at one time; `by_client` as for `Leave`."""
+    """A batch of `Leave` events."""
 
     scope: str
     rows: Sequence[tuple[NodeId, str, str]]  # owner, channel, client
@@ -124,7 +124,7 @@ class OpenScope:
 
 @light
 class CloseScope:
-    """Leave a scope: a goodbye there; its memberships end."""
+    """This node closes a scope, which ends its memberships there."""
 
     scope: str
 
@@ -147,7 +147,7 @@ class FollowChannel:
 
 @light
 class Flush:
-    """Push what is pending now: a publication is about to follow it."""
+    """Push the pending changes now, because a publication follows."""
 
     scope: str
 
@@ -165,9 +165,9 @@ class AskRows:
 
 @light
 class AskSeen:
-    """Ask every live linked peer that has not said yes whether it has seen `token`.
+    """Ask the live linked peers that have not confirmed `token` whether they have seen it.
 
-    `number` 0: a new question. See `SeenTokens.answers`.
+    `number=0` starts a new query. See `SeenTokens.answers`.
     """
 
     token: Token
@@ -178,8 +178,8 @@ class AskSeen:
 class SayGoodbye:
     """This node shuts down. The peers in `to` get a goodbye now, and nothing afterwards.
 
-    With `to` None every peer that is left is told, and the engine answers nothing more. Until then
-    it suspects nobody: a peer that heard the goodbye answers no probe.
+    With `to=None` all remaining peers get the goodbye, and the engine stops. From the first goodbye
+    on the engine suspects no peer, because a peer that has the goodbye answers no probes.
     """
 
     to: tuple[NodeId, ...] | None = None
@@ -190,15 +190,15 @@ class SayGoodbye:
 
 @light
 class Received:
-    """A frame arrived, and the codec understood it."""
+    """A frame arrived and was decoded."""
 
     frame: Frame
-    size_bytes: int = 0  # as it arrived; 0 for the later slices of one that was cut up
+    size_bytes: int = 0  # on the wire; 0 for all but the first slice of a frame
 
 
 @light
 class LinkUp:
-    """A connection of ours to `endpoint` finished its handshake, the first time or again."""
+    """The outgoing connection to `endpoint` finished its handshake, the first time or again."""
 
     endpoint: str
     link: int  # the id that frames on it carry; higher than any before
@@ -206,7 +206,7 @@ class LinkUp:
 
 @light
 class LinkDown:
-    """Our connection to `endpoint` broke. The driver goes on redialling it."""
+    """The outgoing connection to `endpoint` broke. The driver keeps redialling."""
 
     endpoint: str
 
@@ -227,7 +227,7 @@ class LinkRefused:
 
 @light
 class LinkLagging:
-    """The outbox of `endpoint` passed its limit; what was queued of gossip was dropped."""
+    """The outbox of `endpoint` exceeded its limit, and its queued gossip was dropped."""
 
     endpoint: str
 
@@ -241,7 +241,7 @@ class LinkDrained:
 
 @light
 class EndpointChanged:
-    """This node can be dialled at `endpoint` from now on, and no more where it was."""
+    """The advertised endpoint of this node changed."""
 
     endpoint: str
 

@@ -1,1 +1,1 @@
-"""Where publications go, and what becomes of them."""
+"""Routing, loss accounting and confirmation of publications."""

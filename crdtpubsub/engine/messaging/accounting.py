@@ -20,7 +20,7 @@ PUBLISHED_JUMP_MAX: Final = 2**32
 OVERRULED_S: Final = 2.0
 """Frames buffered in a broken connection arrive within this time."""
 
-TELL_BYTES: Final = 16 * 1024
+ACK_BYTES: Final = 16 * 1024
 """Acknowledge after this many bytes: half of the minimum link credit."""
 
 ACK_LATEST_S: Final = 0.1
@@ -47,7 +47,7 @@ class Inbound:
     )
 
     def __init__(self) -> None:
-        self.ages: dict[NodeId, Age] = {}  # of the next publications in the frame of that sender
+        self.ages: dict[NodeId, Age] = {}  # sender -> age of the next publications in its frame
         self._accounted: dict[NodeId, int] = {}  # publications taken, or known to be lost
         self._owed: dict[NodeId, float] = {}  # sender -> acknowledgement deadline
         self._due: deque[tuple[float, NodeId]] = deque()  # by deadline; some are stale
@@ -62,14 +62,14 @@ class Inbound:
         return len(known | self._accounted.keys())
 
     def taken(self, sender: NodeId) -> tuple[int, int] | None:
-        """The link in use and the last sequence number on it, to tell the sender again."""
+        """Return the sender's current link and last frame number, for an acknowledgement."""
         link, expected, _ = self._last.get(sender, (-1, 0, False))
         return (link, expected - 1) if expected else None
 
-    def forget_strangers(self, held: Container[NodeId]) -> None:
-        """Evict the oldest senders not in `held`, beyond `STRANGERS_MAX`."""
+    def forget_strangers(self, known: Container[NodeId]) -> None:
+        """Evict the oldest senders not in `known`, beyond `STRANGERS_MAX`."""
         for table in (self._last, self._greeted, self._unacked, self._accounted, self._owed):
-            strangers = [node_id for node_id in table if node_id not in held]
+            strangers = [node_id for node_id in table if node_id not in known]
             for node_id in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
                 del table[node_id]
 
@@ -106,8 +106,8 @@ class Inbound:
             if self._overruled:
                 self._overruled.pop(sender, None)
             return False
-        held, since = self._overruled.get(sender, (-1, now))
-        if held != link:
+        known, since = self._overruled.get(sender, (-1, now))
+        if known != link:
             self._overruled[sender] = (link, now)
         elif now - since >= OVERRULED_S:
             del self._overruled[sender]
@@ -122,25 +122,25 @@ class Inbound:
         `at_once` forces that, for example after a gap: lost frames hold credit until acknowledged.
         """
         unacked = self._unacked.get(sender, 0) + size_bytes
-        ack = at_once or unacked >= TELL_BYTES
+        ack = at_once or unacked >= ACK_BYTES
         self._unacked[sender] = 0 if ack else unacked
         if ack:
             self._owed.pop(sender, None)
         return ack
 
-    def account(self, sender: NodeId, published: int, here: int, part: int) -> int:
+    def account(self, sender: NodeId, published: int, count: int, part: int) -> int:
         """Return how many publications were lost before a frame that is not late.
 
-        `published` is what its header says, `here` how many are in it (in this slice of it).
+        `published` is the total in the header, and `count` the number in this frame or slice.
         """
         before = self._accounted.get(sender, 0)
         if published - before > PUBLISHED_JUMP_MAX:
             published = before  # implausible, so do not store it
         if part:
-            self._accounted[sender] = before + here
+            self._accounted[sender] = before + count
             return 0
-        if published != before or here:
-            self._accounted[sender] = published + here
+        if published != before or count:
+            self._accounted[sender] = published + count
         # A lower count means that the sender forgot this node and restarted at zero.
         return published - before if published >= before else published
 
@@ -161,7 +161,7 @@ class Inbound:
         """
         sender, link, seq = header.sender, header.link, header.seq
         unacked = self._unacked.get(sender, 0) + size_bytes
-        if self._last.get(sender) != (link, seq, False) or unacked >= TELL_BYTES:
+        if self._last.get(sender) != (link, seq, False) or unacked >= ACK_BYTES:
             return False
         if self._accounted.get(sender, 0) != header.published:
             return False

@@ -29,13 +29,13 @@ UNDECIDED = -1
 
 @dataclass(slots=True)
 class _Table:
-    """The answers that one asker may still want."""
+    """The answers that one sender has not released yet."""
 
     id: int
     lowest: int = 0
     answers: dict[int, int] = field(default_factory=dict)
-    order: deque[int] = field(default_factory=deque)  # as they came; nearly rising
-    fresh: list[int] = field(default_factory=list)  # not sent yet
+    order: deque[int] = field(default_factory=deque)  # counters in order of arrival
+    unsent: list[int] = field(default_factory=list)  # not sent yet
     stamp: int = 0  # of the last `Terms` that wants a reply
     reply: bool = False
 
@@ -54,13 +54,13 @@ class ConfirmedReceiver:
         """Reset the terms at the start of a frame."""
         self._under = None
 
-    def _table(self, asker: NodeId) -> _Table:
-        table = self._tables.get(asker)
+    def _table(self, sender: NodeId) -> _Table:
+        table = self._tables.get(sender)
         if table is None:
-            table = self._tables[asker] = _Table(self._rng.getrandbits(63) | 1)
+            table = self._tables[sender] = _Table(self._rng.getrandbits(63) | 1)
         return table
 
-    # ---------------------------------------------------------------- questions
+    # ---------------------------------------------------------------- incoming messages
 
     def terms(self, terms: Terms, sender: NodeId, now: float) -> None:
         """Apply `terms` to the rest of the frame. A poll is charged to the peer's allowance."""
@@ -81,9 +81,9 @@ class ConfirmedReceiver:
             table.reply = True
             self._due[sender] = None
 
-    def take(self, question: Counted, sender: NodeId) -> bool:
+    def take(self, message: Counted, sender: NodeId) -> bool:
         """Return whether to deliver the message; if so, the caller must call `answered`."""
-        table, counter = self._under, question.counter
+        table, counter = self._under, message.counter
         if table is None:
             self._cluster.count("confirmed_without_terms")
             return False
@@ -92,7 +92,7 @@ class ConfirmedReceiver:
             return False
         if counter in table.answers:
             self._cluster.count("confirmed_repeated")
-            table.fresh.append(counter)
+            table.unsent.append(counter)
             self._due[sender] = None
             return False
         if len(table.answers) >= ANSWERS_MAX:
@@ -103,12 +103,12 @@ class ConfirmedReceiver:
         return True
 
     def answered(self, sender: NodeId, counter: int, *, took: int, full: int) -> None:
-        """`took` clients have it in their queues; the queues of `full` had no room."""
+        """Record a delivery: `took` clients queued the message, and `full` had a full queue."""
         table = self._tables.get(sender)
         if table is None or counter not in table.answers:
             return
         table.answers[counter] = took or (FULL if full else NOBODY)
-        table.fresh.append(counter)
+        table.unsent.append(counter)
         self._due[sender] = None
 
     # ---------------------------------------------------------------- answers
@@ -121,15 +121,15 @@ class ConfirmedReceiver:
     def tick(self) -> None:
         """Send the pending answers."""
         due, self._due = self._due, {}
-        for asker in due:
-            if (table := self._tables.get(asker)) is not None:
-                self._send_answers(asker, table)
+        for sender in due:
+            if (table := self._tables.get(sender)) is not None:
+                self._send_answers(sender, table)
 
-    def _send_answers(self, asker: NodeId, table: _Table) -> None:
-        counters = sorted(table.answers if table.reply else set(table.fresh))
+    def _send_answers(self, sender: NodeId, table: _Table) -> None:
+        counters = sorted(table.answers if table.reply else set(table.unsent))
         stamp = table.stamp if table.reply else 0
-        table.fresh, table.reply = [], False
-        self._cluster.send([asker], Answers(table.id, stamp, _ranges(counters, table.answers)))
+        table.unsent, table.reply = [], False
+        self._cluster.send([sender], Answers(table.id, stamp, _ranges(counters, table.answers)))
 
     # ---------------------------------------------------------------- as a `LinkObserver`
 
@@ -138,7 +138,7 @@ class ConfirmedReceiver:
         del now
         if peer.linked:
             table = self._table(peer.node)
-            table.fresh = list(table.answers)
+            table.unsent = list(table.answers)
             self._send_answers(peer.node, table)
 
     def replaced(self, node_id: NodeId) -> None:

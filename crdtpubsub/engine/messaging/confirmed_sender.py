@@ -65,22 +65,22 @@ class ConfirmedSender:
     """The unanswered confirmed messages of this node. Counters are never reused."""
 
     def __init__(self, cluster: Cluster, bytes_max: int, all_bytes_max: int) -> None:
-        """At most `bytes_max` of payloads are open at one owner, `all_bytes_max` in all."""
+        """Limit unanswered payloads to `bytes_max` per owner and `all_bytes_max` in total."""
         self._cluster = cluster
         self._bytes_max = bytes_max
         self._all_bytes_max = all_bytes_max
-        self._bytes = 0  # a payload that several owners are asked to take counts once
-        self._asked: dict[int, int] = {}  # counter -> at how many owners it is open
+        self._bytes = 0  # a payload for several owners counts once
+        self._asked: dict[int, int] = {}  # counter -> number of owners yet to answer
         self._owners: dict[NodeId, _Owner] = {}
         self._next = 1
-        self._deadline = NEVER  # not later than any that is open
+        self._deadline = NEVER  # a lower bound of all open deadlines
         self._poll_at = NEVER
         # True suppresses the effect
         self.on_settled: Callable[[Settled], bool] = lambda _settled: False
 
-    # ---------------------------------------------------------------- asking
+    # ---------------------------------------------------------------- sending
 
-    def mint(self) -> int:
+    def next_counter(self) -> int:
         """Allocate a unique counter."""
         self._next += 1
         return self._next - 1
@@ -106,11 +106,11 @@ class ConfirmedSender:
         """Send `message` to `owners`; return the counter under which each is settled once.
 
         Raises:
-            QueueFullError: one of them has too much open; nobody was asked.
+            QueueFullError: the window of an owner is full; nothing was sent.
         """
         owners = tuple(owners)
         self._check_limits(owners, len(message.payload))
-        counter = self.mint()
+        counter = self.next_counter()
         message = replace(message, counter=counter)
         if owners:
             self._asked[counter] = len(owners)
@@ -220,7 +220,7 @@ class ConfirmedSender:
     # ---------------------------------------------------------------- time
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
+        """Return when `tick` is next due."""
         return min(self._deadline, self._poll_at)
 
     def tick(self, now: float) -> None:
@@ -266,8 +266,7 @@ class ConfirmedSender:
         return counter in self._asked
 
     def unanswered(self) -> dict[NodeId, int]:
-        """Count unanswered messages by owner, except requests and invites, which promise
-        nothing."""
+        """Count unanswered messages by owner. Skip requests and invites: they promise nothing."""
         sent = {
             node_id: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
             for node_id, owner in self._owners.items()

@@ -16,7 +16,7 @@ INVITE_COST: Final = 20
 """Allowance units per invite, which limits a peer to 5,000 joins a second."""
 
 
-def _nobody(scope: str, client: str) -> bool:
+def _no_client(scope: str, client: str) -> bool:
     del scope, client
     return False
 
@@ -27,14 +27,16 @@ class Invitations:
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
         self.takes_messages: Callable[[str], bool] = lambda _client: True  # set by the driver
-        self.has_client: Callable[[str, str], bool] = _nobody  # by scope and id; set by the driver
+        self.has_client: Callable[[str, str], bool] = (
+            _no_client  # by scope and id; set by the driver
+        )
 
     def accept(self, invite: Invite, sender: NodeId, now: float) -> tuple[int, int]:
         """Handle an invite; return (1, 0) if joined, (0, 1) at a limit, (0, 0) without a client."""
         replication, cluster = self._replication, self._replication.cluster
         state = replication.scopes.get(invite.scope)
         there = self.has_client(invite.scope, invite.client)
-        if invite.group:  # else the messages that are given to it would be lost
+        if invite.group:  # a group member that reads no messages would lose its share
             there = there and self.takes_messages(invite.client)
         if state is None or not there:
             cluster.count("invites_nobody")
@@ -50,7 +52,7 @@ class Invitations:
             )
             cluster.noted("invites_full", about, whom=sender)
             return 0, 1
-        who = invite.scope, invite.channel, invite.client
-        replication.join(ev.Join(*who, invite.group, invite.meta), now)
+        membership = invite.scope, invite.channel, invite.client
+        replication.join(ev.Join(*membership, invite.group, invite.meta), now)
         cluster.count("invites_accepted")
         return 1, 0

@@ -18,18 +18,18 @@ from crdtpubsub.names import NodeId
 __all__ = ["NO_GROUP", "Grade", "InGroup", "Turns", "in_turn"]
 
 InGroup = tuple[str, NodeId]
-"""A member of a group: client id, owner. Sorted by these, neighbours live on different nodes."""
+"""`(client id, owner)` of a group member. Sorting by client id first interleaves the nodes."""
 
 
 NO_GROUP: Final = ""
-"""All members of a channel, whatever groups they are in: of these a request asks one."""
+"""The pseudo-group of all members of a channel, from which a request picks one."""
 
 
 class Grade(IntEnum):
-    """How sure a member is to get what it is sent now."""
+    """How likely a member is to receive a message that is sent now."""
 
     GOOD = 0
-    DOUBTFUL = 1  # suspect, or slow: only if there is no better one
+    DOUBTFUL = 1  # suspect or slow: used only as a fallback
     UNLINKED = 2  # this node has no link to the owner
 
 
@@ -44,7 +44,7 @@ class Turns:
     TURNS_MAX = 65_536
 
     def __init__(self, rng: Rng, grade: Callable[[NodeId], Grade]) -> None:
-        """`grade` tells how sure an owner is reached."""
+        """Create empty positions. `grade` returns how reachable an owner is."""
         self._rng = rng
         self._grade = grade
         self._last: dict[tuple[str, str], InGroup] = {}
@@ -58,14 +58,14 @@ class Turns:
         slow: Callable[[InGroup], bool] = lambda _member: False,
         unlinked: bool = False,
     ) -> Iterator[InGroup]:
-        """The members in the order in which to try them: in turn, and the doubtful ones last.
+        """Yield the members to try in round-robin order, doubtful ones last.
 
         Args:
             channel: the channel.
-            group: the group.
-            members: all of it, sorted.
-            slow: whether the driver knows that one is slow.
-            unlinked: whether to give those too that cannot be reached now, at the very end.
+            group: the queue group.
+            members: all members of the group, sorted.
+            slow: reports whether the driver knows a member to be slow.
+            unlinked: whether to append the members that are unreachable now.
         """
         last = self._last.get((channel, group))
         if last is not None:
@@ -93,7 +93,7 @@ class Turns:
         self._last[channel, group] = member
 
 
-def in_turn(mine: tuple[str, ...], client: str) -> tuple[str, ...]:
+def in_turn(local: tuple[str, ...], client: str) -> tuple[str, ...]:
     """Rotate the sorted local members of a group to start at `client` or its successor."""
-    at = bisect_left(mine, client)
-    return (*mine[at:], *mine[:at])
+    at = bisect_left(local, client)
+    return (*local[at:], *local[:at])

@@ -34,7 +34,7 @@ class _Pick:
     number: int
     message: Addressed
     deadline: float
-    tried: set[NodeId] = field(default_factory=set)  # none is asked twice
+    tried: set[NodeId] = field(default_factory=set)  # each owner is tried once
 
 
 class ConfirmedGroups:
@@ -47,12 +47,12 @@ class ConfirmedGroups:
         scopes: Mapping[str, ScopeState],
         clock: Callable[[], float],
     ) -> None:
-        """`clock` tells the time of what happens now."""
+        """Register for the sender's outcomes. `clock` returns the engine's current time."""
         self._cluster = cluster
         self._sender = sender
         self._scopes = scopes
         self._clock = clock
-        self._asked: dict[int, _Pick] = {}  # by the counter under which an owner was asked
+        self._asked: dict[int, _Pick] = {}  # by the counter of the current attempt
         self._mine: dict[int, _Pick] = {}  # by number: handed to a local client
         sender.on_settled = self._settled
 
@@ -61,16 +61,16 @@ class ConfirmedGroups:
         return self._scopes[scope].router.turns
 
     def everybody(self, scope: str, channel: str) -> tuple[InGroup, ...]:
-        """The members of a channel of which a request asks one, in turn: as a group `NO_GROUP`."""
+        """Return the members of `NO_GROUP`, from which a request picks one."""
         return self._scopes[scope].router.everybody(channel)
 
     def ask(self, message: Addressed, deadline: float, now: float) -> int:
         """Send to one member of `message.group`; return the number that `Settled` will carry.
 
         Raises:
-            QueueFullError: all that can be asked have too much open; nobody was asked.
+            QueueFullError: the windows of all eligible owners are full; nothing was sent.
         """
-        pick = _Pick(self._sender.mint(), message, deadline)
+        pick = _Pick(self._sender.next_counter(), message, deadline)
         full = self._try(pick, now)
         if full is not None:
             raise full
@@ -129,13 +129,13 @@ class ConfirmedGroups:
 
     def _answer(self, pick: _Pick, owner: NodeId, outcome: Outcome, clients: int) -> None:
         now = self._clock()
-        if outcome.refused and now < pick.deadline and self._others(pick):
+        if outcome.refused and now < pick.deadline and self._has_untried(pick):
             self._cluster.count("picked_again")
             if self._try(pick, now) is None:
                 return
         self._report(pick, owner, outcome, clients)
 
-    def _others(self, pick: _Pick) -> bool:
+    def _has_untried(self, pick: _Pick) -> bool:
         state = self._scopes.get(pick.message.scope)
         if state is None:
             return False
@@ -146,8 +146,8 @@ class ConfirmedGroups:
         )
 
     def next_deadline(self) -> float:
-        """When `tick` has something to do."""
-        if not self._mine:  # nearly always, and this is asked after every event
+        """Return when `tick` is next due."""
+        if not self._mine:  # the usual case; this method runs after every event
             return NEVER
         return min([pick.deadline for pick in self._mine.values()])
 

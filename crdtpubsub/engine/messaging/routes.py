@@ -16,7 +16,7 @@ __all__ = ["Route", "Router"]
 
 @light
 class Route:
-    """Where a publication to one channel goes. Cached until something about it changes."""
+    """The receivers of one channel's publications. Cached until they may have changed."""
 
     links: tuple[tuple[NodeId, str], ...]  # owners that are up and their links, sorted
     unlinked: tuple[NodeId, ...]  # owners that are up but have no link
@@ -25,7 +25,7 @@ class Route:
     # The fields above exclude queue groups. These hold all members, and the local ones, by group.
     groups: tuple[tuple[str, tuple[InGroup, ...]], ...] = ()
     mine: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    # In a sharded scope: owners of whom it is not known whether, and how many, members they have.
+    # In a sharded scope: owners whose number of members is unknown, and may be zero.
     maybe: frozenset[NodeId] = frozenset()
     more_groups: bool = False  # there are queue groups whose members are not known here
 
@@ -36,7 +36,7 @@ class Route:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The links alone."""
+        """The endpoints of `links`."""
         return tuple(endpoint for _, endpoint in self.links)
 
 
@@ -67,7 +67,7 @@ class Router:
         return self._routes
 
     def route(self, channel: str) -> Route:
-        """The route of `channel`. O(1) when nothing changed since the last time."""
+        """Return the route of `channel`. O(1) if cached."""
         route = self._routes.get(channel)
         if route is None:
             if len(self._routes) >= self.ROUTES_MAX:
@@ -119,7 +119,7 @@ class Router:
                 del self._routes[channel]
 
     def clear(self) -> None:
-        """A peer came, went, or got a link: every route may differ."""
+        """Invalidate all routes, after the state or the link of a peer changed."""
         self._routes.clear()
 
     def _build(self, channel: str) -> Route:

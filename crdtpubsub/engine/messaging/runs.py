@@ -1,4 +1,4 @@
-"""Publications in a row: gathered for those who receive them, and counted for their sender."""
+"""Grouping and counting of the publications in a frame."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def runs(messages: Sequence[Message]) -> list[Message | list[Publication]]:
     for message in messages:
         if message.__class__ is not Publication or message.exclude or message.after:
             gathered.append(message)
-            channel = ""  # no channel has this name: what follows is another run
+            channel = ""  # not a valid name, so the next publication starts a new list
         elif message.channel == channel and message.scope == scope:
             run.append(message)
         else:

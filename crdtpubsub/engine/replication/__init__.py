@@ -1,1 +1,1 @@
-"""The open scopes: local writes, gossip, and who has seen what."""
+"""Replication of the open scopes: local writes, gossip and tokens."""

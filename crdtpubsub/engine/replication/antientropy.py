@@ -36,12 +36,12 @@ SEGMENT_SEQS: Final = 4096
 """Sequence numbers per segment hash in SUMS. This is part of the wire protocol."""
 
 PULL_FRAMES: Final = 4
-"""Frames in one answer to a PULL; what is left is asked for again."""
+"""Frames in one answer to a PULL. The peer pulls the rest again."""
 
-PULL_PATIENCE_S: Final = 1.0
+PULL_TIMEOUT_S: Final = 1.0
 """An unanswered PULL moves to another peer after this."""
 
-HEARSAY_S: Final = 1.0
+INDIRECT_DELAY_S: Final = 1.0
 """A third party's difference is acted on when it is seen again at least this much later."""
 
 SEGMENTS_MAX: Final = 8192
@@ -53,7 +53,7 @@ DIFFERING_MAX: Final = 64
 RANGES_SENT_MAX: Final = 8192
 """Ranges per delta. A more scattered removal continues in the next delta."""
 
-STUBBORN_ROUNDS: Final = 10
+UNEQUAL_ROUNDS: Final = 10
 """After this many unequal digests, two nodes compare the ranges that both have seen."""
 
 
@@ -120,12 +120,12 @@ class AntiEntropy:
         self._differences: dict[NodeId, tuple[object, float]] = {}
         self._stubborn: dict[NodeId, int] = {}
         self._rows: dict[NodeId, DigestEntry] = {}  # cache for `row`
-        self._rooted: tuple[list[DigestEntry], int] = (
+        self._root_cache: tuple[list[DigestEntry], int] = (
             [],
             int.from_bytes(blake2b(digest_size=8).digest()),
         )
         self.differing: dict[NodeId, deque[tuple[NodeId, Ranges]]] = {}  # peer -> owner, segment
-        # down owner -> peers that have not yet said that they agree about it
+        # down owner -> peers that have not confirmed its state yet
         self._dirty: dict[NodeId, set[NodeId]] = {}
 
     # ---------------------------------------------------------------- pushing
@@ -204,11 +204,11 @@ class AntiEntropy:
     def root(self, covered: Sequence[NodeId]) -> int:
         """Return the root hash over the digest entries of `covered`, which must be sorted."""
         rows = list(map(self.row, covered))
-        if rows != self._rooted[0]:
+        if rows != self._root_cache[0]:
             text = "".join([f"{r.owner} {r.ranges} {r.count} {r.sum};" for r in rows])
             root = int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
-            self._rooted = (rows, root)
-        return self._rooted[1]
+            self._root_cache = (rows, root)
+        return self._root_cache[1]
 
     def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
         """Return whether the peer's root hash shows that both nodes hold the same state."""
@@ -288,7 +288,7 @@ class AntiEntropy:
             if known != fingerprint:
                 self._differences[owner] = (fingerprint, now)
                 return self._compare_common(owner, common, unequal_rounds)
-            if now - since < HEARSAY_S:
+            if now - since < INDIRECT_DELAY_S:
                 return self._compare_common(owner, common, unequal_rounds)
         if missing:
             pull = self._pull(owner, missing, sender, now)
@@ -299,7 +299,7 @@ class AntiEntropy:
 
     def _compare_common(self, owner: NodeId, common: Ranges, unequal_rounds: int) -> list[Message]:
         """Compare the common ranges periodically, so unequal ranges cannot block removals."""
-        if not common or unequal_rounds % STUBBORN_ROUNDS:
+        if not common or unequal_rounds % UNEQUAL_ROUNDS:
             return []
         self._count_path("stubborn")
         return self._compare(owner, common)
@@ -375,7 +375,7 @@ class AntiEntropy:
         """Move stalled pulls to another peer in `live`, or drop them if there is none."""
         messages: list[tuple[NodeId, Message]] = []
         for owner, pulling in list(self._pulls.items()):
-            if now - pulling.progress_at < PULL_PATIENCE_S and self.members.holds(owner):
+            if now - pulling.progress_at < PULL_TIMEOUT_S and self.members.holds(owner):
                 continue
             del self._pulls[owner]
             others = [node_id for node_id in live if node_id != pulling.peer]
@@ -389,7 +389,7 @@ class AntiEntropy:
     # ---------------------------------------------------------------- comparing
 
     def on_sums(self, sums: Sums, sender: NodeId) -> None:
-        """Note every segment whose sum differs here, for `say_live`."""
+        """Queue every segment whose hash differs here, for `next_live`."""
         if not segment_count(sums.ranges) == len(sums.sums) <= SEGMENTS_MAX:
             self._count_path("sums_misfit")
             return
@@ -403,7 +403,7 @@ class AntiEntropy:
         if waiting:
             self.differing[sender] = waiting
 
-    def say_live(self) -> tuple[NodeId, Live]:
+    def next_live(self) -> tuple[NodeId, Live]:
         """Return the next peer with a differing segment, and the LIVE record for that segment.
 
         Peers are served round robin, so that one peer cannot starve the others.

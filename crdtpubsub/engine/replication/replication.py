@@ -70,14 +70,14 @@ class Replication:
         self._sweeping: list[tuple[MemberSet, Owner]] = []
         self._now = now
         self.told: Container[str] | None = None
-        self.whole_told = True
+        self.list_whole_owners = True
         self.wanted: Callable[[str, str], bool] = lambda _scope, _channel: False
         """Whether a local caller still reads the members of a scope's channel."""
         self.replacing: set[str] = set()
         """Local clients whose joins end older memberships with the same id on all nodes."""
         self._open(DEFAULT_SCOPE)
         self._gossip_at = now + self._gossip_pause_s()
-        self._gaps = Gaps(self.cluster.peers.get, self._say_all_rows)
+        self._gaps = Gaps(self.cluster.peers.get, self._send_all_digests)
 
     # ---------------------------------------------------------------- time
 
@@ -98,7 +98,7 @@ class Replication:
                 for peer, message in state.gossip.moved(now, self.view(state)):
                     self.cluster.send([peer], message)
             if state.gossip.differing:
-                peer, live = state.gossip.say_live()
+                peer, live = state.gossip.next_live()
                 self._answer(peer, [live])
         for state in self.sharded.values():
             state.tick(now)
@@ -144,7 +144,7 @@ class Replication:
 
     def tell(self, channels: Container[str], *, whole: bool) -> None:
         """List members of `channels` in `Changed`; with `whole`, also of peers going up or down."""
-        self.told, self.whole_told = channels, whole
+        self.told, self.list_whole_owners = channels, whole
         for state in self.scopes.values():
             state.members.told = channels
 
@@ -162,7 +162,7 @@ class Replication:
                     "it first"
                 )
             return
-        self.scopes.check_room(scope, len(self.sharded) + bool(sharded))
+        self.scopes.check_limit(scope, len(self.sharded) + bool(sharded))
         state = self._open(scope, sharded=bool(sharded))
         for peer in self.cluster.peers.values():
             if state.shares(peer):
@@ -332,7 +332,7 @@ class Replication:
                         self.cluster.counters["births_met"] += change.seqs_met
                     self._apply(state, change)
                     if self.replacing:
-                        self._give_way(state, change, now)
+                        self._resolve_replacements(state, change, now)
                 if message.answers:
                     self._answer(sender, gossip.answered(message, sender, now))
             case msg.Rows():
@@ -408,7 +408,7 @@ class Replication:
             self.cluster.counters["gap_link"] += 1
             self._gaps.seen(peer, now)
 
-    def _say_all_rows(self, peer: Peer) -> None:
+    def _send_all_digests(self, peer: Peer) -> None:
         for _, state in sorted(self.scopes.items()):
             if state.scope in peer.info.scopes:
                 self.say_rows(state, peer)
@@ -421,7 +421,7 @@ class Replication:
             peer.lagging = lagging
             if not lagging and peer.linked:
                 self.cluster.counters["lagging_repaired"] += 1
-                self._say_all_rows(peer)
+                self._send_all_digests(peer)
 
     def _sweep(self) -> None:
         """Free one slice of the members of purged nodes."""
@@ -450,7 +450,7 @@ class Replication:
             state.router.clear()
             if was_up:
                 state.gossip.lost(peer.node)
-            rows = state.members.listing(peer.node) if self.whole_told else ()
+            rows = state.members.listing(peer.node) if self.list_whole_owners else ()
             joined, left = ((), rows) if was_up else (rows, ())
             changed = Changed(state.scope, peer.node, joined, left, (), cause, whole=True)
             self.cluster.out.append(changed)
@@ -631,7 +631,7 @@ class Replication:
         found = [(owner, from_seqs(seqs)) for owner, seqs in sorted(older.items())]
         self._end(state, found, now)
 
-    def _give_way(self, state: ScopeState, change: Change, now: float) -> None:
+    def _resolve_replacements(self, state: ScopeState, change: Change, now: float) -> None:
         """Resolve concurrent replacing joins: the node with the smaller id removes its member.
 
         A later join normally ends the older one, so two live memberships must have been concurrent.

@@ -30,7 +30,7 @@ __all__ = ["OpenScopes", "ScopeState", "take_run"]
 SKIP_INTERVAL_S = 1.0
 
 LARGE: Final = 1_000_000
-"""Memberships of one scope: with more, 130 MB on each node, it had better be sharded."""
+"""Above this many memberships (130 MB on each node), a scope should be sharded."""
 
 
 def _grade_of(cluster: Cluster, owner: NodeId) -> Grade:
@@ -177,9 +177,9 @@ class ScopeState:
         return self.router.local(channel, member if owner == me else None)
 
     def receivers(self, publication: Publication | Publications | Addressed) -> tuple[str, ...]:
-        """Return `clients_for`, and while this node drains those that have just left.
+        """Return `clients_for`, plus the clients that have just left if this node is draining.
 
-        A peer that does not know yet that they left has sent the message to nobody else.
+        A peer that has not seen them leave sent the message to no other member.
         """
         if self.departed is None:
             return self.clients_for(publication)
@@ -193,7 +193,7 @@ class ScopeState:
         return (client,) if client in found else () if client else tuple(found)
 
     def weigh(self) -> None:
-        """Report, once, that this scope has become too large to be held by each of its nodes."""
+        """Report, once, that this scope has become too large for full replication."""
         if not self._is_large and self.members.total() > LARGE:
             self._is_large = True
             about = (
@@ -251,7 +251,7 @@ def take_run(
 class OpenScopes(dict[str, ScopeState]):
     """The open scopes by name. Looking up any other name raises `ClosedError`."""
 
-    def check_room(self, scope: str, sharded: int) -> None:
+    def check_limit(self, scope: str, sharded: int) -> None:
         """Raise `ConfigError` if another scope would not fit into the node info.
 
         `sharded` counts the sharded scopes, including the new one. Each takes two names.
