@@ -1,4 +1,4 @@
-"""What is shared by the tests of the set."""
+"""Fixtures for the tests of the member set."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from crdtpubsub.crdt import admission
 
 
 @pytest.fixture(autouse=True, scope="module")
-def few_are_many() -> Iterator[None]:
-    """Two births in a row are merged as 400 would be: the histories here are small."""
+def small_bulk_merges() -> Iterator[None]:
+    """Use the bulk merge from two joins on, because the histories here are small."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(admission, "ROW_MIN", 2)
         yield

@@ -1,4 +1,4 @@
-"""Three replicas, a network that loses, repeats and reorders, and the textbook beside them."""
+"""A state machine: three replicas on an unreliable network, checked against `Textbook`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROUNDS_MAX = 30
 
 @dataclass(frozen=True)
 class Sent:
-    """A delta, and what it means."""
+    """A delta, and its counterpart in the model."""
 
     delta: Delta
     meaning: Meaning
@@ -30,7 +30,7 @@ class Sent:
 
 @dataclass(frozen=True)
 class SentLive:
-    """A delta without bodies, who said it, and what it means: removals."""
+    """A LIVE record, its sender, and the removals that the record implies in the model."""
 
     sender: NodeId
     owner: NodeId
@@ -40,16 +40,15 @@ class SentLive:
 
 
 class MembersAgainstTextbook(RuleBasedStateMachine):
-    """A rule may deliver anything ever sent, to anyone, any number of times, or never.
+    """Any message may reach any replica in any order, repeatedly, or never.
 
-    `minted` and `ended` are the journal: what was really added and really removed, by
-    anyone. It is made from the textbooks and never from the sets.
+    `issued` and `ended` are the journal of all adds and removals on all replicas.
     """
 
     messages = Bundle("messages")
-    node_ids = Bundle("node_ids")
+    live_records = Bundle("live_records")
 
-    follows_textbook = True  # a set that clips its runs lags behind the textbook
+    follows_textbook = True  # a set that clips its ranges lags behind the textbook
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,7 +56,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         self.textbook = {r: Textbook(r, REPLICAS) for r in REPLICAS}
         self.watched: dict[NodeId, dict[tuple[NodeId, str, str], tuple[int, Extra]]] = {}
         self.gone: list[tuple[NodeId, Owner]] = []
-        self.minted: set[tuple[NodeId, int]] = set()
+        self.issued: set[tuple[NodeId, int]] = set()
         self.ended: set[tuple[NodeId, int]] = set()
         self.purged = False
         for at in REPLICAS:
@@ -80,7 +79,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     ) -> Sent:
         change, ranges = self.real[at].join(channel, client, group=group, meta=meta)
         meaning = self.textbook[at].join(channel, client, group, meta)
-        self.minted |= {add[:2] for add in meaning.adds}
+        self.issued |= {add[:2] for add in meaning.adds}
         self.watch(at, change)
         if self.follows_textbook:
             assert expand(ranges) == {add[1] for add in meaning.adds}
@@ -96,31 +95,31 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     def join_many(
         self, at: NodeId, rows: list[tuple[str, str]], group: str, meta: bytes | None
     ) -> Sent:
-        """At one time: what comes of it is what came of it one by one."""
+        """Join in bulk, which must equal joining one by one."""
         real, book = self.real[at], self.textbook[at]
         new = [row for row in dict.fromkeys(rows) if row[1] not in real.clients(at, row[0])]
         change, seqs = real.add_many(rows, group=group, meta=meta or b"")
         for channel, client in new:
-            self.minted |= {add[:2] for add in book.join(channel, client, group, meta).adds}
+            self.issued |= {add[:2] for add in book.join(channel, client, group, meta).adds}
         self.watch(at, change)
         assert len(expand(seqs)) == len(new)
-        return Sent(real.delta(at, seqs), book.tell(at, expand(seqs)))
+        return Sent(real.delta(at, seqs), book.send(at, expand(seqs)))
 
     @rule(target=messages, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
     def remove(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
-        """Q5: exactly what is live here ends, whatever the runs say."""
+        """Remove a range, which must end exactly the seqs in it that are live at this replica."""
         live = {seq for _, _, seq, _ in entries(self.real[at], owner)}
         expected = {seq for seq in live if contains(ranges, seq)}
         return self._removal(at, owner, ranges, expected)
 
     @rule(target=messages, at=some.nodes, channel=some.channels, client=some.clients)
     def leave(self, at: NodeId, channel: str, client: str) -> Sent:
-        """By a client's own handle: the short way, which must come to the same as a removal."""
+        """Leave through `end`, the fast path, which must equal a removal."""
         real = self.real[at]
         expected = real.clients(at, channel).get(client, 0)
         rows = [row for row in real.listing(at, channel) if row[1] == client]
         seq = real.end(channel, client)
-        assert seq == expected, "who leaves ends his own birth"
+        assert seq == expected, "a leave ends the client's own seq"
         seqs = {seq} if seq else set[int]()
         meaning = self.textbook[at].remove(at, seqs)
         self.ended |= {(at, seq) for seq in seqs}
@@ -129,7 +128,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
     @rule(target=messages, at=some.nodes, channel=some.channels)
     def del_channel(self, at: NodeId, channel: str) -> object:
-        """All observed dots of the channel, everybody's, declarations too."""
+        """Remove all observed dots of the channel, of all owners, declarations included."""
         sent = []
         for owner, members in sorted(
             (o, dict(m)) for o, m in self.real[at].by_owner(channel).items()
@@ -138,7 +137,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
                 seqs = set(members.values())
                 sent.append(self._removal(at, owner, some.flatten(seqs), seqs))
         assert not any(self.real[at].holds(owner) for owner in self.real[at].by_owner(channel)), (
-            "a deleted channel keeps nobody who is held"
+            "a deleted channel has no member of a known owner"
         )
         return multiple(*sent)
 
@@ -153,19 +152,19 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     # -------------------------------------------------------------- the network
 
     @rule(target=messages, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
-    def tell(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
-        """Anti-entropy, whole or any part; a relay tells of others too."""
+    def send(self, at: NodeId, owner: NodeId, ranges: Ranges) -> Sent:
+        """Send any part of any owner's state, as anti-entropy does."""
         delta = self.real[at].delta(owner, ranges)
         known = {b for b in self.textbook[at].known(owner) if contains(ranges, b)}
         if self.follows_textbook:
             assert expand(delta.ranges) == known, "a delta names what its sender has seen"
-        return Sent(delta, self.textbook[at].tell(owner, expand(delta.ranges)))
+        return Sent(delta, self.textbook[at].send(owner, expand(delta.ranges)))
 
     @rule(target=messages, at=some.nodes, owner=some.nodes, seqs_max=st.integers(1, 3))
-    def tell_in_slices(self, at: NodeId, owner: NodeId, seqs_max: int) -> object:
-        """Each slice is a message of its own: lost, repeated, overtaken like any other."""
+    def send_in_slices(self, at: NodeId, owner: NodeId, seqs_max: int) -> object:
+        """Send each slice as a separate message, to be lost, repeated or reordered."""
         whole = self.real[at].delta(owner, (1, TOP))
-        meaning = self.textbook[at].tell(owner, expand(whole.ranges))
+        meaning = self.textbook[at].send(owner, expand(whole.ranges))
         slices = list(whole.slices(seqs_max))
         assert sorted(b for s in slices for b in expand(s.ranges)) == sorted(expand(whole.ranges))
         return multiple(*(Sent(s, meaning.cut(expand(s.ranges))) for s in slices))
@@ -179,26 +178,26 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     def deliver(self, to: NodeId, sent: Sent) -> None:
         before = canonical(self.real[to])
         change = self.real[to].merge(sent.delta)
-        self.textbook[to].learn(sent.meaning)
+        self.textbook[to].merge(sent.meaning)
         self.watch(to, change)
         assert change.touched == (canonical(self.real[to]) != before)
 
-    @rule(target=node_ids, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
-    def assert_live(self, at: NodeId, owner: NodeId, ranges: Ranges) -> SentLive:
-        said, listed = self.real[at].live(owner, ranges)
-        meaning = self.textbook[at].tell(owner, expand(said))
-        return SentLive(at, owner, said, listed, Meaning(owner, tombs=meaning.tombs))
+    @rule(target=live_records, at=some.nodes, owner=some.nodes, ranges=some.asked_ranges)
+    def send_live(self, at: NodeId, owner: NodeId, ranges: Ranges) -> SentLive:
+        seen, listed = self.real[at].live(owner, ranges)
+        meaning = self.textbook[at].send(owner, expand(seen))
+        return SentLive(at, owner, seen, listed, Meaning(owner, tombs=meaning.tombs))
 
-    @rule(target=messages, to=some.nodes, live=node_ids)
+    @rule(target=messages, to=some.nodes, live=live_records)
     def deliver_live(self, to: NodeId, live: SentLive) -> object:
-        """Late as it may be. What comes of it, the pulled and the told, is sent, not delivered."""
+        """Deliver a LIVE record of any age. The resulting deltas are sent, not yet delivered."""
         here, book = self.real[to], self.textbook[to]
         known, alive = book.known(live.owner), book.live(live.owner)
-        change, tell, pull = here.merge_live(live.owner, live.ranges, live.listed)
-        book.learn(live.meaning)
+        change, push, pull = here.merge_live(live.owner, live.ranges, live.listed)
+        book.merge(live.meaning)
         self.watch(to, change)
         if not here.holds(live.owner):
-            assert not tell
+            assert not push
             assert not pull
             return multiple()
         if self.follows_textbook:
@@ -206,19 +205,19 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             versions.update(dict.fromkeys(known - alive.keys(), TOP))
             ahead = {b for b, v in live.listed.items() if b in versions and versions[b] > v}
             behind = {b for b, v in live.listed.items() if versions.get(b, -1) < v}
-            assert expand(tell) == ahead
+            assert expand(push) == ahead
             assert expand(pull) == behind
-        answers = [(to, tell), (live.sender, pull)]
-        return multiple(*(self.tell(at, live.owner, ranges) for at, ranges in answers))
+        answers = [(to, push), (live.sender, pull)]
+        return multiple(*(self.send(at, live.owner, ranges) for at, ranges in answers))
 
-    # -------------------------------------------------------------- forgetting a life
+    # -------------------------------------------------------------- forgetting an owner
 
     @rule(at=some.nodes, owner=some.nodes)
     def purge(self, at: NodeId, owner: NodeId) -> None:
         if at == owner:
             return
         gone = self.real[at].detach(owner)
-        assert (gone is not None) == (owner in self.textbook[at].held)
+        assert (gone is not None) == (owner in self.textbook[at].owners)
         if gone is not None:
             self.gone.append((at, gone))
         self.textbook[at].forget(owner)
@@ -231,14 +230,14 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
     @rule(at=some.nodes, owner=some.nodes)
     def admit(self, at: NodeId, owner: NodeId) -> None:
-        """Perhaps before what was left of it is swept."""
+        """Admit an owner, possibly before its old state is swept."""
         self.real[at].hold(owner)
-        self.textbook[at].held.add(owner)
+        self.textbook[at].owners.add(owner)
 
-    # -------------------------------------------------------------- what must hold
+    # -------------------------------------------------------------- invariants
 
     def watch(self, at: NodeId, change: Change) -> None:
-        """A watcher who was there from the beginning, and trusts changes only."""
+        """Apply `change` to a watcher that has built its view from changes alone."""
         seen = self.watched[at]
         assert change.touched or not change
         for channel, client, seq, extra in change.removed:
@@ -254,7 +253,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
     @invariant()
     def every_replica_shows_what_the_textbook_shows(self) -> None:
-        """Q2 and Q9, and the context beside them: seen here is known there."""
+        """Entries, owners and seen seqs equal those of the model."""
         if not self.follows_textbook:
             return
         for at, real in self.real.items():
@@ -265,19 +264,19 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
                 for ch, cl, seq, extra in entries(real, owner)
             }
             assert shown == book.shown()
-            assert set(real.owners()) == book.held
+            assert set(real.owners()) == book.owners
             for owner in real.owners():
                 assert expand(real.seen(owner)) == book.known(owner)
 
     @invariant()
-    def nobody_claims_more_than_happened(self) -> None:
-        """Q4: what is seen and not live was really removed by someone; Q6 comes with the dicts."""
+    def replicas_agree_with_the_journal(self) -> None:
+        """Each live seq was added, each other seen seq was removed, and members are unique."""
         for real in self.real.values():
             for owner in real.owners():
                 live = {seq for _, _, seq, _ in entries(real, owner)}
                 seen = expand(real.seen(owner))
                 assert live <= seen
-                assert {(owner, b) for b in live} <= self.minted
+                assert {(owner, b) for b in live} <= self.issued
                 assert {(owner, b) for b in seen - live} <= self.ended
                 rows = [(ch, cl) for ch, cl, _, _ in entries(real, owner)]
                 assert len(rows) == len(set(rows)) == real.size(owner)
@@ -293,7 +292,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
                 shown = {owner: dict(m) for owner, m in real.by_owner(channel).items()}
                 for owner in real.owners():
                     here = dict(real.clients(owner, channel))
-                    assert shown.get(owner, {}) == here, "a ghost, or somebody not listed"
+                    assert shown.get(owner, {}) == here, "a stale or missing member"
 
     @invariant()
     def a_watcher_knows_the_members(self) -> None:
@@ -307,11 +306,11 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
             assert all(client != DECLARATION for _, _, client in shown)
 
     def teardown(self) -> None:
-        """Gossip until quiet: all equal, and equal to the journal."""
+        """Gossip until nothing changes; all replicas must then equal the journal."""
         for at, real in self.real.items():
             for owner in REPLICAS:
                 real.hold(owner)
-                self.textbook[at].held.add(owner)
+                self.textbook[at].owners.add(owner)
         for _ in range(ROUNDS_MAX):
             if sum(self._gossip(a, b) for a in REPLICAS for b in REPLICAS) == 0:
                 break
@@ -322,15 +321,15 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         sums = [{o: real.sum(o) for o in REPLICAS} for real in self.real.values()]
         assert all(each == sums[0] for each in sums)
         members = {(o, row[2]) for o, (_, rows) in first.items() for row in rows}
-        assert self.minted - self.ended <= members <= self.minted
-        if not self.purged:  # else a removal may be lost with the only one who knew of it
-            assert members == self.minted - self.ended
+        assert self.issued - self.ended <= members <= self.issued
+        if not self.purged:  # a purge may drop the only copy of a removal
+            assert members == self.issued - self.ended
 
     def undo(self) -> None:
-        """Give back what the constructor took."""
+        """Restore the globals that the constructor patched."""
 
     def _gossip(self, source: NodeId, to: NodeId) -> bool:
-        """One way, in small chunks, lowest first. Whether anything changed."""
+        """Send all state one way in small chunks, lowest first; return whether `to` changed."""
         changed = False
         real = self.real[source]
         for owner in REPLICAS:
@@ -346,14 +345,14 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
 
 
 class ClippedAgainstJournal(MembersAgainstTextbook):
-    """The same with room for three runs of births: a set that lags still never lies."""
+    """The machine with `RANGES_MAX = 3`: a set may lag, but must agree with the journal."""
 
     follows_textbook = False
     ranges_max = 3
 
     def __init__(self) -> None:
         self._ranges_max = admission.RANGES_MAX
-        for module in (admission, memberset):  # who reads it, and who checks it
+        for module in (admission, memberset):  # both modules have the constant
             module.RANGES_MAX = self.ranges_max  # type: ignore[attr-defined]
         super().__init__()
 

@@ -17,10 +17,10 @@ from crdtpubsub.names import NodeId
 __all__ = ["PLANTED"]
 
 PLANTED: dict[str, Callable[[], AbstractContextManager[None]]] = {}
-"""What is wrong -> a context manager in which it is."""
+"""Description of a bug -> a context manager that plants the bug."""
 
 
-def planted(story: str) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
+def planted(bug: str) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
     """Register the replacements a function returns: `(object, attribute, replacement)`."""
 
     def register(
@@ -37,7 +37,7 @@ def planted(story: str) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
                 for each in patches:
                     each.stop()
 
-        PLANTED[story] = wrong
+        PLANTED[bug] = wrong
         return make
 
     return register
@@ -50,13 +50,13 @@ Patches = list[tuple[Any, str, Any]]
 def _context_ignored() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
-        live = from_seqs(held.seqs.within((1, 1 << 40)))
-        seen, held.seen = held.seen, live
+    def wrong(self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+        live = from_seqs(state.seqs.within((1, 1 << 40)))
+        seen, state.seen = state.seen, live
         try:
-            right(self, held, delta, ranges, change)
+            right(self, state, delta, ranges, change)
         finally:
-            held.seen = union(seen, held.seen)
+            state.seen = union(seen, state.seen)
 
     return [(MemberSet, "_merge_entries", wrong)]
 
@@ -96,7 +96,7 @@ def _slice_of_the_whole() -> Patches:
     return [(Delta, "slices", wrong)]
 
 
-@planted("births listed by a LIVE are marked as seen before their entries are in")
+@planted("seqs listed by a LIVE are marked as seen before their entries are in")
 def _seen_too_early() -> Patches:
     right = MemberSet.merge_live
 
@@ -105,20 +105,20 @@ def _seen_too_early() -> Patches:
     ) -> tuple[Change, Ranges, Ranges]:
         result = right(self, owner, ranges, listed)
         if owner != self.me and self.holds(owner):
-            held = self.hold(owner)
-            held.seen = union(held.seen, ranges)
+            state = self.hold(owner)
+            state.seen = union(state.seen, ranges)
         return result
 
     return [(MemberSet, "merge_live", wrong)]
 
 
 @planted("a birth is used again when what had it is gone")
-def _birth_reused() -> Patches:
+def _seq_reused() -> Patches:
     right = MemberSet.join
 
     def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Ranges]:
-        held = self.hold(self.me)
-        if self._next > 1 and held.seqs.get(self._next - 1) is None:
+        state = self.hold(self.me)
+        if self._next > 1 and state.seqs.get(self._next - 1) is None:
             self._next -= 1
         return right(self, channel, client, **extra)
 
@@ -135,10 +135,10 @@ def _removal_by_key() -> Patches:
             for client, seq in clients.items():
                 keys[delta.owner, seq] = (channel, client)
         if self.holds(delta.owner) and not delta.entries:
-            held = self.hold(delta.owner)
+            state = self.hold(delta.owner)
             removed = (b for b in range(1, 100) if contains(delta.ranges, b))
             named = [keys[delta.owner, b] for b in removed if (delta.owner, b) in keys]
-            now = [held.channels.get(channel, {}).get(client) for channel, client in named]
+            now = [state.channels.get(channel, {}).get(client) for channel, client in named]
             wider = union(delta.ranges, from_seqs(b for b in now if b is not None))
             delta = Delta(delta.owner, wider, {})
         return right(self, delta)
@@ -162,8 +162,8 @@ def _live_too_wide() -> Patches:
     right = MemberSet.live
 
     def wrong(self: MemberSet, owner: NodeId, ranges: Ranges) -> tuple[Ranges, dict[int, int]]:
-        said, listed = right(self, owner, ranges)
-        return (said and (said[0], said[-1] + 1)), listed
+        seen, listed = right(self, owner, ranges)
+        return (seen and (seen[0], seen[-1] + 1)), listed
 
     return [(MemberSet, "live", wrong)]
 
@@ -184,9 +184,9 @@ def _live_ends_too_much() -> Patches:
 def _version_ignored() -> Patches:
     right = MemberSet._reversion
 
-    def wrong(self: MemberSet, held: Owner, *rest: Any) -> None:
-        if held.node == self.me:
-            right(self, held, *rest)
+    def wrong(self: MemberSet, state: Owner, *rest: Any) -> None:
+        if state.node == self.me:
+            right(self, state, *rest)
 
     return [(MemberSet, "_reversion", wrong)]
 
@@ -198,13 +198,13 @@ def _last_wins() -> Patches:
     def wrong(self: MemberSet, delta: Delta) -> Change:
         change = right(self, delta)
         if self.holds(delta.owner) and delta.owner != self.me:
-            held = self.hold(delta.owner)
+            state = self.hold(delta.owner)
             for channel, clients in delta.entries.items():
                 for client, seq in clients.items():
                     extra: Extra = delta.extras.get(seq, PLAIN)
-                    now = held.channels.get(channel, {}).get(client)
-                    if now == seq and held.extras.get(seq, PLAIN) != extra:
-                        self._reversion(held, channel, client, seq, extra, change)
+                    now = state.channels.get(channel, {}).get(client)
+                    if now == seq and state.extras.get(seq, PLAIN) != extra:
+                        self._reversion(state, channel, client, seq, extra, change)
         return change
 
     return [(MemberSet, "merge", wrong)]
@@ -213,7 +213,7 @@ def _last_wins() -> Patches:
 @planted("an update is a new birth")
 def _update_is_new() -> Patches:
     def wrong(
-        self: MemberSet, held: Owner, channel: str, client: str, seq: int, *extra: Any
+        self: MemberSet, state: Owner, channel: str, client: str, seq: int, *extra: Any
     ) -> tuple[Change, Ranges]:
         group, meta = extra
         change, ranges = self.remove(self.me, (seq, seq + 1))
@@ -228,14 +228,14 @@ def _update_is_new() -> Patches:
 def _smaller_stays() -> Patches:
     right = MemberSet._merge_entries
 
-    def wrong(self: MemberSet, held: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
+    def wrong(self: MemberSet, state: Owner, delta: Delta, ranges: Ranges, change: Change) -> None:
         kept = {
             channel: {
-                c: b for c, b in clients.items() if held.channels.get(channel, {}).get(c, b) >= b
+                c: b for c, b in clients.items() if state.channels.get(channel, {}).get(c, b) >= b
             }
             for channel, clients in delta.entries.items()
         }
-        right(self, held, Delta(delta.owner, delta.ranges, kept, delta.extras), ranges, change)
+        right(self, state, Delta(delta.owner, delta.ranges, kept, delta.extras), ranges, change)
 
     return [(MemberSet, "_merge_entries", wrong)]
 
@@ -266,14 +266,14 @@ def _purge_keeps_seen() -> Patches:
         return gone
 
     def wrong_hold(self: MemberSet, owner: NodeId) -> Owner:
-        held = hold(self, owner)
-        held.seen = union(held.seen, kept.pop((id(self), owner), ()))
-        return held
+        state = hold(self, owner)
+        state.seen = union(state.seen, kept.pop((id(self), owner), ()))
+        return state
 
     return [(MemberSet, "detach", wrong_detach), (MemberSet, "hold", wrong_hold)]
 
 
-@planted("what is swept is dropped by name, also when the life came back")
+@planted("the sweep drops the members of a readmitted owner")
 def _sweep_by_name() -> Patches:
     def wrong(self: MemberSet, gone: Owner, channels_max: int) -> bool:
         for channel in list(gone.channels)[:channels_max]:
@@ -287,8 +287,8 @@ def _sweep_by_name() -> Patches:
     return [(MemberSet, "sweep", wrong)]
 
 
-@planted("what opens one run too many is taken all the same")
-def _unbounded_runs() -> Patches:
+@planted("the limit on ranges is ignored")
+def _unbounded_ranges() -> Patches:
     return [(module, "admissible", lambda seen, ranges: ranges)]
 
 
@@ -307,4 +307,4 @@ def _no_place_kept() -> Patches:
 
 @planted("an interrupted commit is left as it is")
 def _no_rebuild() -> Patches:
-    return [(MemberSet, "_rebuild", lambda self, held: None)]
+    return [(MemberSet, "_rebuild", lambda self, state: None)]

@@ -1,4 +1,4 @@
-"""Generators and small helpers for tests of the set, once."""
+"""Hypothesis strategies and helpers for the tests of the member set."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ metas = st.sampled_from((None, b"", b"1", b"2", HIDDEN, PATTERN))
 
 
 def flatten(seqs: set[int]) -> Ranges:
-    """The runs of a set, the slow way: `b` opens a run if b-1 is missing, closes it if b+1 is."""
+    """Return the ranges of a set, computed independently of `from_seqs`."""
     opens = [b for b in seqs if b - 1 not in seqs]
     closes = [b + 1 for b in seqs if b + 1 not in seqs]
     return tuple(sorted(opens + closes))
 
 
 def expand(ranges: Ranges) -> set[int]:
-    """The births of some runs, one by one."""
+    """Return the seqs of `ranges` as a set."""
     return {seq for lo, hi in pairs(ranges) for seq in range(lo, hi)}
 
 
 def seq_sets(top: int = 40) -> st.SearchStrategy[set[int]]:
-    """Sets of births with gaps and with long runs."""
+    """Generate sets of seqs with gaps and with long ranges."""
     spans = st.tuples(st.integers(1, top), st.integers(1, top)).map(
         lambda p: set(range(min(p), max(p) + 1))
     )
@@ -55,14 +55,14 @@ asked_ranges = st.one_of(
     st.integers(1, 12).map(lambda lo: (lo, lo + 1)),
     seq_sets(14).map(flatten),
 )
-"""What an anti-entropy asks for: everything, a prefix, one birth, a patchwork."""
+"""Ranges that anti-entropy requests: everything, a prefix, one seq, or scattered seqs."""
 
 Entry = tuple[str, str, int, Extra]
 Canonical = dict[NodeId, tuple[Ranges, frozenset[Entry]]]
 
 
 def entries(of: MemberSet, owner: NodeId) -> frozenset[Entry]:
-    """Every live entry, declarations included, by the plain reading interface."""
+    """Return every live entry, declarations included, using only public methods."""
     return frozenset(
         (channel, client, seq, of.extra(owner, seq))
         for channel in of.channels_of(owner)
@@ -71,12 +71,12 @@ def entries(of: MemberSet, owner: NodeId) -> frozenset[Entry]:
 
 
 def canonical(of: MemberSet) -> Canonical:
-    """All that a set knows, for comparing."""
+    """Return the whole state of a set in a comparable form."""
     return {owner: (of.seen(owner), entries(of, owner)) for owner in sorted(of.owners())}
 
 
 def check_indexes(of: MemberSet) -> None:
-    """`check()`, and both directions of the channel index (nobody detached may be unswept)."""
+    """Run `check()` and verify the channel index. Detached owners must have been swept."""
     of.check()
     expected = {
         (channel, owner): dict(of.clients(owner, channel))
@@ -93,7 +93,7 @@ def check_indexes(of: MemberSet) -> None:
 
 
 def absorb(into: MemberSet, *others: MemberSet) -> MemberSet:
-    """A copy of `into` that has merged the whole state of each of the others."""
+    """Return a copy of `into` merged with the whole state of each of `others`."""
     joined = copy.deepcopy(into)
     for other in others:
         for owner in other.owners():
@@ -105,7 +105,7 @@ def absorb(into: MemberSet, *others: MemberSet) -> MemberSet:
 
 @dataclass(frozen=True)
 class History:
-    """Some replicas that wrote and heard some of each other, and all deltas that were sent."""
+    """Replicas that wrote and merged some of each other's deltas, and all deltas sent."""
 
     replicas: dict[NodeId, MemberSet]
     sent: list[Delta]
@@ -113,9 +113,9 @@ class History:
 
 @st.composite
 def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> History:
-    """States reached by writing, losing, repeating and reordering: with gaps.
+    """Generate states with gaps, from writes whose deltas are lost, repeated and reordered.
 
-    Without `rejoin` no client joins twice, so that no two births of one client ever meet.
+    Without `rejoin` no client joins twice, so a client never has two seqs.
     """
     replicas = {node: MemberSet(node) for node in REPLICAS}
     for member_set in replicas.values():
@@ -123,7 +123,7 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
             member_set.hold(node)
     sent: list[Delta] = []
     serial = 0
-    kinds = st.sampled_from(("join", "join", "update", "remove", "hear", "hear", "tell"))
+    kinds = st.sampled_from(("join", "join", "update", "remove", "receive", "receive", "send"))
     for kind in draw(st.lists(kinds, max_size=steps)):
         at = replicas[draw(nodes)]
         if kind == "join":
@@ -140,9 +140,9 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
         elif kind == "remove":
             _, ranges = at.remove(owner := draw(nodes), draw(asked_ranges))
             sent.append(at.delta(owner, ranges))
-        elif kind == "hear" and sent:
+        elif kind == "receive" and sent:
             at.merge(draw(st.sampled_from(sent)))
-        elif kind == "tell":
+        elif kind == "send":
             sent.append(at.delta(draw(nodes), draw(asked_ranges)))
     return History(replicas, sent)
 

@@ -43,6 +43,6 @@ def test_memory_returns_to_its_baseline_after_a_million_joins() -> None:
         tracemalloc.stop()
     assert after - before < 64 * 1024
     assert mine.seen(ME) == (1, CYCLES + 2_000 + 2)
-    assert (mine.size(ME), theirs.size(ME)) == (1, 0)  # the first one was never told of here
+    assert (mine.size(ME), theirs.size(ME)) == (1, 0)  # the first join was never sent
     for members in (mine, theirs):
         members.check()

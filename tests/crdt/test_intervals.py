@@ -1,4 +1,4 @@
-"""Runs of births against Python's sets."""
+"""Ranges of sequence numbers, checked against Python's sets."""
 
 from __future__ import annotations
 

@@ -13,11 +13,11 @@ from tests.crdt import strategies as some
 from tests.crdt.strategies import REPLICAS, A, B, C, D, History, absorb, canonical, check_indexes
 
 plain = some.histories(rejoin=False)
-"""No two births of one client ever meet: the laws hold to the letter."""
+"""Histories in which no client has two seqs, so that the laws hold exactly."""
 
 
 def stranger() -> MemberSet:
-    """A fourth who holds everybody and has seen nothing."""
+    """Return an empty fourth replica that knows all owners."""
     fresh = MemberSet(D)
     for node in REPLICAS:
         fresh.hold(node)
@@ -83,9 +83,11 @@ def test_deltas_in_any_order_and_a_repair_give_the_whole_state(
     history: History, data: st.DataObject
 ) -> None:
     """Some deltas get lost; the repair is the whole state of every replica."""
-    heard = data.draw(st.lists(st.sampled_from(history.sent), max_size=40)) if history.sent else []
+    delivered = (
+        data.draw(st.lists(st.sampled_from(history.sent), max_size=40)) if history.sent else []
+    )
     one_by_one, at_once = stranger(), absorb(stranger(), *history.replicas.values())
-    for delta in heard:
+    for delta in delivered:
         one_by_one.merge(delta)
         check_indexes(one_by_one)
     assert canonical(absorb(one_by_one, *history.replicas.values())) == canonical(at_once)
@@ -93,7 +95,7 @@ def test_deltas_in_any_order_and_a_repair_give_the_whole_state(
 
 @given(plain, st.integers(1, 4))
 def test_slices_in_any_order_are_the_whole(history: History, seqs_max: int) -> None:
-    """Each slice is small, names what it should, and all of them make the whole."""
+    """Each slice respects the limit, and all slices together equal the delta."""
     a, b = history.replicas[A], history.replicas[B]
     whole, sliced, backwards = copy.deepcopy(b), copy.deepcopy(b), copy.deepcopy(b)
     for owner in REPLICAS:

@@ -32,8 +32,8 @@ def test_only_the_owner_adds_its_members() -> None:
     _, tell, pull = mine.merge_live(A, (1, 9), {1: 9, 5: 0})
     assert (tell, pull) == ((), ())
     assert canonical(mine) == before
-    mine.merge(Delta(A, (1, 2), {}))  # but anybody may remove
-    mine.merge(Delta(A, (1, 2), {"y": {"w": 1}}))  # and nobody may add for me
+    mine.merge(Delta(A, (1, 2), {}))  # any node may remove
+    mine.merge(Delta(A, (1, 2), {"y": {"w": 1}}))  # but only the owner adds
     assert not list(mine.channel_names())
     mine.check()
 

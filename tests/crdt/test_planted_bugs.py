@@ -1,4 +1,4 @@
-"""Would the suite notice? Each planted bug must fail a short, repeatable run of it."""
+"""Mutation tests: each planted bug must fail a short, repeatable check."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ CHECKS: dict[str, Callable[[], None]] = {
 NOT_BY_TEXTBOOK = {
     "the sum is linear": "sums",
     "the sum does not move with the version": "sums",
-    "what opens one run too many is taken all the same": "many gaps",
+    "the limit on ranges is ignored": "many gaps",
     "no place is kept for the first part of a repair": "repair in parts",
-    "what is swept is dropped by name, also when the life came back": "return before the sweep",
+    "the sweep drops the members of a readmitted owner": "return before the sweep",
     "an interrupted commit is left as it is": "interrupts",
 }
 
 
-@pytest.mark.nightly  # what these checks look at passes elsewhere, in fewer steps
+@pytest.mark.nightly  # other tests run the same checks in fewer steps
 @pytest.mark.parametrize("check", CHECKS)
 def test_without_a_planted_bug_every_check_passes(check: str) -> None:
     CHECKS[check]()
 
 
-@pytest.mark.parametrize("story", PLANTED)
-def test_a_planted_bug_is_caught(story: str) -> None:
-    check = CHECKS[NOT_BY_TEXTBOOK.get(story, "against the textbook")]
-    with PLANTED[story](), pytest.raises(Exception):  # noqa: B017, PT011 - caught is caught
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_caught(bug: str) -> None:
+    check = CHECKS[NOT_BY_TEXTBOOK.get(bug, "against the textbook")]
+    with PLANTED[bug](), pytest.raises(Exception):  # noqa: B017, PT011 - any failure counts
         check()

@@ -1,4 +1,4 @@
-"""The pages of births against a plain dict, and their sums against recomputation."""
+"""`SeqIndex` checked against a plain dict, and its checksums against recomputation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ steps = st.lists(st.tuples(numbers, st.integers(0, 3)), max_size=120)
 spans = st.lists(st.tuples(numbers, st.integers(1, 600)), max_size=4)
 
 
-def runs_of(parts: list[tuple[int, int]]) -> set[int]:
+def seqs_of(parts: list[tuple[int, int]]) -> set[int]:
     return {b for lo, width in parts for b in range(lo, lo + width)}
 
 
@@ -84,7 +84,7 @@ def test_sequential_entries_are_stored_as_if_one_by_one(
             versions[seq] = (5, "", b"")
     seqs.put_run(first, run, versions)
     for each in (seqs, one_by_one):
-        compare(each, live, runs_of(asked))
+        compare(each, live, seqs_of(asked))
     everything = (1, 1 << 62)
     assert seqs.entries(everything) == one_by_one.entries(everything)
     for seq in live:
@@ -96,7 +96,7 @@ def test_sequential_entries_are_stored_as_if_one_by_one(
 def test_pages_are_a_dict_with_sums(
     turns: list[tuple[int, int]], asked: list[tuple[int, int]]
 ) -> None:
-    """A number that is absent comes, one that is there changes its version (3: it goes)."""
+    """Each step adds a missing seq, or sets the version of a live one; 3 removes the seq."""
     seqs, live = SeqIndex(), dict[int, int]()
     for seq, turn in turns:
         if seq not in live:
@@ -107,7 +107,7 @@ def test_pages_are_a_dict_with_sums(
             live[seq] = turn
         else:
             seqs.remove(seq, live.pop(seq))
-    compare(seqs, live, runs_of(asked))
+    compare(seqs, live, seqs_of(asked))
     for seq in range(1, 70):
         key = (f"c{seq % 7}", "" if seq % 3 else "u")
         assert seqs.get(seq) == (key if seq in live else None)
@@ -137,7 +137,7 @@ def test_page_changes_its_representation_and_keeps_its_entries(
 
 
 def check_the_sum_is_not_linear() -> None:
-    """{1, 4} and {2, 3}, and a version moved from one birth to another, have unequal sums."""
+    """{1, 4} and {2, 3}, and a version moved from one seq to another, have unequal sums."""
     dots = [(b, v) for b in range(1, 13) for v in range(3)]
     sums = [(module.mix(*p) + module.mix(*q)) & M64 for p, q in combinations(dots, 2)]
     assert len(set(sums)) == len(sums)
@@ -147,22 +147,22 @@ def test_the_sum_is_not_linear() -> None:
     check_the_sum_is_not_linear()
 
 
-@pytest.mark.parametrize("in_a_row", [False, True])
+@pytest.mark.parametrize("bulk", [False, True])
 def test_garbage_collector_skips_full_pages(
-    in_a_row: bool,
+    bulk: bool,
 ) -> None:
     """Scanning a million memberships would stop the application for 40 ms."""
     seqs, first, many = SeqIndex(), PAGE_SEQS, 4 * PAGE_SEQS
     live = dict.fromkeys(range(first, first + many), 0)
     for at in range(0, many, 100):
         names = [("room", f"client-{n}") for n in range(at, min(many, at + 100))]
-        if in_a_row:
+        if bulk:
             seqs.put_run(first + at, [*chain.from_iterable(names)], {})
         else:
             for seq, key in enumerate(names, first + at):
                 seqs.put(seq, key, 0)
     gc.collect()
-    walked = [page for page in seqs._pages.values() if gc.is_tracked(page.crowded)]
+    walked = [page for page in seqs._pages.values() if gc.is_tracked(page.dense)]
     assert len(seqs._pages) == 4
     assert not walked
     for seq in [first, first + 300, *range(first + 512, first + 760)]:

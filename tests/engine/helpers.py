@@ -1,4 +1,4 @@
-"""An engine without a driver, and a peer whose messages a test makes up."""
+"""Helpers that drive an engine directly, with made-up messages from its peers."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ def nonce_on(node: Engine, endpoint: str) -> int:
 
 def linked(node: Engine, now: float = 0.1) -> None:
     """Connect both ways with the peer HER, whose next frame is number 2 on link 1."""
-    her = info_of(HER, HERS)
-    node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), now)
+    info = info_of(HER, HERS)
+    node.handle(said(HER, msg.Hello(info, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(HERS, 1), now)
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, her, ())
+    welcome = msg.Welcome(nonce_on(node, HERS), 8, info, ())
     node.handle(said(HER, welcome, seq=1), now)
     (peer,) = node.peers()
     assert peer.linked

@@ -30,7 +30,7 @@ def cut(number: int, size: int, at: int, data: memoryview) -> bytes:
 
 @dataclass
 class Pair:
-    """A sender's outbox, a receiver's account, and what is between them."""
+    """A sender's outbox, a receiver's accounting, and the frames in flight."""
 
     outbox: Outbox = field(default_factory=lambda: Outbox(60, 1000, cut, Sent()))
     inbound: Inbound = field(default_factory=Inbound)
@@ -53,7 +53,7 @@ class Pair:
             here = records.count(b"publication")
             self.way.append((self.outbox.link, self.outbox.number(), published, here))
 
-    def say(self) -> None:
+    def send_other(self) -> None:
         self.outbox.put(b"gossip", publication=False)
         self.draw()
 
@@ -88,13 +88,13 @@ class Pair:
             while self.way:
                 self.arrive()
             self.ack()
-        self.say()  # any frame will do
+        self.send_other()  # any frame will do
         while self.way:
             self.arrive()
 
 
-def told(node: Engine) -> list[msg.Message]:
-    """What was taken, as this node says it."""
+def acks(node: Engine) -> list[msg.Message]:
+    """Return the acknowledgements that the node sends."""
     sends = [effect for effect in node.take() if isinstance(effect, ef.Send)]
     return [send.message for send in sends if isinstance(send.message, msg.Taken)]
 
@@ -118,7 +118,7 @@ def test_every_publication_is_received_or_reported_lost(
     sent = pair.outbox.sent
     assert sent.publications == pair.received + pair.gaps  # the receiver's account is exact
     assert pair.queued == sent.publications + sent.unsent  # and so is this part of the sender's
-    assert pair.gaps <= sent.unknown  # the rest of it never says less than the truth
+    assert pair.gaps <= sent.unknown  # the sender's count is an upper bound
     assert pair.outbox.dropped_publications == pair.refused + sent.unsent
 
 
@@ -146,13 +146,13 @@ def test_publications_are_acknowledged_when_a_probe_follows() -> None:
     node = engine()
     linked(node)
     node.handle(said(HER, publication(1), seq=2), 0.2)
-    assert told(node) == []
+    assert acks(node) == []
     node.handle(said(HER, msg.Probe(0), seq=3, published=1), 0.2)
-    assert told(node) == [msg.Taken(1, 3)]
+    assert acks(node) == [msg.Taken(1, 3)]
     node.handle(said(HER, msg.Probe(0), seq=4, published=1), 0.2)
-    assert told(node) == []  # nothing was owed
+    assert acks(node) == []  # nothing was owed
     node.handle(said(HER, publication(2), msg.Probe(0), seq=5, published=1), 0.2)
-    assert told(node) == [msg.Taken(1, 5)]
+    assert acks(node) == [msg.Taken(1, 5)]
 
 
 def test_publications_in_a_frame_with_a_goodbye_are_not_lost() -> None:
@@ -172,12 +172,12 @@ def test_publication_is_acknowledged_within_a_tenth_of_a_second() -> None:
     assert node.next_deadline() <= 0.2 + ACK_LATEST_S
     node.take()
     node.handle(ev.Tick(), 0.2 + ACK_LATEST_S)
-    assert told(node) == [msg.Taken(1, 3)]
+    assert acks(node) == [msg.Taken(1, 3)]
     node.handle(said(HER, msg.Facts(()), seq=4), 0.31)
     node.take()
     for tenth in range(4, 20):
         node.handle(ev.Tick(), tenth / 10)
-        assert told(node) == []
+        assert acks(node) == []
 
 
 def test_any_next_frame_reveals_missing_publications() -> None:

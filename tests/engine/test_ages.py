@@ -1,4 +1,4 @@
-"""How old the publications of a frame are, as the engine tells its driver."""
+"""The ages of publications that the engine reports to its driver."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from crdtpubsub.wire.messages import Age, Frame, Header, Publication, Publicatio
 from tests.engine.helpers import HER, HIM, ME, engine, linked
 
 
-def heard(
-    node: Engine, sender: NodeId, seq: int, *said: msg.Message, part: int = 0
+def ages_of(
+    node: Engine, sender: NodeId, seq: int, *records: msg.Message, part: int = 0
 ) -> list[Age | None]:
-    """The age of each delivery that comes of this frame, or of this part of one."""
-    frame = Frame(Header(b"", sender, ME, 1, seq), said, part)
+    """Receive a frame or a slice, and return the age of each resulting delivery."""
+    frame = Frame(Header(b"", sender, ME, 1, seq), records, part)
     node.handle(ev.Received(frame, 100), 0.2)
     return [e.age for e in node.take() if isinstance(e, ef.Deliver | ef.DeliverRun)]
 
@@ -28,9 +28,9 @@ def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
     many = Publications(DEFAULT_SCOPE, "room", (b"\x01", b"\x02"))
     to_ann = msg.Addressed(0, DEFAULT_SCOPE, "room", "ann", b"\x01")
     old, older = Age(100, 0), Age(200, 500)
-    said = (one, old, one, many, to_ann, older, one, one)
-    assert heard(node, HER, 2, *said) == [None, old, old, old, older]
-    assert heard(node, HER, 2, many, part=1) == [older], "the same frame goes on"
-    assert heard(node, HIM, 2, one) == []
-    assert heard(node, HER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
-    assert heard(node, HER, 3, many) == [None]
+    records = (one, old, one, many, to_ann, older, one, one)
+    assert ages_of(node, HER, 2, *records) == [None, old, old, old, older]
+    assert ages_of(node, HER, 2, many, part=1) == [older], "the same frame goes on"
+    assert ages_of(node, HIM, 2, one) == []
+    assert ages_of(node, HER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
+    assert ages_of(node, HER, 3, many) == [None]

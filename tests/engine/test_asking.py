@@ -1,4 +1,4 @@
-"""What is open of confirmed publications is bounded, at one owner and in all."""
+"""Unanswered confirmed publications are limited, per owner and in total."""
 
 from __future__ import annotations
 

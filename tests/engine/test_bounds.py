@@ -1,6 +1,6 @@
-"""What a hostile or busy cluster can make grow, and where it ends. Pure.
+"""Limits on the state that a hostile or busy cluster can grow.
 
-The list of all of it, with the tests of the rest, stands in docs/dev/architecture.md.
+docs/dev/architecture.md lists all internal limits.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> Nod
 
 
 def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) -> bool:
-    """That life says HELLO, is dialled, and proves that it heard; whether it is held then."""
+    """Complete the handshake with node `number`; return whether the node was admitted."""
     info = info or info_of(number)
     node.handle(said(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(at(number), number + 1), now)
@@ -93,7 +93,7 @@ def test_new_node_replaces_the_longest_dead_one_at_the_limit() -> None:
 
 
 def down(node: Engine, number: int, now: float) -> None:
-    """That life dies, and its host refuses."""
+    """Simulate a crash of node `number`, whose host then refuses connections."""
     node.handle(ev.LinkDown(at(number)), now)
     node.handle(ev.LinkRefused(at(number)), now)
     while {peer.node: peer.state for peer in node.peers()}[node_id(number)] != "down":
@@ -108,7 +108,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     down(node, 0, 20.0)
     node.handle(said(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
     assert ef.Connect(at(7)) in node.take()
-    assert node.handle(ev.LinkFailed(at(7)), 40.0)  # says the driver
+    assert node.handle(ev.LinkFailed(at(7)), 40.0)
     assert ef.Disconnect(at(1)) in node.take()  # down the longest
     assert node.next_deadline() < 40.1
     node.handle(ev.Tick(), 40.1)
@@ -179,21 +179,21 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
 def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
     node = engine(Config(owner_members_max=100))
     assert meet(node, 1, now=0.1)
-    her = MemberSet(node_id(1))
-    told = [her.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
-    for seq, (_, seqs) in enumerate(told, start=2):
-        deltas = msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), seqs),))
+    remote = MemberSet(node_id(1))
+    joins = [remote.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
+    for seq, (_, seqs) in enumerate(joins, start=2):
+        deltas = msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), seqs),))
         node.handle(said(node_id(1), deltas, seq=seq), 0.2)
     mine = node.set_of(DEFAULT_SCOPE)
     assert mine.size(node_id(1)) == 100
     assert node.counters["owner_full"] == 50
 
-    # What goes makes room, and what was left out is asked for and comes.
-    _, gone = her.remove(node_id(1), (1, 41))
+    # A removal frees capacity, and the rejected members are pulled again.
+    _, gone = remote.remove(node_id(1), (1, 41))
     node.handle(
-        said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (her.delta(node_id(1), gone),)), seq=152), 0.3
+        said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), gone),)), seq=152), 0.3
     )
     assert mine.size(node_id(1)) == 60
-    rest = her.delta(node_id(1), (101, 131))
+    rest = remote.delta(node_id(1), (101, 131))
     node.handle(said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
     assert mine.size(node_id(1)) == 90

@@ -1,4 +1,4 @@
-"""What all outboxes hold together: bounded, counted once where shared, and fair."""
+"""The memory budget of all outboxes is bounded and fair, and counts shared messages once."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     gossip.on_sums(msg.Sums(DEFAULT_SCOPE, HER, (1, 2**62), (1, 2, 3)), HER)
     assert not gossip.differing
     assert paths["sums_misfit"] == 1
-    # A life that claims many is believed, as far as it may jump: to compare them is cheap, too.
+    # A claim of many seqs is accepted up to `JUMP_MAX`; comparing them is cheap too.
     members.merge(members.delta(HER, ()).__class__(HER, (1, 2**62), {}))
     theirs = msg.DigestEntry(HER, members.seen(HER), 1, 1)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (theirs,), reply=False)

@@ -1,4 +1,4 @@
-"""Queue groups, pure: whose turn it is, who is passed over, and what a route keeps apart."""
+"""Queue groups: round-robin order, skipped members, and routes."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def routed() -> tuple[MemberSet, Router]:
     return members, router
 
 
-def test_a_route_keeps_those_in_groups_apart() -> None:
+def test_route_separates_queue_groups_from_plain_members() -> None:
     members, router = routed()
     other = MemberSet(B)
     members.hold(B)

@@ -1,6 +1,6 @@
-"""What a peer may say and what comes of it: each attack as the shortest story that shows it.
+"""Hostile peers: the shortest sequence of messages for each attack.
 
-The attacker holds the secret, if there is one: he is admitted, and knows the protocol.
+The attacker has the secret, if there is one, is admitted, and knows the protocol.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ HIS = "tcp://127.0.0.1:3"
 U32 = 2**32 - 1
 
 
-def met(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
-    """A life is admitted and linked; its next frame is number 2 of its link 1."""
+def link_peer(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
+    """Admit and link a peer, whose next frame is number 2 on link 1."""
     info = info_of(node_id, endpoint)
     node.handle(said(node_id, msg.Hello(info, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(endpoint, link), now)
@@ -58,14 +58,14 @@ def met(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.
     node.take()
 
 
-def two(node: Engine) -> None:
-    """She is wicked; he is honest, and she speaks in his name."""
-    met(node, HER, HERS, 1)
-    met(node, HIM, HIS, 2)
+def link_both(node: Engine) -> None:
+    """Link the hostile peer `HER` and the honest peer `HIM`, which `HER` impersonates."""
+    link_peer(node, HER, HERS, 1)
+    link_peer(node, HIM, HIS, 2)
 
 
-def asked(node: Engine, kind: type[msg.Message]) -> list[msg.Message]:
-    """What was said of that kind since the last time."""
+def sent_of_kind(node: Engine, kind: type[msg.Message]) -> list[msg.Message]:
+    """Return the messages of type `kind` that the node sent since the last call."""
     return [
         e.message
         for e in node.take()
@@ -80,7 +80,7 @@ def peer(node: Engine, node_id: NodeId) -> NodeInfo:
 def answer(
     node: Engine, node_id: NodeId, info: NodeInfo, seq: int, now: float, link: int = 1
 ) -> None:
-    """He answers the probe that is on its way to him, or that her accusation sends."""
+    """Let `HIM` answer a pending probe, or the probe that an accusation by `HER` triggers."""
     node.handle(said(HER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
     probes = [
         e.message
@@ -90,19 +90,19 @@ def answer(
     node.handle(said(node_id, msg.Ack(probes[-1].nonce, info), seq=seq, link=link), now)
 
 
-# ---------------------------------------------------------------- counters that were poisoned
+# ---------------------------------------------------------------- forged counters
 
 
 def test_sequence_numbers_claimed_by_others_are_skipped() -> None:
     """Nodes that believed the claim take a member with such a number for removed."""
     node = engine()
-    two(node)
+    link_both(node)
     lie = Delta(ME, (1, 1000), {})
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     assert node.members(DEFAULT_SCOPE, "room") == ((ME, "alice", 1000),)
     assert node.set_of(DEFAULT_SCOPE).seen(ME) == (1, 1001)
-    other = MemberSet(HIM)  # he believed her
+    other = MemberSet(HIM)  # a peer that accepted the claim
     other.hold(ME)
     other.merge(lie)
     change = other.merge(node.set_of(DEFAULT_SCOPE).delta(ME, (1, 2**62)))
@@ -112,7 +112,7 @@ def test_sequence_numbers_claimed_by_others_are_skipped() -> None:
 def test_numbers_claimed_in_a_digest_are_skipped_too() -> None:
     """An honest node that believed a false claim repeats it in its digest."""
     node = engine()
-    two(node)
+    link_both(node)
     row = msg.DigestEntry(ME, (1, 500), 0, 0)
     node.handle(said(HIM, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=2), 0.2)
     assert node.set_of(DEFAULT_SCOPE).next_seq == 500
@@ -121,7 +121,7 @@ def test_numbers_claimed_in_a_digest_are_skipped_too() -> None:
 def test_claims_cannot_use_up_the_sequence_numbers() -> None:
     """Each claim advances the numbers by at most 2**32, once a second."""
     node = engine()
-    two(node)
+    link_both(node)
     for seq in range(2, 200):
         lie = Delta(ME, (1, 2**62), {})
         node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=seq), 0.2 + seq / 1000)
@@ -135,10 +135,10 @@ def test_honest_numbers_beyond_the_maximum_jump_are_reached() -> None:
     here = MemberSet(ME)
     here.hold(HIM)
     far = 3 * JUMP_MAX + 7
-    his = Delta(HIM, (1, far + 1), {"room": {"bob": far}})
+    genuine = Delta(HIM, (1, far + 1), {"room": {"bob": far}})
     steps = 0
     while here.size(HIM) == 0:
-        here.merge(his)
+        here.merge(genuine)
         steps += 1
         assert steps < 10
     here.check()
@@ -148,29 +148,29 @@ def test_honest_numbers_beyond_the_maximum_jump_are_reached() -> None:
 def test_forged_node_info_is_refused_or_undone_by_its_node() -> None:
     """With incarnation 2**32 - 1 in its name a node could never announce an address again."""
     node = engine()
-    two(node)
-    his = info_of(HIM, HIS)
+    link_both(node)
+    genuine = info_of(HIM, HIS)
     lie = NodeInfo(HIM, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
     node.handle(said(HIM, msg.Facts((lie,)), seq=2), 0.2)
     node.handle(said(HER, msg.Facts((lie,)), seq=2), 0.2)
-    assert peer(node, HIM) == his
+    assert peer(node, HIM) == genuine
     assert node.counters["fact_refused"] == 1
     small = NodeInfo(HIM, "liar", HIS, INCARNATION_JUMP_MAX, ())
     node.handle(said(HIM, msg.Facts((small,)), seq=3), 0.3)
     assert peer(node, HIM) == small, "within a jump nobody can tell"
     assert not node.set_of(DEFAULT_SCOPE).holds(HIM)
     node.handle(ev.Tick(), 1.0)
-    answer(node, HIM, his, 4, 2.0)
+    answer(node, HIM, genuine, 4, 2.0)
     assert peer(node, HIM) == small, "one answer may be late"
-    answer(node, HIM, his, 5, 3.0)
-    assert peer(node, HIM) == his
+    answer(node, HIM, genuine, 5, 3.0)
+    assert peer(node, HIM) == genuine
     assert node.set_of(DEFAULT_SCOPE).holds(HIM)
     assert node.counters["fact_undone"] == 1
 
 
 def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     for second in range(3):
         accuse = msg.Accuse(ME, U32, msg.Opinion.DOWN)
         node.handle(said(HER, accuse, seq=2 + second), 1.0 + 1.1 * second)
@@ -182,24 +182,26 @@ def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
 def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int) -> None:
     """One frame in the name of a peer would make all its later frames look late."""
     node = engine()
-    two(node)
-    his = info_of(HIM, HIS)
+    link_both(node)
+    genuine = info_of(HIM, HIS)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     node.handle(said(HIM, msg.Echo(1), link=link, seq=seq), 0.3)
     node.take()
     node.handle(said(HIM, publication(1), seq=2), 0.4)
     assert delivered(node) == []
     assert node.counters["publications_late"] == 1
-    answer(node, HIM, his, 3, 1.0)
-    answer(node, HIM, his, 4, 1.0 + OVERRULED_S + 0.1)
-    assert asked(node, msg.Taken) == [msg.Taken(1, 4)], "else he is out of credit for minutes"
+    answer(node, HIM, genuine, 3, 1.0)
+    answer(node, HIM, genuine, 4, 1.0 + OVERRULED_S + 0.1)
+    assert sent_of_kind(node, msg.Taken) == [msg.Taken(1, 4)], (
+        "else the peer is out of credit for minutes"
+    )
     node.handle(said(HIM, publication(2), seq=5), 4.0)
     assert delivered(node) == [b"2"]
 
 
 def test_replay_of_an_older_link_delivers_nothing() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     node.take()
     node.handle(said(HIM, publication(1), link=1, seq=2), 0.3)
@@ -216,9 +218,9 @@ def test_replay_of_an_older_link_delivers_nothing() -> None:
 
 
 def test_claims_about_own_members_change_none_of_them() -> None:
-    """A forged join of mine, and metadata of mine: only the owner adds."""
+    """Forged joins and metadata of this node's members are ignored: only the owner adds."""
     node = engine()
-    two(node)
+    link_both(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     forged = Delta(ME, (1, 2), {"room": {"mallory": 1}})
     loud = Delta(ME, (1, 2), {"room": {"alice": 1}}, {1: (U32, "", b"\xc3")})
@@ -229,9 +231,9 @@ def test_claims_about_own_members_change_none_of_them() -> None:
 
 
 def test_any_node_may_remove_a_member_and_it_gets_one_exit() -> None:
-    """A holder of the secret may do this: `del_channel` is made of it."""
+    """Any node with the secret may remove members: `del_channel` relies on that."""
     node = engine()
-    two(node)
+    link_both(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     node.take()
     for seq in (2, 3):
@@ -245,7 +247,7 @@ def test_any_node_may_remove_a_member_and_it_gets_one_exit() -> None:
 
 def test_an_unknown_writer_is_stored_nowhere() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     ghost = NodeId("f" * 32)
     deltas = msg.Deltas(DEFAULT_SCOPE, (Delta(ghost, (1, 9), {"room": {"x": 1}}),))
     live = msg.Live(DEFAULT_SCOPE, ghost, (1, 9), {3: 0})
@@ -275,7 +277,7 @@ def test_reflected_hello_does_not_close_a_link() -> None:
 def test_another_node_at_the_address_of_a_peer_keeps_its_link() -> None:
     """A node that advertises another endpoint answers on the link to the peer."""
     node = engine()
-    two(node)
+    link_both(node)
     node.handle(ev.LinkDown(HIS), 0.2)
     node.handle(ev.LinkUp(HIS, 5), 0.3)
     nonce = nonce_on(node, HIS)
@@ -306,7 +308,7 @@ def test_remote_stranger_that_advertises_loopback_is_refused() -> None:
         node.handle(said(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
         assert not [e for e in node.take() if isinstance(e, ef.Connect)], endpoint
     assert node.counters["loopback_refused"] == 9
-    met(node, HER, "tcp://10.0.0.2:1", 1)
+    link_peer(node, HER, "tcp://10.0.0.2:1", 1)
     node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:22"),)), seq=2), 0.3)
     moved = NodeInfo(HER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
     node.handle(said(HER, msg.Facts((moved,)), seq=3), 0.3)
@@ -338,7 +340,7 @@ def test_a_flood_of_hellos_dials_few_and_lets_them_go() -> None:
 
 def test_liar_leaves_room_for_other_unverified_peers() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
     node.handle(said(HER, msg.Facts(many), seq=2), 0.2)
     assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == 128
@@ -350,11 +352,11 @@ def test_liar_leaves_room_for_other_unverified_peers() -> None:
 def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
     config = Config(peers_max=40)
     node = Engine(ME, name="me", endpoint=MINE, config=config, rng=random.Random(1), now=0.0)
-    met(node, HER, HERS, 1)
+    link_peer(node, HER, HERS, 1)
     rows = tuple(msg.DigestEntry(NodeId(f"{n + 10:032x}"), (1, 2), 1, 1) for n in range(100))
     node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, rows, reply=True), seq=2), 0.2)
     node.handle(ev.Tick(), 0.9)
-    for seq, probe in enumerate(asked(node, msg.ProbeFor)):
+    for seq, probe in enumerate(sent_of_kind(node, msg.ProbeFor)):
         assert isinstance(probe, msg.ProbeFor)
         info = info_of(probe.target, f"tcp://10.0.0.1:{seq + 1}")
         said_by_her = msg.RelayedAck(probe.nonce, probe.target, info)
@@ -366,7 +368,7 @@ def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
 def test_one_connection_leads_to_one_node() -> None:
     """A thousand nodes that answer on one link must not replace each other."""
     node = engine()
-    two(node)
+    link_both(node)
     nonce = cluster_of(node).links[HERS].nonce
     for number in range(1000):
         node_id = NodeId(f"{number + 10:032x}")
@@ -384,7 +386,7 @@ def test_one_connection_leads_to_one_node() -> None:
 
 def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     for number in range(500):
         node_id, endpoint = NodeId(f"{number + 10:032x}"), f"tcp://10.0.0.1:{number + 1}"
         now = 1.0 + number * 20
@@ -402,11 +404,11 @@ def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
     assert len(cluster_of(node).links) < 100
 
 
-# ---------------------------------------------------------------- answers that cost
+# ---------------------------------------------------------------- expensive answers
 
 
-def crowd(node: Engine, seqs: int) -> None:
-    """So many members of mine."""
+def add_members(node: Engine, seqs: int) -> None:
+    """Add `seqs` local members."""
     for meta in (None, b"\x01"):  # at version 1
         for number in range(seqs):
             node.handle(ev.Join(DEFAULT_SCOPE, "room", f"c{number}", meta=meta), 0.2)
@@ -415,7 +417,7 @@ def crowd(node: Engine, seqs: int) -> None:
 
 
 def units(node: Engine) -> int:
-    """Births, rows and sums that were said since the last time."""
+    """Count the seqs, digest entries and hashes sent since the last call."""
     total = 0
     for effect in node.take():
         match getattr(effect, "message", None):
@@ -434,8 +436,8 @@ def units(node: Engine) -> int:
 def test_a_flood_of_questions_is_answered_up_to_a_budget(kind: str) -> None:
     """Sixty bytes ask for 1,600 entries, and a frame has many such questions."""
     node = engine()
-    two(node)
-    crowd(node, 3000)
+    link_both(node)
+    add_members(node, 3000)
     seen = node.set_of(DEFAULT_SCOPE).seen(ME)
     questions: dict[str, msg.Message] = {
         "pull": msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 1),
@@ -454,46 +456,46 @@ def test_a_flood_of_questions_is_answered_up_to_a_budget(kind: str) -> None:
     node.handle(said(HIM, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=2), 0.3)
     assert units(node) == 1600, "others are served as before"
     node.handle(said(HER, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=3002), 2.0)
-    assert units(node) == 1600, "and so is she, when time has passed"
+    assert units(node) == 1600, "the budget refills over time"
 
 
 def test_endless_hash_questions_do_not_delay_other_peers() -> None:
     """Each peer has its own queue of differences."""
     node = engine()
-    two(node)
-    her = MemberSet(HER)
+    link_both(node)
+    remote = MemberSet(HER)
     for number in range(100):
-        her.skip(1 + number * SEGMENT_SEQS)
-        her.join("room", f"c{number}")
-    seen = her.seen(HER)
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, seen),)), seq=2), 0.2)
+        remote.skip(1 + number * SEGMENT_SEQS)
+        remote.join("room", f"c{number}")
+    seen = remote.seen(HER)
+    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, seen),)), seq=2), 0.2)
     node.take()
     question = msg.Sums(DEFAULT_SCOPE, HER, seen, (1,) * segment_count(seen))
     node.handle(said(HER, question, seq=3), 0.3)
     node.handle(said(HIM, question, seq=2), 0.3)
-    told: list[str] = []
+    replies: list[str] = []
     for seq in range(4, 104):
         node.handle(said(HER, question, seq=seq), 0.3)
         node.handle(ev.Tick(), 0.3)
-        said_now = [e for e in node.take() if isinstance(e, ef.Send)]
-        told += [e.endpoints[0] for e in said_now if isinstance(e.message, msg.Live)]
-    assert told == [HERS, HIS] * 50
+        sends = [e for e in node.take() if isinstance(e, ef.Send)]
+        replies += [e.endpoints[0] for e in sends if isinstance(e.message, msg.Live)]
+    assert replies == [HERS, HIS] * 50
 
 
 def test_repeated_digest_entry_is_compared_once() -> None:
     node = engine()
-    two(node)
-    crowd(node, 100)
+    link_both(node)
+    add_members(node, 100)
     lie = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 5, 5)
     first = msg.DigestEntry(HER, (1, 50), 3, 3)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (lie, first) * 1000, reply=True)
     node.handle(said(HER, rows, seq=2), 0.3)
-    assert len(asked(node, msg.Pull)) == 1
+    assert len(sent_of_kind(node, msg.Pull)) == 1
 
 
 def test_hashes_of_too_many_segments_are_refused() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     ranges = (1, SEGMENT_SEQS * (SEGMENTS_MAX + 5))
     sums = msg.Sums(DEFAULT_SCOPE, ME, ranges, (1,) * segment_count(ranges))
     node.handle(said(HER, sums, seq=2), 0.3)
@@ -514,57 +516,57 @@ def test_endless_ranges_cost_no_more_than_their_size() -> None:
 def test_hellos_are_welcomed_a_few_times_a_second() -> None:
     """A WELCOME names up to 500 nodes, and is 400 times as long as the HELLO."""
     node = engine()
-    two(node)
+    link_both(node)
     for _ in range(1000):
         node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 1.5)
-    assert len(asked(node, msg.Welcome)) <= WELCOMES_PER_S
+    assert len(sent_of_kind(node, msg.Welcome)) <= WELCOMES_PER_S
     assert node.counters["welcomes_refused"] > 900
 
 
 def test_requests_to_probe_are_passed_on_up_to_a_budget() -> None:
     node = engine()
-    two(node)
+    link_both(node)
     for seq in range(5000):
         node.handle(said(HER, msg.ProbeFor(seq, HIM), seq=2 + seq), 0.3)
-    assert len(asked(node, msg.Probe)) <= 260
+    assert len(sent_of_kind(node, msg.Probe)) <= 260
     assert len(liveness_of(node)._relays) <= 260
 
 
 def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:
     """A request of a hundred bytes would otherwise trigger 200 kB."""
     node = engine()
-    two(node)
+    link_both(node)
     node.handle(said(HER, msg.Terms(5, 0), seq=2), 0.2)
     node.handle(ev.Tick(), 0.2)
-    (none,) = asked(node, msg.Answers)
+    (none,) = sent_of_kind(node, msg.Answers)
     assert isinstance(none, msg.Answers)
     questions = [msg.Addressed(n, DEFAULT_SCOPE, "nobody", "", b"") for n in range(1, 8193)]
     frame = Frame(Header(b"", HER, ME, 1, 3), (msg.Terms(none.table, 0), *questions))
     node.handle(ev.Received(frame), 0.3)
-    told = 0
+    replies = 0
     for number in range(1000):
         node.handle(said(HER, msg.Terms(none.table, 0, number + 1), seq=4 + number), 0.4)
         node.handle(ev.Tick(), 0.4)
-        told += len(asked(node, msg.Answers))
-    assert told < 70
+        replies += len(sent_of_kind(node, msg.Answers))
+    assert replies < 70
     assert node.counters["over_budget"] > 900
     node.handle(said(HER, msg.Terms(none.table, 0, 2000), seq=2000), 2.0)
     node.handle(ev.Tick(), 2.0)
-    assert len(asked(node, msg.Answers)) == 1, "who asks again later is answered"
+    assert len(sent_of_kind(node, msg.Answers)) == 1, "who asks again later is answered"
 
 
 def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     """An answer of fifteen bytes would otherwise trigger a whole digest each time."""
     node = engine()
-    two(node)
-    crowd(node, 1)
+    link_both(node)
+    add_members(node, 1)
     token = node.knowing.token(DEFAULT_SCOPE)
     assert token is not None
     number = node.handle(ev.AskSeen(token), 0.3)
     node.take()
     frame = Frame(Header(b"", HER, ME, 1, 2), (msg.Seen(DEFAULT_SCOPE, number, False),) * 60_000)
     node.handle(ev.Received(frame), 0.3)
-    assert 1 < len(asked(node, msg.Rows)) < 40_000
+    assert 1 < len(sent_of_kind(node, msg.Rows)) < 40_000
     assert node.counters["over_budget"] > 20_000
 
 
@@ -573,8 +575,8 @@ def test_question_about_removals_stops_at_the_first_live_member(
 ) -> None:
     """A question of ninety bytes must not scan all members of its receiver."""
     node = engine()
-    two(node)
-    crowd(node, 3000)
+    link_both(node)
+    add_members(node, 3000)
     looked_at, within = 0, SeqIndex.within
 
     def counted(seqs: SeqIndex, ranges: Ranges) -> Iterator[int]:
@@ -586,7 +588,7 @@ def test_question_about_removals_stops_at_the_first_live_member(
     monkeypatch.setattr(SeqIndex, "within", counted)
     everything = Writes(ME, 3001, (), (1, 3001), ())
     node.handle(said(HER, msg.Ask(DEFAULT_SCOPE, 1, (everything,)), seq=2), 0.3)
-    assert asked(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, False)]
+    assert sent_of_kind(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, False)]
     assert looked_at == 1
 
 
@@ -602,13 +604,13 @@ def test_each_costly_question_is_a_batch_of_its_own() -> None:
 
 def test_frame_of_many_deltas_is_cut_into_batches_by_total_size() -> None:
     """Each delta is small enough alone, but four would be merged in one hold of the lock."""
-    her = MemberSet(HER)
-    seqs = [her.join("room", f"c{n}")[1] for n in range(1000)]
+    remote = MemberSet(HER)
+    seqs = [remote.join("room", f"c{n}")[1] for n in range(1000)]
     messages = tuple(
-        msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, (seqs[at][0], seqs[at][0] + 250)),))
+        msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, (seqs[at][0], seqs[at][0] + 250)),))
         for at in range(0, 1000, 250)
     )
-    whole = msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, her.seen(HER)),), answers=7)
+    whole = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),), answers=7)
     frame = Frame(Header(b"", HER, ME, 1, 2), (*messages, msg.Echo(1), whole))
 
     def entries(part: Frame) -> list[str]:
@@ -637,22 +639,22 @@ def test_removals_are_cut_into_batches_too() -> None:
 
 def test_one_delta_that_ends_many_memberships_is_cut_into_batches() -> None:
     """A channel of sixty thousand members was deleted: that held the lock for 0.4 s."""
-    her, mine = MemberSet(HER), MemberSet(ME)
+    remote, mine = MemberSet(HER), MemberSet(ME)
     mine.hold(HER)
     for number in range(10_000):
-        her.join("room", f"c{number}")
-    mine.merge(her.delta(HER, her.seen(HER)))
-    her.remove(HER, (1, 9_999))
-    told = msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, her.seen(HER)),), answers=7)
+        remote.join("room", f"c{number}")
+    mine.merge(remote.delta(HER, remote.seen(HER)))
+    remote.remove(HER, (1, 9_999))
+    removal = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),), answers=7)
     ended = list[int]()
-    for part in slices(Frame(Header(b"", HER, ME, 1, 2), (told,)), 512):
+    for part in slices(Frame(Header(b"", HER, ME, 1, 2), (removal,)), 512):
         (message,) = part.messages
         assert isinstance(message, msg.Deltas)
         ended.append(sum(len(mine.merge(delta).removed) for delta in message.deltas))
     assert sum(ended) == 9_998
     assert max(ended) <= 4 * 512
     assert message.answers == 7
-    assert mine.delta(HER, her.seen(HER)) == her.delta(HER, her.seen(HER))
+    assert mine.delta(HER, remote.seen(HER)) == remote.delta(HER, remote.seen(HER))
 
 
 def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
@@ -670,16 +672,16 @@ def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
 def test_difference_is_found_after_billions_of_skipped_numbers() -> None:
     """A segment chosen at random would contain a member once in 256 rounds."""
     node = engine()
-    two(node)
+    link_both(node)
     lie = Delta(ME, (1, 2**33), {})
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     node.take()
     ((_, _, joined),) = node.members(DEFAULT_SCOPE, "room")
-    row = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # she has no alice
-    for seq, now in ((3, 0.4), (4, 1.6)):  # hearsay is acted on when it is said again
+    row = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # without alice
+    for seq, now in ((3, 0.4), (4, 1.6)):  # indirect information counts once it is repeated
         node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
-    (sums,) = asked(node, msg.Sums)
+    (sums,) = sent_of_kind(node, msg.Sums)
     assert isinstance(sums, msg.Sums)
     assert sums.ranges[0] <= joined < sums.ranges[-1]
     assert any(sums.sums)

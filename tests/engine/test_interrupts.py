@@ -1,4 +1,4 @@
-"""An exception anywhere in what the engine does with an event: `recover` makes it whole."""
+"""`Engine.recover` repairs an interrupt at any point in the handling of an event."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from tests.interrupts import interrupted
 SPARED = frozenset({"_rebuild"})
 
 
-def hers() -> MemberSet:
-    """What she has: two members that are new, and the end of one that was known."""
+def peer_set() -> MemberSet:
+    """Return the peer's set, with two new members and one known member removed."""
     members = MemberSet(HER)
     for client in ("old", "new", "newer"):
         members.join("room", client, meta=b"m")
     return members
 
 
-def acquainted() -> Engine:
-    """This node, which knows one member of hers and has two of its own."""
+def node_with_members() -> Engine:
+    """Return a node that has two members and knows one member of the peer."""
     node = engine()
     linked(node)
-    her = MemberSet(HER)
-    her.join("room", "old", meta=b"m")
-    delta = her.delta(HER, her.seen(HER))
+    remote = MemberSet(HER)
+    remote.join("room", "old", meta=b"m")
+    delta = remote.delta(HER, remote.seen(HER))
     node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2), 0.2)
     for client in ("ann", "bob"):
         node.handle(ev.Join(DEFAULT_SCOPE, "room", client), 0.2)
@@ -41,9 +41,9 @@ def acquainted() -> Engine:
 
 
 def _received() -> ev.Event:
-    her = hers()
-    her.remove(HER, (1, 2))
-    return said(HER, msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, her.seen(HER)),)), seq=3)
+    remote = peer_set()
+    remote.remove(HER, (1, 2))
+    return said(HER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),)), seq=3)
 
 
 EVENTS: dict[str, Callable[[], ev.Event]] = {
@@ -65,7 +65,7 @@ EVENTS: dict[str, Callable[[], ev.Event]] = {
 }
 
 
-SHORT: dict[str, tuple[ev.Event, Callable[[Engine, float], int]]] = {
+FAST_WRITES: dict[str, tuple[ev.Event, Callable[[Engine, float], int]]] = {
     "join": (
         ev.Join(DEFAULT_SCOPE, "room", "cid", "", b"m"),
         lambda node, now: node.add(DEFAULT_SCOPE, "room", "cid", "", b"m", now),
@@ -77,24 +77,24 @@ SHORT: dict[str, tuple[ev.Event, Callable[[Engine, float], int]]] = {
 }
 
 
-def told(node: Engine) -> list[object]:
-    """What goes out for what was written so far, and what a token says of it."""
+def observable_state(node: Engine) -> list[object]:
+    """Return the pushes, the token and the members that result from the writes so far."""
     node.handle(ev.Flush(DEFAULT_SCOPE), 9.0)
     pushed = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
     return [*pushed, node.knowing.token(DEFAULT_SCOPE), node.members(DEFAULT_SCOPE, "room")]
 
 
-@pytest.mark.parametrize("what", SHORT)
+@pytest.mark.parametrize("what", FAST_WRITES)
 def test_fast_path_of_a_write_has_the_same_effect(what: str) -> None:
-    event, act = SHORT[what]
-    long, short = acquainted(), acquainted()
+    event, act = FAST_WRITES[what]
+    long, short = node_with_members(), node_with_members()
     long.route(DEFAULT_SCOPE, "room"), short.route(DEFAULT_SCOPE, "room")
     assert long.handle(event, 0.2001) == 1
     assert act(short, 0.2001) == 2, "the first: its driver may sleep beyond the push"
     assert long.route(DEFAULT_SCOPE, "room") == short.route(DEFAULT_SCOPE, "room")
     assert act(short, 0.2001) == 0, "done once, it is nothing"
     assert short.pending(DEFAULT_SCOPE)
-    assert told(long) == told(short)
+    assert observable_state(long) == observable_state(short)
     assert not short.pending(DEFAULT_SCOPE)
     row = [short.add(DEFAULT_SCOPE, "room", client, "", b"", 9.001) for client in "xyz"]
     assert row == [2, 1, 1], "one wake-up for a row of joins"
@@ -104,14 +104,14 @@ def test_fast_path_of_a_write_has_the_same_effect(what: str) -> None:
     assert row == [2, 1, 0]
 
 
-@pytest.mark.parametrize("what", SHORT)
-def test_an_interrupt_anywhere_in_the_short_way(what: str) -> None:
-    event, act = SHORT[what]
-    whole = acquainted()
+@pytest.mark.parametrize("what", FAST_WRITES)
+def test_an_interrupt_anywhere_in_a_fast_write(what: str) -> None:
+    event, act = FAST_WRITES[what]
+    whole = node_with_members()
     whole.handle(event, 0.2)
     at = 0
     while True:
-        node = acquainted()
+        node = node_with_members()
         broken = interrupted(at, lambda: act(node, 0.2), spared=SPARED)  # noqa: B023
         if broken:
             node.recover()
@@ -132,13 +132,13 @@ def test_an_interrupt_anywhere_in_the_short_way(what: str) -> None:
 
 @pytest.mark.parametrize("what", EVENTS)
 def test_an_interrupt_anywhere_in_an_event(what: str) -> None:
-    whole = acquainted()
+    whole = node_with_members()
     before = set(whole.members(DEFAULT_SCOPE, "room"))
     whole.handle(EVENTS[what](), 0.3)
     after = set(whole.members(DEFAULT_SCOPE, "room"))
     at = 0
     while True:
-        node, event = acquainted(), EVENTS[what]()
+        node, event = node_with_members(), EVENTS[what]()
         broken = interrupted(at, lambda: node.handle(event, 0.3), spared=SPARED)  # noqa: B023
         node.recover()
         node.set_of(DEFAULT_SCOPE).check()
@@ -146,11 +146,11 @@ def test_an_interrupt_anywhere_in_an_event(what: str) -> None:
         assert before & after <= seen <= before | after, at
         route = node.route(DEFAULT_SCOPE, "room")
         assert set(route.clients) == {client for owner, client, _ in seen if owner == ME}
-        node.handle(EVENTS[what](), 0.4)  # and once more: whatever was missing is there
+        node.handle(EVENTS[what](), 0.4)  # a retry completes the event
         if what == "merge":
-            her = hers()
-            her.remove(HER, (1, 2))
-            repair = msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, her.seen(HER)),))
+            remote = peer_set()
+            remote.remove(HER, (1, 2))
+            repair = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),))
             node.handle(said(HER, repair, seq=4), 0.5)
         assert {m[:2] for m in node.members(DEFAULT_SCOPE, "room")} == {m[:2] for m in after}
         node.set_of(DEFAULT_SCOPE).check()

@@ -1,4 +1,4 @@
-"""Settings do what `help(Config)` says of them. On simulated time."""
+"""Settings do what `help(Config)` says, on simulated time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.internals import replication_of
 
 
 def run(node: Engine, since: float, for_s: float) -> list[ef.Effect]:
-    """What it does of itself in that time, at the moments it asks for."""
+    """Tick the node at its deadlines for `for_s` seconds, and return the effects."""
     effects: list[ef.Effect] = []
     now = since
     while (now := max(now, node.next_deadline())) < since + for_s:

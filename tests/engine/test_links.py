@@ -65,23 +65,23 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     node.handle(ev.LinkUp(HERS, 2), 0.4)
     welcome = msg.Welcome(nonce_on(node, HERS), 8, info_of(HER, HERS), ())
     node.handle(said(HER, welcome, seq=3), 0.5)
-    told = [e.message for e in node.take() if isinstance(e, ef.Send)]
-    assert msg.Taken(1, 3) in told or msg.Taken(1, 2) in told
+    messages = [e.message for e in node.take() if isinstance(e, ef.Send)]
+    assert msg.Taken(1, 3) in messages or msg.Taken(1, 2) in messages
 
 
 def test_a_welcome_that_comes_after_the_link_broke_makes_no_link() -> None:
     node = engine()
-    her = info_of(HER, HERS)
-    node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), 0.1)
+    info = info_of(HER, HERS)
+    node.handle(said(HER, msg.Hello(info, 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(HERS, 1), 0.1)
     nonce = nonce_on(node, HERS)
     node.handle(ev.LinkDown(HERS), 0.2)
-    node.handle(said(HER, msg.Welcome(nonce, 8, her, ()), seq=1), 0.3)
+    node.handle(said(HER, msg.Welcome(nonce, 8, info, ()), seq=1), 0.3)
     assert not any(peer.linked for peer in node.peers())
 
 
 def test_strangers_leave_no_memory() -> None:
-    """A frame's sender is what the frame says."""
+    """A frame can claim any sender."""
     node = engine()
     linked(node)
     for number in range(10, 10 + 3 * STRANGERS_MAX):
@@ -100,10 +100,10 @@ def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
     linked(node)
     node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
     node.take()
-    his = info_of(HIM, "tcp://127.0.0.1:3")
-    node.handle(said(HIM, msg.Hello(his, 7), to=ANYBODY), 0.3)
-    node.handle(ev.LinkUp(his.endpoint, 2), 0.3)
-    node.handle(said(HIM, msg.Welcome(nonce_on(node, his.endpoint), 8, his, ()), seq=1), 0.4)
+    info = info_of(HIM, "tcp://127.0.0.1:3")
+    node.handle(said(HIM, msg.Hello(info, 7), to=ANYBODY), 0.3)
+    node.handle(ev.LinkUp(info.endpoint, 2), 0.3)
+    node.handle(said(HIM, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 0.4)
     assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
 
 
@@ -119,7 +119,7 @@ def test_seeds_are_dialled_at_once() -> None:
 def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
     """Redialling in turn could lead each node to the same peer every time."""
     seed = "tcp://balancer:1"
-    patient = Config(suspicion_mult=200.0, forget_after_s=4000.0)  # she answers no probes
+    patient = Config(suspicion_mult=200.0, forget_after_s=4000.0)  # the peer answers no probes
 
     def dialled_again(number: int) -> float:
         node = Engine(

@@ -1,4 +1,4 @@
-"""The queue of one link: what is cut, in which order it leaves, and how much is under way."""
+"""The outbox of one link: chunking, order, and the amount of data in flight."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MIB = 1024 * 1024
 
 
 def cut(number: int, size: int, at: int, data: memoryview) -> bytes:
-    """A chunk in words, so that a test can read it."""
+    """Encode a chunk as readable text."""
     return b"%d:%d:%d:" % (number, size, at) + bytes(data)
 
 
@@ -33,25 +33,25 @@ def outbox(bytes_max: int = 64 * MIB) -> Outbox:
 
 
 class Line:
-    """A link of `bytes_per_s` to a peer that says after each 16 KiB what it took."""
+    """A link of `bytes_per_s` to a peer that acknowledges every 16 KiB."""
 
     def __init__(self, box: Outbox, bytes_per_s: float, rtt_s: float = 0.001) -> None:
         self.box, self.bytes_per_s, self.rtt_s = box, bytes_per_s, rtt_s
         self.now = self.free_at = 0.0
-        self.told: list[tuple[float, int]] = []  # when A hears of it, and which frame
+        self.acks: list[tuple[float, int]] = []  # (arrival time, frame number)
         self.untold = 0
         self.longest_s = 0.0
 
     def run(self, until: float) -> list[bytes]:
         records: list[bytes] = []
         while self.now < until:
-            while self.told and self.told[0][0] <= self.now:
-                self.box.release(1, self.told.pop(0)[1], self.now)
+            while self.acks and self.acks[0][0] <= self.now:
+                self.box.release(1, self.acks.pop(0)[1], self.now)
             drawn = self.box.draw(64 * 1024, self.now)
             if drawn is None:
-                if not self.told:
+                if not self.acks:
                     break
-                self.now = self.told[0][0]
+                self.now = self.acks[0][0]
                 continue
             seq, size = self.box.number(), sum(map(len, drawn[1]))
             self.free_at = max(self.free_at, self.now) + size / self.bytes_per_s
@@ -59,19 +59,19 @@ class Line:
             self.untold += size
             if self.untold >= 16 * 1024:
                 self.untold = 0
-                self.told.append((self.free_at + self.rtt_s, seq))
+                self.acks.append((self.free_at + self.rtt_s, seq))
             records += drawn[1]
         return records
 
 
 def test_on_a_slow_line_little_is_under_way() -> None:
-    """At 1 Mbit a megabyte in flight kept answers back for 8 s: their node was taken for down."""
+    """At 1 Mbit/s a megabyte in flight delays probe replies by 8 s, so the node seems down."""
     box = outbox()
     box.put(bytes(2 * MIB), publication=True)
     line = Line(box, 125_000)
     line.run(until=8.0)
     assert box.window_bytes == WINDOW_MIN_BYTES
-    assert line.longest_s < 0.4  # before, 0.53: the first wait was taken for the line's own time
+    assert line.longest_s < 0.4  # 0.53 if the first wait is taken for the base round trip
 
 
 def test_on_a_fast_line_the_credit_is_used_at_once() -> None:
@@ -95,10 +95,10 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
     sizes: list[int], rng: random.Random
 ) -> None:
     box = outbox()
-    told = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
-    for record in told:
+    acks = [bytes([number % 251]) * size for number, size in enumerate(sizes)]
+    for record in acks:
         assert box.put(record, publication=True)
-    heard: list[bytes] = []
+    received: list[bytes] = []
     open_id, begun = -1, b""
     while box:
         if rng.random() < 0.5:
@@ -114,7 +114,7 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
             number, size, at, data = (record.split(b":", 3) + [b""] * 3)[:4]
             if not at:
                 assert not begun, "a whole record between the chunks of another"
-                heard.append(record)
+                received.append(record)
                 continue
             if int(at) == 0:
                 assert not begun
@@ -123,9 +123,9 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
             assert (int(number), int(at)) == (open_id, len(begun))
             begun += data
             if len(begun) == int(size):
-                heard.append(begun)
+                received.append(begun)
                 begun = b""
-    assert heard == told
+    assert received == acks
     assert (box.queued_bytes, box.in_flight_bytes) == (0, 0)
 
 
@@ -202,26 +202,26 @@ def test_batch_is_cut_when_the_link_is_slow() -> None:
 
 def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     """One record covers all messages of one age. Old nodes get none."""
-    told: list[tuple[int, int]] = []
+    acks: list[tuple[int, int]] = []
 
     def age(node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
-        told.append((waited_ms, max_ms))
+        acks.append((waited_ms, max_ms))
         return b"age" if node_id == HER else None
 
-    for node_id, said in ((HER, [b"age"]), (NodeId("03" * 16), [])):
+    for node_id, ages in ((HER, [b"age"]), (NodeId("03" * 16), [])):
         box = Outbox(MIB, MIB, cut, age=age)
         box.bind(node_id)
         box.put(b"new", publication=True, since=1.0)
         assert box.draw(MIB, 1.001) == (node_id, [b"new"], 0)
-        assert not told
+        assert not acks
         for record, since in ((b"a", 2.0), (b"b", 2.001), (b"c", 5.0)):
             box.put(record, publication=True, since=since)
         box.put(b"gossip", publication=False)
         drawn = box.draw(MIB, 5.0)
-        assert drawn == (node_id, [*said, b"a", b"b", *said, b"c", b"gossip"], 1)
-        assert told == [(3000, 0), (0, 0)]
+        assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1)
+        assert acks == [(3000, 0), (0, 0)]
         assert (box.queued_bytes, box.budget.bytes) == (0, 0)
-        told.clear()
+        acks.clear()
 
 
 def test_expired_messages_leave_no_trace() -> None:

@@ -1,4 +1,4 @@
-"""Publications in a row are delivered as one: the same messages, to the same clients, in order."""
+"""Batched delivery gives the same messages to the same clients, in the same order."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_messages_in_one_record_are_counted_one_by_one() -> None:
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     three = Publications(DEFAULT_SCOPE, "room", (b"1", b"2", b"3"))
     node.handle(said(HER, three, seq=2, published=2), 0.3)  # two before it were lost
-    node.handle(said(HER, three, seq=2, published=2), 0.4)  # late: it was there before
+    node.handle(said(HER, three, seq=2, published=2), 0.4)  # late: a duplicate
     elsewhere = Publications(DEFAULT_SCOPE, "hall", (b"4", b"5"))
     node.handle(said(HER, elsewhere, seq=3, published=5), 0.5)
     node.handle(said(HIM, three), 0.6)
@@ -110,19 +110,19 @@ def test_batch_fits_into_a_queue_if_all_its_messages_fit(
         assert (left.headers, left.size_bytes) == ({}, right.size_bytes)
 
 
-def told(effects: list[ef.Effect]) -> str:
-    """As text: a list of members that is made late only equals itself."""
+def as_text(effects: list[ef.Effect]) -> str:
+    """Return the effects as text, because lazy member lists compare by identity."""
     return re.sub(" at 0x[0-9a-f]+", "", repr(effects))
 
 
 steps = st.tuples(
     st.sampled_from([HER, HER, HER, HER, HIM]),
     together | others,
-    st.sampled_from([0, 0, 0, 0, 1, -1]),  # beside the next place on the link
-    st.sampled_from([0, 0, 0, 0, 1, -1]),  # beside what was published before
+    st.sampled_from([0, 0, 0, 0, 1, -1]),  # offset from the expected frame number
+    st.sampled_from([0, 0, 0, 0, 1, -1]),  # offset from the expected publication count
     st.sampled_from([ME, ME, ME, ME, HIM]),
-    st.sampled_from([100, 100, 9000]),  # bytes; of 16 KiB she is told
-    st.sampled_from([0.001, 0.001, 0.06, 30.0]),  # seconds; after the last it has slept
+    st.sampled_from([100, 100, 9000]),  # bytes; every 16 KiB are acknowledged
+    st.sampled_from([0.001, 0.001, 0.06, 30.0]),  # seconds; 30 counts as a pause of the node
 )
 
 
@@ -144,12 +144,12 @@ def test_fast_path_receives_the_same_as_the_normal_path(
         if run is None:
             short.handle(received, now)
         long.handle(received, now)
-        assert told([*([] if run is None else [run]), *short.take()]) == told(long.take())
+        assert as_text([*([] if run is None else [run]), *short.take()]) == as_text(long.take())
         if sender == HER and to == ME:
             seq, published = header.seq + 1, header.published + unconfirmed([message])
         for node in (short, long):
             node.handle(ev.Tick(), now)
-        assert told(short.take()) == told(long.take())
+        assert as_text(short.take()) == as_text(long.take())
         assert short.counters == long.counters
         assert short.next_deadline() == long.next_deadline()
 
