@@ -177,12 +177,14 @@ async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) ->
     runserver = ("-m", "django", "runserver", str(port))
     async with running(*runserver, strict=False, quiet=False, **environ):
         workers = set()
-        while len(workers) < 2:
+        while True:
             async with browser(port) as (ann, worker):
                 workers.add(worker)
                 await ann.send('"hello"')
                 assert await heard(ann) == "hello"
                 assert len((await fetched(port, "online"))["online"]) == 1
+                if len(workers) == 2:
+                    break  # SIGTERM during another reload would orphan the new child
                 changed_at, closed = time.time(), asyncio.create_task(ann.wait_closed())
                 while not closed.done():  # it may not have looked at the file yet
                     changed_at += 1
