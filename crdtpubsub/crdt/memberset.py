@@ -70,7 +70,7 @@ class MemberSet:
         # channel -> owner -> that owner's own `channels[channel]`, the same object.
         self._by_channel: dict[str, dict[NodeId, Clients]] = {}
         self._next = first_seq
-        self.patterns = Patterns()
+        self.patterns = Patterns(self._has_unlisted)
         self._by_table = fast.enabled
         self.told: Container[str] | None = None
         """The channels whose bulk joins are itemised in `Change.joined`; None means all."""
@@ -172,6 +172,9 @@ class MemberSet:
         """Return a live view of client id -> `HIDDEN` or `PATTERN`, for unlisted clients."""
         state = self._owners.get(owner)
         return NO_MARKS if state is None else state.unlisted.get(channel, NO_MARKS)
+
+    def _has_unlisted(self, channel: str) -> bool:
+        return any(channel in state.unlisted for state in self._owners.values())
 
     def subscribers(self, channel: str) -> dict[NodeId, set[str]]:
         """Return owner -> clients that subscribe to a pattern that matches `channel`."""

@@ -13,20 +13,28 @@ class Patterns:
 
     CHANNELS_MAX: Final = 65_536
 
-    __slots__ = ("_matching", "_parts", "changed")
+    SWEEP_MIN: Final = 64
 
-    def __init__(self) -> None:
+    __slots__ = ("_in_use", "_matching", "_parts", "_sweep_at", "changed")
+
+    def __init__(self, in_use: Callable[[str], bool] = lambda _pattern: True) -> None:
+        """Each time the table has doubled, drop the patterns for which `in_use` is false."""
+        self._in_use = in_use
+        self._sweep_at = self.SWEEP_MIN
         self._parts: dict[str, list[str]] = {}
         self._matching: dict[str, list[str]] = {}  # cache: channel -> matching patterns
         self.changed: Callable[[], object] = lambda: None
         """Called when a client subscribes to a pattern or unsubscribes."""
 
-    def __bool__(self) -> bool:
-        return bool(self._parts)
+    def __len__(self) -> int:
+        return len(self._parts)
 
     def touch(self, pattern: str) -> None:
         """Record that a client subscribed to `pattern` or unsubscribed."""
         if pattern not in self._parts:
+            if len(self._parts) >= self._sweep_at:
+                self._parts = {p: parts for p, parts in self._parts.items() if self._in_use(p)}
+                self._sweep_at = max(self.SWEEP_MIN, 2 * len(self._parts))
             self._parts[pattern] = pattern.split("*")
             self._matching.clear()
         self.changed()
