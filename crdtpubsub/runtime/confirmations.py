@@ -183,7 +183,7 @@ class Confirmations:
                 [
                     client
                     for client in own_client(core.engine, to)
-                    if core.mailbox_of(client) is not None
+                    if (mailbox := core.mailbox_of(client)) is not None and not mailbox.closed
                 ]
             )
             message = core.message(to.channel, payload, owner, headers)

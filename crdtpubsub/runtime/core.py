@@ -231,6 +231,11 @@ class Core:
         self.overflowed.append(mailbox.client)
         self.transport.wake()
 
+    def awaits_removal(self, client: str) -> bool:
+        """Return whether an overflow or a finalizer has closed this registered client."""
+        # `overflowed` may still name an earlier client of this id.
+        return self.mailboxes[client].closed and client in self.overflowed
+
     def remove_closed(self, client: str) -> None:
         """End all memberships of a closed client, and unregister it."""
         while not self.remove_batch(client):

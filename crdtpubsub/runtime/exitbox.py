@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.native import RLock
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.message import Exit, Message, Run
 
 __all__ = ["ExitBox"]
-
-_allocation_lock: Final = RLock()
 
 
 class ExitBox(Inbox):
@@ -42,9 +38,10 @@ class ExitBox(Inbox):
 
     def _ensure_queue(self) -> Mailbox:
         if self._queue is None:
-            with _allocation_lock:  # a reader may race with the runtime
-                if self._queue is None:
-                    self._queue = Mailbox(max_pending=1, overflow="drop_newest")
+            queue = Mailbox(max_pending=1, overflow="drop_newest")
+            # A reader may race with the runtime. CPython switches no thread in these two lines.
+            if self._queue is None:
+                self._queue = queue
         return self._queue
 
     @property

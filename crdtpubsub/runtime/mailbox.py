@@ -231,7 +231,7 @@ class Mailbox(Inbox):
         if self.overflow != "drop_oldest" or not self._evict(1, size_bytes):
             self.dropped += 1
             self._fan_out.dropped += 1
-            self.closed = self.overflow == "close"
+            self.closed |= self.overflow == "close"
             self._fan_out.on_drop(self.client, 1)
             return False
         self._added += 1

@@ -252,7 +252,8 @@ class Runtime:
 
     def forked(self) -> None:
         """Handle a fork, in the child: disable a started node, give an unstarted one a new id."""
-        self._forked = self.streams.stopped = self._thread is not None
+        self._forked = self._thread is not None
+        self.streams.stopped |= self._forked
         if self.endpoint:
             for mailbox in self.core.mailboxes.values():
                 if isinstance(mailbox, Mailbox):
@@ -307,7 +308,7 @@ class Runtime:
         if self.draining:
             raise self.refusal()
         core = self.core
-        if client_id in core.mailboxes and not replace and client_id not in core.overflowed:
+        if client_id in core.mailboxes and not replace and not core.awaits_removal(client_id):
             raise ConfigError(
                 f"id must be unique on this node, and client {client_id!r} is open; close it, "
                 "or use another id"
@@ -316,10 +317,11 @@ class Runtime:
     def _open_mailbox(self, client_id: str, mailbox: Inbox, replace: bool) -> None:
         self._check_free(client_id, mailbox, replace)
         core = self.core
-        if client_id in core.overflowed:
-            core.remove_closed(client_id)
-        elif (old := core.mailboxes.get(client_id)) is not None:
-            self._replace(old)
+        if (old := core.mailboxes.get(client_id)) is not None:
+            if core.awaits_removal(client_id):
+                core.remove_closed(client_id)
+            else:
+                self._replace(old)
         if replace:
             core.engine.replacing.add(client_id)
         core.mailboxes[client_id] = mailbox

@@ -34,6 +34,7 @@ class Ticket:
         "picks",
         "ready",
         "took",
+        "ungrouped",
         "waiting",
     )
 
@@ -48,6 +49,7 @@ class Ticket:
         self.groups: dict[str, Outcome] = {}
         self.listed: dict[NodeId, int] = {}  # ungrouped members at the time of sending, by owner
         self.maybe: frozenset[NodeId] = frozenset()  # owners that may lack members, see `Route`
+        self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
         self.took: dict[NodeId, int] = {}  # ungrouped members that got the message, by owner
 
     def ask(self, owners: Iterable[NodeId], counter: int) -> None:
@@ -69,7 +71,7 @@ class Ticket:
         group = self.picks.pop(counter, None)
         if group is None:
             self.waiting.discard(owner)
-            self.took[owner] = clients
+            self.took[owner], self.ungrouped[owner] = clients, outcome
             if outcome is Outcome.REFUSED_NOBODY and owner in self.maybe:
                 self.listed.pop(owner, None)  # the owner has no members, so none missed it
                 return
@@ -101,7 +103,8 @@ class Ticket:
     def _shortfall(self, name: str, owner: NodeId) -> str:
         if took := self.took.get(owner):
             return f"{name}: delivered to {took} of {self.listed[owner]} clients"
-        return f"{name}: {_reason(self.owners.get(owner, Outcome.UNKNOWN))}"
+        outcome = self.ungrouped.get(owner) or self.owners.get(owner, Outcome.UNKNOWN)
+        return f"{name}: {_reason(outcome)}"
 
 
 def _reason(outcome: Outcome) -> str:

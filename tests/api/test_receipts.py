@@ -35,7 +35,8 @@ async def test_check_names_missing_members_with_the_reason() -> None:
         await b.client(max_pending=1).join("room")
         await c.client(max_pending=1).join("room")
         await a.client(max_pending=1).join("room", queue="workers")
-        await a.wait_for("room", 4, timeout=10)
+        await c.client().join("room", queue="auditors")  # accepts, which must not hide the refusal
+        await a.wait_for("room", 5, timeout=10)
         assert (await a.publish("room", 1, confirm=10)).complete
         receipt = await a.publish("room", 2, confirm=10)
         assert not receipt.complete

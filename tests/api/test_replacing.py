@@ -106,3 +106,18 @@ def test_replacing_in_blocking_code() -> None:
             assert [exit_.reason for exit_ in old.exits] == ["removed"]
         with pytest.raises(ConfigError, match="replace must be True or False, got 1"):
             one.client("ann", replace=1)  # type: ignore[arg-type]
+
+
+@story
+async def test_id_of_an_overflowed_client_is_free_only_once() -> None:
+    async with nodes(1) as [node]:
+        for name in map(str, range(50)):  # a race with the I/O thread, which removes the client
+            old = node.client(name, max_pending=1, overflow="close")
+            await old.join(name)
+            node.publish_nowait(name, 1)
+            node.publish_nowait(name, 2)
+            assert old.closed
+            assert (await node.send(old.address, 3)).members == 0
+            node.client(name)
+            with pytest.raises(ConfigError, match="must be unique"):
+                node.client(name)
