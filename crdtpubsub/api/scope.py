@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub.api.overlay import Overlay
 from crdtpubsub.api.types import Views
+from crdtpubsub.concurrency.waits import give_way
 from crdtpubsub.engine import events as ev
+from crdtpubsub.runtime.scope_closer import ScopeCloser
 
 if TYPE_CHECKING:
     from crdtpubsub.api.node import Node
@@ -61,5 +63,19 @@ class Scope(Overlay):
         Raises:
             ForkedError: the node runs in the parent of this process.
         """
-        if not self._runtime.closed:
+        if self._runtime.closed:
+            return
+        self._runtime.check()
+        closer = ScopeCloser(self._runtime.core, self._scope)
+        if not closer.is_needed():
             self._runtime.write(ev.CloseScope(self._scope))
+            return
+        try:
+            closer.close()
+            while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
+                if not closer.queue_exits():
+                    break
+                await give_way()
+        finally:  # cancelled or interrupted: each client still gets its exits
+            while closer.queue_exits():
+                pass

@@ -140,7 +140,7 @@ class Engine:
             case ev.OpenScope():
                 self._replication.open_scope(event.scope, sharded=event.sharded)
             case ev.CloseScope():
-                return self._replication.close_scope(event.scope)
+                return self._replication.close_scope(event.scope, exits=event.exits)
             case ev.AskRows():
                 return self._knowing.ask_rows(event.scope, event.since, now)
             case ev.AskSeen():

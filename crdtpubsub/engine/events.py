@@ -127,6 +127,7 @@ class CloseScope:
     """This node closes a scope, which ends its memberships there."""
 
     scope: str
+    exits: bool = True  # False: no `Exited` effects, because the caller notifies the clients
 
 
 @light

@@ -108,7 +108,7 @@ class NodeDriver:
         if effect.whole:  # the scope was closed
             for mailbox in mailboxes.values():
                 if mailbox.scope == effect.scope:
-                    mailbox.leave([*mailbox.channels])
+                    mailbox.channels = ()
             return
         for channel, client, _, _ in effect.left:  # first: the same effect may hold a rejoin
             if client in mailboxes:

@@ -275,3 +275,20 @@ def test_blocking_code_has_scopes_too() -> None:
         scope.close()
         with pytest.raises(ClosedError, match="scope 'games' is not open"):
             scope.members("room")
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+@story
+async def test_large_scope_closes_in_batches_with_one_exit_each(cancelled: bool) -> None:
+    async with nodes(1) as [node]:
+        scope = node.scope("chat")
+        clients = [scope.client(max_pending=n % 2) for n in range(2000)]
+        await scope.join_many((channel, client) for client in clients for channel in "ab")
+        closing = asyncio.create_task(scope.close())
+        await asyncio.sleep(0)
+        assert 0 < sum(client.pending for client in clients) < 4000
+        if cancelled:
+            closing.cancel()
+        await asyncio.wait([closing])
+        for client in clients:
+            assert await client.get_many(timeout=0) == [Exit("a", "closed"), Exit("b", "closed")]

@@ -191,13 +191,15 @@ class Replication:
             return True
         return state.follows.complete(channel) if channel in state.follows else None
 
-    def close_scope(self, scope: str) -> int:
+    def close_scope(self, scope: str, *, exits: bool = True) -> int:
         """Close a scope; return the number of local memberships that ended."""
         if (state := self.scopes.get(scope)) is None:
             return 0
         state.router.clear()  # invalidates the routes that callers have cached
         rows, closed = state.members.listing(self.me), Cause.SCOPE_CLOSED
-        effects: list[Exited | Changed] = [Exited(scope, row[0], row[1], closed) for row in rows]
+        effects: list[Exited | Changed] = []
+        if exits:
+            effects += [Exited(scope, row[0], row[1], closed) for row in rows]
         for owner in sorted(filter(self.cluster.listed, state.members.owners())):
             left = state.members.listing(owner)  # watchers see remote members leave too
             effects.append(Changed(scope, owner, (), left, (), closed, whole=True))
