@@ -196,20 +196,17 @@ def unpack(payload: bytes, object_hook: ObjectHook | None = None) -> Any:
 
 def _unpack_at_once(payload: bytes, object_hook: ObjectHook | None = None) -> Any:
     # By default, `unpackb` limits every declared length to the length of the input.
-    options: dict[str, Any] = {
-        "strict_map_key": False,
-        "max_ext_len": 0,
-        "ext_hook": _reject_extension,
-    }
-    if object_hook is not None:
-        options["object_hook"] = object_hook
     try:
-        return msgpack.unpackb(payload, **options)
-    except TypeError:  # a tuple key arrived as an unhashable list; retry, converting the keys
-        options["object_hook"] = None
         return msgpack.unpackb(
-            payload, **options, object_pairs_hook=partial(_dict_from_pairs, object_hook)
+            payload,
+            strict_map_key=False,
+            max_ext_len=0,
+            ext_hook=_reject_extension,
+            object_hook=object_hook,
         )
+    except TypeError:  # a tuple key arrived as an unhashable list; retry, converting the keys
+        pairs_hook = partial(_dict_from_pairs, object_hook)
+        return msgpack.unpackb(payload, **_limits(len(payload)), object_pairs_hook=pairs_hook)
 
 
 def _dict_from_pairs(object_hook: ObjectHook | None, pairs: Iterable[tuple[object, object]]) -> Any:
@@ -227,11 +224,11 @@ def unpack_many(payloads: Sequence[bytes]) -> list[object] | None:
 
     A payload with two values and an empty one can pass together. That harms only their sender.
     """
-    joined = b"".join(payloads)
+    joined = b"".join([_ARRAY.pack(0xDD, len(payloads)), *payloads])
     try:
-        if not _is_safe_to_unpack(joined):
+        if not _is_safe_to_unpack(joined, _ARRAY.size):
             return None
-        read: list[object] = _unpack_at_once(_ARRAY.pack(0xDD, len(payloads)) + joined)
+        read: list[object] = _unpack_at_once(joined)
     except Exception:  # noqa: BLE001 - as in `unpack`
         return None
     return read
@@ -260,19 +257,24 @@ def _reject_extension(code: int, _data: bytes) -> NoReturn:
     raise PayloadError(f"the payload contains the msgpack extension type {code}")
 
 
-def _is_safe_to_unpack(payload: bytes) -> bool:
+def _is_safe_to_unpack(payload: bytes, start: int = 0) -> bool:
     """Return whether msgpack can unpack `payload` without excessive allocation.
 
     msgpack allocates an array as soon as it reads the length, and arrays nest, so a megabyte of
     array headers takes gigabytes. Long arrays start with 0xDC or 0xDD, so counting these bytes
-    bounds the allocation.
+    bounds the allocation. The bytes before `start` are trusted.
     """
     size = len(payload)
-    if b"\xdc" not in payload and b"\xdd" not in payload:
-        return True  # fast path: counting takes thirty times as long as searching
-    short = min(payload.count(b"\xdc"), _NESTED_MAX) * min(size, 0xFFFF)
-    long = min(payload.count(b"\xdd"), _NESTED_MAX) * size
+    short = min(_count_byte(payload, 0xDC, start), _NESTED_MAX) * min(size, 0xFFFF)
+    long = min(_count_byte(payload, 0xDD, start), _NESTED_MAX) * size
     return 8 * (short + long) <= _CLAIMED_BYTES_MAX + 16 * size
+
+
+def _count_byte(payload: bytes, byte: int, start: int) -> int:
+    """Count a byte that is usually rare: `count` takes thirty times as long as `find`."""
+    if (first := payload.find(byte, start)) < 0:
+        return 0
+    return payload.count(byte, first, payload.rfind(byte) + 1)
 
 
 def _unpack_carefully(payload: bytes, object_hook: ObjectHook | None = None) -> object:
