@@ -797,7 +797,8 @@ class Overlay:
         """Wait until all live peers know the membership changes of this node, or those in `token`.
 
         This takes about one round trip in a quiet cluster. Afterwards all these peers list the
-        members that joined, and no longer list those that were removed.
+        members that joined, and no longer list those that were removed. The call covers one scope:
+        use `Scope.synced` for changes in another.
 
         Peers that are down, or that this node has not met yet, are not waited for. A peer that is
         alive but not connected cannot be asked, and one that accepts no more members of a node

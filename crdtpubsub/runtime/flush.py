@@ -69,6 +69,13 @@ class Backlog:
         }
         return Counter({node_id: count for node_id, count in waiting.items() if count > 0})
 
+    def missing(self) -> Counter[NodeId]:
+        """Return how many messages to each peer are lost, unacknowledged or unanswered."""
+        missing = self.left() + self.lost
+        if not self._tickets.isdisjoint(self._core.tickets):
+            missing.update(self._core.engine.unanswered())
+        return missing
+
     @property
     def done(self) -> bool:
         """Whether all tracked publications and confirmed messages are settled."""

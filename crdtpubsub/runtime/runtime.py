@@ -203,7 +203,7 @@ class Runtime:
         """Close `backlog`; return (name, count) by node id for its unacknowledged publications."""
         with self.core.lock:
             backlog.close()
-            counts = backlog.left() + backlog.lost
+            counts = backlog.missing()
             names = {peer.node: peer.name for peer in self.core.engine.peers()}
         return {
             node_id: (names.get(node_id, node_id[:8]), n) for node_id, n in sorted(counts.items())

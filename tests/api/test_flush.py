@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import threading
@@ -67,6 +68,20 @@ async def test_flush_timeout_names_peers_and_missing_messages() -> None:
         assert caught.value.publications == {there.id: ("n1", 7)}
         await here.flush(timeout=WAIT_S)
         assert here.healthy
+
+
+@story
+async def test_flush_timeout_counts_unanswered_confirmed_messages() -> None:
+    async with nodes(2) as (here, there):
+        await there.client().join("room")
+        await here.wait_for("room", 1, timeout=WAIT_S)
+        with core_of(there).lock:
+            publishing = asyncio.create_task(here.publish("room", "hello", confirm=WAIT_S))
+            await until(lambda: bool(core_of(here).tickets))
+            with pytest.raises(DrainError) as caught:
+                await here.flush(timeout=0.05)
+        assert caught.value.publications == {there.id: ("n1", 1)}
+        assert (await publishing).complete
 
 
 def test_interpreter_exit_waits_for_a_stopped_node() -> None:
