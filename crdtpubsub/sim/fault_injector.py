@@ -89,9 +89,13 @@ class FaultInjector:
     def _crash(self) -> bool:
         if (i := self._spare()) is None:
             return False
-        self._maybe_leave_gap(i)
-        self.world.crash(i)
+        self._kill(i, self.world.crash)
         return True
+
+    def _kill(self, i: int, stop: Callable[[int], None]) -> None:
+        self._maybe_leave_gap(i)
+        if self.world.slots[i].running:  # time has passed, and `_crash_many` may have struck
+            stop(i)
 
     def _crash_many(self) -> bool:
         active = [p.index for p in self.world.running() if not p.paused]
@@ -109,8 +113,7 @@ class FaultInjector:
     def _vanish(self) -> bool:
         if (i := self._spare()) is None:
             return False
-        self._maybe_leave_gap(i)
-        self.world.vanish(i)
+        self._kill(i, self.world.vanish)
         return True
 
     def _goodbye(self) -> bool:
@@ -161,8 +164,7 @@ class FaultInjector:
         if process.running and (process.paused or self._spare() is None):
             return False
         if process.running:
-            self._maybe_leave_gap(i)
-            (world.crash if rng.random() < 0.5 else world.vanish)(i)
+            self._kill(i, lambda i: world.crash(i) if rng.random() < 0.5 else world.vanish(i))
         world.run_for(rng.choice((0.0, 0.05, 3.0)))
         if world.slots[i].running:
             return False
