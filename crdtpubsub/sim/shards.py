@@ -146,7 +146,7 @@ class Shards:
                 continue
             if not process.engine.listed(other.node) or other.node in reached:
                 continue
-            if other.node in state.interests.untold or other.node in state.unheard:
+            if other.node in state.interests.unknown or other.node in state.unsynced:
                 self._fail(process, f"sends nothing to {other.index}, which has told nothing")
             theirs, known = sharded_state(other), state.interests.peers.get(other.node)
             if theirs is None or known is None or known.version != theirs.marks.version:

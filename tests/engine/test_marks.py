@@ -29,7 +29,7 @@ def marks_of(known: Interests, peer: NodeId, channels: str) -> set[str]:
 @given(
     st.lists(
         st.tuples(
-            st.sampled_from(["put", "put", "tell", "pull", "work", "restart"]),
+            st.sampled_from(["put", "put", "announce", "pull", "work", "restart"]),
             st.sampled_from("abcdefgh"),
             st.integers(0, 1),
         ),
@@ -54,7 +54,7 @@ def test_marks_at_a_version_are_those_of_their_owner(steps, random) -> None:  # 
             version += 1
             hers.put(channel, kinds, version)
             states[version] = {name for name in "abcdefgh" if hers.kinds(name)}
-        elif step == "tell" and told < version:
+        elif step == "announce" and told < version:
             send(told)
             told = version
         elif step == "pull":
@@ -67,7 +67,7 @@ def test_marks_at_a_version_are_those_of_their_owner(steps, random) -> None:  # 
             known.take(HER, random.choice(mail))  # again and again, in any order
         held = known.peers[HER].version
         assert marks_of(known, HER, "abcdefgh") == states.get(held, set())
-        assert (HER in known.untold) == (not held)
+        assert (HER in known.unknown) == (not held)
     known.take(HER, Marks("s", *since_and_version(hers, 0)))
     while known.busy:
         known.work()
@@ -91,13 +91,13 @@ def test_peer_with_too_many_marks_is_sent_everything() -> None:
     known = Interests(2, lambda _marks: None)
     known.meet(HER)
     known.take(HER, Marks("s", 0, 2, pack_marks([1, 2])))
-    assert (known.peers[HER].version, known.untold) == (2, {})
+    assert (known.peers[HER].version, known.unknown) == (2, {})
     known.take(HER, Marks("s", 2, 3, pack_marks([3])))
-    assert (known.peers[HER].too_many, known.untold) == (True, {HER: None})
+    assert (known.peers[HER].too_many, known.unknown) == (True, {HER: None})
     known.take(HER, Marks("s", 0, 4, pack_marks([1, 2, 3])))
     assert known.owners(1) == []
     while known.busy:
         known.work()
     assert len(known.table) == 0
     known.take(HER, Marks("s", 0, 5, pack_marks([1])))
-    assert (known.owners(1), known.untold) == ([HER], {})
+    assert (known.owners(1), known.unknown) == ([HER], {})

@@ -24,7 +24,7 @@ WORLDS: Final = 25
 def silence_is_taken_for_nobody_there(patch: pytest.MonkeyPatch) -> None:
     plain = ShardedRouter._extended
 
-    def extended(self: ShardedRouter, route: Any, marked: Any, _untold: Any, **more: Any) -> Any:
+    def extended(self: ShardedRouter, route: Any, marked: Any, _unknown: Any, **more: Any) -> Any:
         return plain(self, route, marked, set(), **more)
 
     patch.setattr(ShardedRouter, "_extended", extended)
@@ -51,19 +51,21 @@ def a_list_counts_before_it_is_complete(patch: pytest.MonkeyPatch) -> None:
 
 
 def followers_do_not_hear_of_removals(patch: pytest.MonkeyPatch) -> None:
-    plain = Followers.tell
+    plain = Followers.announce
 
-    def tell(self: Followers, touched: Any, changed: Any, now: float) -> None:
+    def announce(self: Followers, touched: Any, changed: Any, now: float) -> None:
         live = self._members.live(self._members.me, changed)[1]
         plain(self, touched, tuple(x for b in sorted(live) for x in (b, b + 1)), now)
-        self._told.update({channel: 2**40 for channel in self._told if channel in touched})
+        self._unsent_from.update(
+            {channel: 2**40 for channel in self._unsent_from if channel in touched}
+        )
 
-    patch.setattr(Followers, "tell", tell)
+    patch.setattr(Followers, "announce", announce)
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
 
 
 def lost_news_of_followed_channels_is_not_missed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Follows, "look_again", lambda *_: None)
+    patch.setattr(Follows, "refresh", lambda *_: None)
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
 
 

@@ -54,7 +54,7 @@ def marks_are_right(world: World) -> bool:
     running = {process.node: process for process in world.running()}
     for process in running.values():
         interests = state(process).interests
-        if set(interests.peers) != running.keys() - {process.node} or interests.untold:
+        if set(interests.peers) != running.keys() - {process.node} or interests.unknown:
             return False
         for node_id, told in interests.peers.items():
             theirs = state(running[node_id]).marks

@@ -227,7 +227,7 @@ class Replication:
         """Push what is pending in one scope."""
         if (state := self.scopes.get(scope)) is not None:
             self.flush(state, now)
-            state.tell(now)
+            state.announce(now)
 
     def flush_all(self, now: float) -> None:
         """Push everything that is pending."""
@@ -254,7 +254,7 @@ class Replication:
     def say_rows(self, state: ScopeState, peer: Peer) -> None:
         """Send the peer a digest, after the pending deltas that the digest counts."""
         if not state.shares(peer):
-            state.say_versions(peer.node)
+            state.send_digest(peer.node)
             return
         self.flush(state, self._now)
         also = state.gossip.dirty_for(peer.node)

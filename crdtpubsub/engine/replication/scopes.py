@@ -85,10 +85,10 @@ class ScopeState:
     def pushed(self, now: float) -> None:
         """React to a push of the pending deltas to the full nodes."""
 
-    def tell(self, now: float) -> None:
+    def announce(self, now: float) -> None:
         """Send pending changes to the peers in `others` at once."""
 
-    def say_versions(self, peer: NodeId) -> None:
+    def send_digest(self, peer: NodeId) -> None:
         """Send a digest to a peer in `others`."""
 
     def ask_rows(self, stamp: int, since: int, now: float) -> None:

@@ -115,7 +115,7 @@ class SeenTokens:
             query = self._asked[number] = _Query(token)
         if state is not None:
             replication.flush(state, now)
-            state.tell(now)
+            state.announce(now)
             node_ids = [*replication.view(state), *state.others()]
             node_ids = [x for x in node_ids if x not in query.seen_by]
             replication.cluster.send(node_ids, Ask(token.scope, number, token.writes))

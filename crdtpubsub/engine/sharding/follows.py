@@ -96,7 +96,7 @@ class Follows:
             if anew:
                 follow.answered.clear()
 
-    def look_again(self, channels: Iterable[str], owner: NodeId | None = None) -> None:
+    def refresh(self, channels: Iterable[str], owner: NodeId | None = None) -> None:
         """Schedule a check for new owners of the channels, and force a request to `owner`."""
         for channel in channels:
             if (follow := self._follows.get(channel)) is not None:
@@ -119,7 +119,7 @@ class Follows:
         complete = not delta.ranges or delta.ranges[0] <= top(known)
         change = self._members.merge_in(message.channel, delta)
         if not complete:  # an earlier record was lost
-            self.look_again((message.channel,), sender)
+            self.refresh((message.channel,), sender)
         elif not message.more:
             follow.answered.add(sender)
             follow.ask_at[sender] = now + REPEAT_S
@@ -196,7 +196,7 @@ class Followers:
         self._part = part
         self._send = send
         self._until: dict[str, dict[NodeId, float]] = {}
-        self._told: dict[str, int] = {}  # channel -> first sequence number not yet sent
+        self._unsent_from: dict[str, int] = {}  # channel -> first sequence number not yet sent
         self._transfers: deque[tuple[NodeId, str, Iterator[tuple[Delta, bool]]]] = deque()
 
     def __bool__(self) -> bool:
@@ -206,7 +206,7 @@ class Followers:
         """Register or renew a follower, and start sending the members that it lacks."""
         channel, members, row = request.channel, self._members, request.row
         if channel not in self._until:
-            self._told[channel] = members.next_seq
+            self._unsent_from[channel] = members.next_seq
         self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
         held = members.hold(members.me)
         first = row.ranges[1] if len(row.ranges) == 2 and row.ranges[0] == 1 else 1
@@ -224,7 +224,7 @@ class Followers:
         members, self._transfers = self._members, deque()
         held = members.hold(members.me)
         for channel, followers in self._until.items():
-            self._told[channel] = members.next_seq
+            self._unsent_from[channel] = members.next_seq
             for node_id in followers:
                 parts = parts_of(held, channel, 1, members.next_seq, self._part)
                 self._transfers.append((node_id, channel, parts))
@@ -242,7 +242,7 @@ class Followers:
         if more:
             self._transfers.append((peer, channel, parts))
 
-    def tell(self, touched: Container[str], changed: Ranges, now: float) -> None:
+    def announce(self, touched: Container[str], changed: Ranges, now: float) -> None:
         """Send the `changed` sequence numbers to the followers of the `touched` channels."""
         beyond, delta = self._members.next_seq, None
         for channel in [channel for channel in self._until if channel in touched]:
@@ -255,7 +255,7 @@ class Followers:
             if delta is None:
                 delta = self._members.delta(self._members.me, changed)
             # Joins since the last update that are not in `changed` belong to other channels.
-            first, self._told[channel] = self._told[channel], beyond
+            first, self._unsent_from[channel] = self._unsent_from[channel], beyond
             ranges = union(delta.ranges, (first, beyond) if first < beyond else EMPTY)
             self._send(followers, Members(self._scope, channel, narrowed(delta, channel, ranges)))
 
@@ -268,4 +268,4 @@ class Followers:
                 self._drop(channel)
 
     def _drop(self, channel: str) -> None:
-        del self._until[channel], self._told[channel]
+        del self._until[channel], self._unsent_from[channel]

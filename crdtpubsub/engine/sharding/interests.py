@@ -11,7 +11,7 @@ from crdtpubsub.crdt.marks import ARRAYS, NUMBERS_MAX, MarkTable, read_marks
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Marks
 
-__all__ = ["Interests", "Told"]
+__all__ = ["Interests", "PeerMarks"]
 
 SLICE_MARKS: Final = 1000
 """Marks loaded per slice: about a millisecond."""
@@ -36,7 +36,7 @@ class _Loading:
 
 
 @dataclass(slots=True)
-class Told:
+class PeerMarks:
     """The state of one peer's marks on this node."""
 
     number: int = -1  # the peer number in the table; -1 before the first list
@@ -48,15 +48,15 @@ class Told:
 
 
 class Interests:
-    """The marks of all peers of one scope. `untold` holds the peers whose marks are unknown."""
+    """The marks of all peers of one scope. `unknown` holds the peers whose marks are unknown."""
 
     def __init__(self, marks_max: int, changed: Callable[[Iterable[int] | None], None]) -> None:
         """Keep up to `marks_max` marks per peer.
 
         `changed` is called with the added and removed marks, or None if any mark may have changed.
         """
-        self.peers: dict[NodeId, Told] = {}
-        self.untold: dict[NodeId, None] = {}
+        self.peers: dict[NodeId, PeerMarks] = {}
+        self.unknown: dict[NodeId, None] = {}
         self.table = MarkTable()
         self._marks_max = marks_max
         self._changed = changed
@@ -84,8 +84,8 @@ class Interests:
     def meet(self, peer: NodeId) -> None:
         """Add a sharded peer whose marks are still unknown."""
         if peer not in self.peers:
-            self.peers[peer] = Told()
-            self.untold[peer] = None
+            self.peers[peer] = PeerMarks()
+            self.unknown[peer] = None
 
     def forget(self, peer: NodeId) -> None:
         """Remove a peer and schedule its marks for sweeping."""
@@ -93,7 +93,7 @@ class Interests:
             return
         self._mutating = True
         state = self.peers.pop(peer)
-        self.untold.pop(peer, None)
+        self.unknown.pop(peer, None)
         self._loading.pop(peer, None)
         self._drop(state.number)
         if state.loading is not None:
@@ -143,7 +143,7 @@ class Interests:
         self._changed((*present, *absent))
         return True
 
-    def _begin(self, peer: NodeId, state: Told, marks: Marks) -> None:
+    def _begin(self, peer: NodeId, state: PeerMarks, marks: Marks) -> None:
         """Start loading a whole list under a new number; the list takes effect once complete."""
         if state.loading is not None:
             if marks.version <= state.loading.version:
@@ -158,11 +158,11 @@ class Interests:
         if len(state.loading.marks) <= SLICE_MARKS:
             self._load(peer)
 
-    def _refuse(self, peer: NodeId, state: Told) -> None:
+    def _refuse(self, peer: NodeId, state: PeerMarks) -> None:
         """Drop the marks of a peer that exceeded a limit, and treat them as unknown."""
         self._drop(state.number)
-        self.peers[peer] = Told(too_many=True)
-        self.untold[peer] = None
+        self.peers[peer] = PeerMarks(too_many=True)
+        self.unknown[peer] = None
         self._changed(None)
 
     def _load(self, peer: NodeId) -> None:
@@ -184,7 +184,7 @@ class Interests:
         state.number, state.version = number, loading.version
         state.count, state.sum = loading.count, sum(loading.marks)
         self._owners[number] = peer
-        self.untold.pop(peer, None)
+        self.unknown.pop(peer, None)
         self._changed(None)
         for marks in loading.waiting:
             self._take(peer, marks)

@@ -60,11 +60,11 @@ class SharedPatterns:
             self._changed.append(seq)
         return bool(seq)
 
-    def tell(self, now: float) -> None:
+    def announce(self, now: float) -> None:
         """Send the changed patterns to followers."""
         if self._changed:
             changed, self._changed = from_seqs(self._changed), []
-            self._followers.tell((self._scope,), changed, now)
+            self._followers.announce((self._scope,), changed, now)
 
     def take_follow(self, request: Follow, sender: NodeId, now: float) -> None:
         """Register a follower and send the local patterns that it lacks."""
@@ -84,10 +84,10 @@ class SharedPatterns:
                 subscribed.add(node_id)
         return subscribed, unknown
 
-    def look_again(self, now: float) -> None:
+    def refresh(self, now: float) -> None:
         """Schedule a request to any new peer that has patterns."""
         self._follows.follow(self._scope, now)
-        self._follows.look_again((self._scope,))
+        self._follows.refresh((self._scope,))
 
     def take(self, message: Members, sender: NodeId, now: float) -> bool:
         """Merge a peer's patterns; return whether routes may have changed."""

@@ -31,11 +31,11 @@ class ShardedRouter(Router):
         listed: Callable[[NodeId], bool],
         link_of: Callable[[NodeId], str | None],
         turns: Turns,
-        unheard: Iterable[NodeId],
+        unsynced: Iterable[NodeId],
     ) -> None:
-        """`unheard` is a live view of the full nodes whose members have not arrived yet."""
+        """`unsynced` is a live view of the full nodes whose members have not arrived yet."""
         super().__init__(members, listed, link_of, turns)
-        self._unheard = unheard
+        self._unsynced = unsynced
         self._of_mark: dict[int, tuple[str, ...]] = {}  # channels with a route
         self.touched: dict[str, None] = {}
         """Channels that clients of this node joined or left: their marks may have to change."""
@@ -88,24 +88,24 @@ class ShardedRouter(Router):
         held = {owner for owner, _ in route.counts}
         marked = set(self.interests.owners(marks[0])) - held
         # A peer whose marks or members have not arrived may have members in any channel.
-        untold = {*self.interests.untold, *self._unheard}
+        unknown = {*self.interests.unknown, *self._unsynced}
         if with_patterns := self.interests.owners(PATTERNS):
-            subscribed, unknown = self.patterns.owners(channel, with_patterns)
+            subscribed, pending = self.patterns.owners(channel, with_patterns)
             marked |= subscribed - held
-            untold |= unknown
-        untold -= held | marked
+            unknown |= pending
+        unknown -= held | marked
         more_groups = False
         if not self.follows.complete(channel):
             more_groups = any(map(self._listed, self.interests.owners(marks[1])))
-        if not marked and not untold and not more_groups:
+        if not marked and not unknown and not more_groups:
             return route
-        return self._extended(route, marked, untold, more_groups=more_groups)
+        return self._extended(route, marked, unknown, more_groups=more_groups)
 
     def _extended(
-        self, route: Route, marked: set[NodeId], untold: set[NodeId], *, more_groups: bool
+        self, route: Route, marked: set[NodeId], unknown: set[NodeId], *, more_groups: bool
     ) -> Route:
         links, unlinked, counts = [*route.links], [*route.unlinked], [*route.counts]
-        maybe = sorted(filter(self._listed, [*untold, *marked]))
+        maybe = sorted(filter(self._listed, [*unknown, *marked]))
         for owner in maybe:
             if owner in marked:
                 counts.append((owner, 1))  # a lower bound

@@ -25,7 +25,7 @@ from crdtpubsub.engine.replication.antientropy import AntiEntropy, Compared
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.engine.sharding.follows import Followers, Follows
-from crdtpubsub.engine.sharding.interests import Interests, Told
+from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.names import NodeId
@@ -65,11 +65,11 @@ class _FullNodes(AntiEntropy):
     """
 
     def __init__(
-        self, state: ScopeState, cluster: Cluster, rng: Rng, heard_from: Callable[[NodeId], None]
+        self, state: ScopeState, cluster: Cluster, rng: Rng, on_synced: Callable[[NodeId], None]
     ) -> None:
-        """Call `heard_from` with each full node that has sent all its members."""
+        """Call `on_synced` with each full node that has sent all its members."""
         super().__init__(state.scope, state.members, cluster.config, rng, cluster.count)
-        self._heard_from = heard_from
+        self._on_synced = on_synced
         self._equal: dict[NodeId, tuple[int, int]] = {}  # full node -> its root, and this node's
 
     def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
@@ -105,7 +105,7 @@ class _FullNodes(AntiEntropy):
 
     def _agree(self, owner: NodeId, peer: NodeId) -> None:
         if owner == peer:
-            self._heard_from(peer)
+            self._on_synced(peer)
         super()._agree(owner, peer)
 
 
@@ -119,14 +119,14 @@ class ShardedState(ScopeState):
         self.second = marks_scope(scope)
         self._rng = rng
         self._full: set[NodeId] = set()
-        self.unheard: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
+        self.unsynced: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
         self.router = self._routes = ShardedRouter(
-            members, cluster.listed, cluster.link_of, self.router.turns, self.unheard
+            members, cluster.listed, cluster.link_of, self.router.turns, self.unsynced
         )
         config = cluster.config
         self.interests = Interests(config.owner_members_max, self._routes.marks_changed)
         self._routes.interests = self.interests
-        self.gossip = _FullNodes(self, cluster, rng, self._heard_from)
+        self.gossip = _FullNodes(self, cluster, rng, self._on_synced)
         self.marks = OwnMarks(members.next_seq)
         self._marking = False  # set while `marks` changes, to detect an interrupt
         self._announced_version = self.marks.version  # the last version pushed to peers
@@ -182,7 +182,7 @@ class ShardedState(ScopeState):
         self.forget(node_id)
         if full:
             self._full.add(node_id)
-            self.unheard[node_id] = None
+            self.unsynced[node_id] = None
         elif sharded:
             self.interests.meet(node_id)
             self._asked_at[node_id] = now
@@ -192,7 +192,7 @@ class ShardedState(ScopeState):
         """Drop all state of a peer that is gone or has closed the scope."""
         self.interests.forget(node_id)
         self._asked_at.pop(node_id, None)
-        self.unheard.pop(node_id, None)
+        self.unsynced.pop(node_id, None)
         self._full.discard(node_id)
         self._followers.forget(node_id)
         self._patterns.forget(node_id)
@@ -204,27 +204,27 @@ class ShardedState(ScopeState):
     def link_changed(self, peer: Peer, now: float) -> None:
         """Drop the cached routes, and resynchronize with the peer if its link came up."""
         self._routes.clear()
-        if peer.linked and peer.node in self.unheard:  # the reply has the peer's digest entry
+        if peer.linked and peer.node in self.unsynced:  # the reply has the peer's digest entry
             me = self.members.me
             rows = self.gossip.say([me, peer.node], reply=False)
             self._cluster.send([peer.node], rows)
         if not peer.linked or peer.node not in self.interests.peers:
             return
-        self.follows.look_again(self.follows, peer.node)
+        self.follows.refresh(self.follows, peer.node)
         self._refresh_patterns()
         if peer.new or not self.interests.peers[peer.node].version:
             self._asked_at[peer.node] = now
             self._introduce(peer)
         else:
-            self.say_versions(peer.node)
+            self.send_digest(peer.node)
 
     def _introduce(self, peer: Peer) -> None:
         if peer.linked:
             self._cluster.send([peer.node], self._marks_since(0))
 
-    def _heard_from(self, peer: NodeId) -> None:
-        if peer in self.unheard:
-            del self.unheard[peer]
+    def _on_synced(self, peer: NodeId) -> None:
+        if peer in self.unsynced:
+            del self.unsynced[peer]
             self._routes.clear()
 
     def moved(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
@@ -256,16 +256,16 @@ class ShardedState(ScopeState):
     def pushed(self, now: float) -> None:
         """Announce local membership changes if the rate limit allows."""
         if now >= self._announce_at:
-            self.tell(now)
+            self.announce(now)
 
-    def tell(self, now: float) -> None:
+    def announce(self, now: float) -> None:
         """Send changed marks to all sharded peers, and changed members to followers."""
         self.settle()
         self.update(now)
-        self._patterns.tell(now)
+        self._patterns.announce(now)
         peers, config = self._cluster.peers, self._cluster.config
         if self._changed_channels:
-            self._followers.tell(self._changed_channels, self._changed, now)
+            self._followers.announce(self._changed_channels, self._changed, now)
             self._changed_channels, self._changed = {}, EMPTY
             self._announce_at = now + config.push_interval_s
         if self.marks.version == self._announced_version:
@@ -353,7 +353,7 @@ class ShardedState(ScopeState):
         self.follows.recover(anew=members.followed.recover())
         self._followers.recover()
         for peer in self.others():
-            self.say_versions(peer)
+            self.send_digest(peer)
 
     # ---------------------------------------------------------------- time
 
@@ -365,7 +365,7 @@ class ShardedState(ScopeState):
     def tick(self, now: float) -> None:
         """Send the announcements and requests that are due, and run a slice of pending work."""
         if now >= self._next_announcement():
-            self.tell(now)
+            self.announce(now)
         if self.interests.busy:
             self.interests.work()
         if self._followers.busy:
@@ -398,7 +398,7 @@ class ShardedState(ScopeState):
         if others:
             peer = self._rng.choice(others)
             self._cluster.send([peer], Rows(self.second, self._root(peer), None, reply=False))
-        for peer in self.interests.untold:
+        for peer in self.interests.unknown:
             self._ask(peer, now)
 
     # ---------------------------------------------------------------- anti-entropy
@@ -408,7 +408,7 @@ class ShardedState(ScopeState):
         return DigestEntry(self.members.me, (1, marks.version + 1), len(marks), marks.sum & _U64)
 
     def _peer_entry(self, peer: NodeId) -> DigestEntry:
-        known = self.interests.peers.get(peer, Told())
+        known = self.interests.peers.get(peer, PeerMarks())
         ranges: Ranges = (1, known.version + 1) if known.version else EMPTY
         return DigestEntry(peer, ranges, known.count, known.sum & _U64)
 
@@ -419,17 +419,17 @@ class ShardedState(ScopeState):
     def _digest_pair(self, peer: NodeId) -> Sequence[DigestEntry]:
         return sorted((self._own_entry(), self._peer_entry(peer)), key=lambda entry: entry.owner)
 
-    def say_versions(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
+    def send_digest(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
         """Send the peer digest entries for this node's marks and for the copy of the peer's."""
         rows = tuple(self._digest_pair(peer))
         self._cluster.send([peer], Rows(self.second, self._root(peer), rows, reply, stamp))
 
     def ask_rows(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the peers that have not shown equal marks since stamp `since`."""
-        self.tell(now)
+        self.announce(now)
         for peer in self.others():
             if not since or self.equal_stamp.get(peer, -1) < since:
-                self.say_versions(peer, stamp=stamp)
+                self.send_digest(peer, stamp=stamp)
 
     def gossip_in(self, message: Message, sender: NodeId, now: float) -> None:
         """Handle a record addressed to the second scope name."""
@@ -470,9 +470,9 @@ class ShardedState(ScopeState):
                     self._ask(sender, now, whole=entry.ranges == self._peer_entry(sender).ranges)
         if rows.rows is None:
             if not equal:
-                self.say_versions(sender)
+                self.send_digest(sender)
         elif not rows.reply:
-            self.say_versions(sender, reply=True, stamp=rows.stamp)
+            self.send_digest(sender, reply=True, stamp=rows.stamp)
         elif equal and rows.stamp:
             self.equal_stamp[sender] = rows.stamp
             self._cluster.out.append(Agreed(self.scope, sender))
@@ -502,7 +502,7 @@ class ShardedState(ScopeState):
         """Return the linked sharded peers that may have members in the channel."""
         interests = self.interests
         marks = mark_of(channel), mark_of(channel, grouped=True)
-        owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.untold}
+        owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.unknown}
         owners.update(self.members.followed.by_owner(channel))
         return {node_id for node_id in owners if self._cluster.link_of(node_id) is not None}
 
@@ -515,15 +515,15 @@ class ShardedState(ScopeState):
 
     def _refresh_patterns(self) -> None:
         if self._pattern_owners():
-            self._patterns.look_again(self._now)
+            self._patterns.refresh(self._now)
 
     def _marks_changed(self, marks: Iterable[int] | None) -> None:
         if marks is None or PATTERNS in marks:
             self._refresh_patterns()
         if marks is None:
-            self.follows.look_again(self.follows)
+            self.follows.refresh(self.follows)
         elif self._marked:
-            self.follows.look_again([self._marked[m] for m in marks if m in self._marked])
+            self.follows.refresh([self._marked[m] for m in marks if m in self._marked])
 
     def _members_in(self, message: Members, sender: NodeId, now: float) -> None:
         change = self.follows.take(message, sender, now)
