@@ -48,6 +48,16 @@ def sharded_state(process: Process) -> ShardedState | None:
     return next((state for state in found if state.scope == SHARDED), None)
 
 
+def _stale_table(publisher: Process, owner: Process) -> bool:
+    """Return whether the publisher refers to an answer table that the owner has dropped.
+
+    The owner then discards the next confirmed publication as a possible duplicate (seed 1030).
+    """
+    used = publisher.engine._asking._owners.get(owner.node)  # noqa: SLF001  (the oracle)
+    kept = owner.engine._answering._tables.get(publisher.node)  # noqa: SLF001
+    return used is not None and used.table != 0 and (kept is None or kept.id != used.table)
+
+
 @dataclass(slots=True)
 class _Asked:
     """A confirmed publication."""
@@ -219,6 +229,7 @@ class Shards:
             world.run_for(0.25)
         for process in running:
             process.engine.set_of(SHARDED).check()
+        forgotten = {(a.node, b.node) for a in running for b in running if _stale_table(a, b)}
         plain: list[tuple[Process, str, bytes]] = []
         confirmed: list[tuple[Process, str, bytes]] = []
         for process in running:
@@ -228,11 +239,21 @@ class Shards:
         world.run_for(4.0)
         for process, channel, payload in plain + confirmed:
             for other in running:
+                if (process.node, other.node) in forgotten and self._unknown(payload, other):
+                    continue
                 if self._linked(process, other):
                     self._check_delivery(process, other, channel, payload)
         for process, channel, payload in plain:
             self._check_delivery(process, process, channel, payload)
         self._judge()
+
+    def _unknown(self, payload: bytes, owner: Process) -> bool:
+        """Return whether this is a confirmed publication whose outcome at `owner` is UNKNOWN."""
+        return any(
+            sent.asker.settled[sent.counter].get(owner.node) == (Outcome.UNKNOWN, 0)
+            for sent in self._asked
+            if sent.payload == payload
+        )
 
     def _check_delivery(
         self, process: Process, other: Process, channel: str, payload: bytes

@@ -82,3 +82,8 @@ def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
 
 def test_partition_happens_if_it_is_asked_for() -> None:
     assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1
+
+
+def test_sharded_publication_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
+    summary = run_world(1030, sharded=True)
+    assert summary.converged, summary.failure
