@@ -174,7 +174,7 @@ def _members(draw: st.DrawFn) -> Members:
     entries = {channel: clients} if clients else {}
     extras = {seq: e for seq, e in delta.extras.items() if seq in clients.values()}
     one = Delta(delta.owner, delta.ranges, entries, extras)
-    return Members(draw(names), channel, one, draw(st.booleans()))
+    return Members(draw(names), channel, one, draw(st.integers(0, 2**40)))
 
 
 messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -20,6 +21,7 @@ from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.messaging.routes import Route
+from crdtpubsub.engine.sharding.groups import GroupLookup
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
 from crdtpubsub.names import DECLARATION, NodeId, check_channel
 from crdtpubsub.runtime import Message, Receipt, Runtime
@@ -33,6 +35,9 @@ _ANSWER_S: Final = 10.0
 """How long the owners of members that are to be removed have to answer."""
 
 _ASK_AGAIN_S: Final = 0.5
+
+_POLL_S: Final = 0.005
+"""How often a publisher checks whether its wait for queue groups is over."""
 
 _RENEW_S: Final = 20.0
 """Renewal interval for following a channel in use; each renewal lasts a minute."""
@@ -89,13 +94,16 @@ class ShardedScope(Scope):
 
     def __init__(self, node: Node, name: str, views: ShardedViews) -> None:
         super().__init__(node, name, views)
-        self._renewed_at: dict[str, float] = {}
         self._routes: Mapping[str, Route] = {}  # the engine's cache, which it invalidates
 
     # ---------------------------------------------------------------- following
 
-    async def _follow(self, channel: str, timeout_s: float | None = None) -> None:
+    async def _follow(
+        self, channel: str, timeout_s: float | None = None, enough: Callable[[], bool] | None = None
+    ) -> None:
         """Follow `channel` for a minute, and wait until all owners have sent their members.
+
+        A caller that needs only some owners passes its own condition as `enough`.
 
         Raises:
             TimeoutError: an owner did not answer.
@@ -106,6 +114,8 @@ class ShardedScope(Scope):
 
         def followed() -> bool:
             runtime.check()
+            if enough is not None:
+                return enough()
             with runtime.core.lock:
                 return bool(runtime.core.engine.followed(scope, channel))
 
@@ -116,14 +126,40 @@ class ShardedScope(Scope):
                 followed,
                 timeout_s=timeout_s,
                 complaint=lambda: (
-                    f"some nodes have not told their members of {channel!r} after {timeout_s} s"
+                    f"the members of {channel!r} are incomplete after {timeout_s} s: "
+                    f"no answer from {self._names(self._unanswered(channel))}"
                 ),
                 again_s=_RENEW_S,
                 again=lambda: runtime.write(ev.FollowChannel(scope, channel)),
             )
 
-    def _must_follow(self, channel: str) -> bool:
-        """Whether there are queue groups whose members this node does not know."""
+    def _unanswered(self, channel: str, also_down: Container[NodeId] = ()) -> set[NodeId]:
+        """Return the alive owners, and those in `also_down`, whose members have not arrived."""
+        with self._runtime.core.lock:
+            engine = self._runtime.core.engine
+            state = engine.sharded_state(self._scope)
+            owners = () if state is None else state.unanswered(channel)
+            return {owner for owner in owners if engine.listed(owner) or owner in also_down}
+
+    def _names(self, owners: Iterable[NodeId]) -> str:
+        return ", ".join(sorted(self._runtime.confirmations.requests.names_of(owners)))
+
+    def _can_request(self, channel: str) -> bool:
+        """Return whether all owners have answered, or all linked ones and a member is known."""
+        core = self._runtime.core
+        with core.lock:
+            if core.engine.followed(self._scope, channel):
+                return True
+            state = core.engine.sharded_state(self._scope)
+            assert state is not None
+            awaited = filter(core.engine.listed, state.unanswered(channel))
+            linked = any(map(core.engine.link_of, awaited))
+            return not linked and bool(state.router.everybody(channel))
+
+    # ---------------------------------------------------------------- queue groups
+
+    def _may_miss_groups(self, channel: str) -> bool:
+        """Return `Route.more_groups`, and keep following a channel that has queue groups."""
         route = self._routes.get(channel) if channel.__class__ is str else None
         if route is not None and not (route.groups or route.more_groups):
             return False  # nearly always
@@ -135,10 +171,45 @@ class ShardedScope(Scope):
                 return False
             self._routes = runtime.core.engine.routes(self._scope)  # new after reopening a scope
             route = runtime.core.engine.route(self._scope, channel)
-        if route.groups and monotonic() - self._renewed_at.get(channel, 0.0) > _RENEW_S:
-            self._renewed_at[channel] = monotonic()
+            now, state = monotonic(), runtime.core.engine.sharded_state(self._scope)
+            follow = (
+                state is not None
+                and not state.follows.fresh(channel, now)
+                and (route.groups or state.groups.awaits_members(channel, now))
+            )
+        if follow:
             runtime.write(ev.FollowChannel(self._scope, channel))
         return route.more_groups
+
+    def _ask_groups(self, question: Callable[[GroupLookup], bool]) -> bool:
+        self._runtime.check()
+        with self._runtime.core.lock:
+            state = self._runtime.core.engine.sharded_state(self._scope)
+            return state is not None and question(state.groups)
+
+    def _misses_group(self, channel: str) -> bool:
+        return self._ask_groups(lambda groups: groups.misses_group(channel))
+
+    async def _find_groups(self, channel: str, confirm: float | None) -> None:
+        """Wait for missing marks, and then for the members of the channel's queue groups."""
+        runtime = self._runtime
+        if runtime.cannot_wait() and not self._misses_group(channel):
+            return
+        runtime.check_can_wait()
+        until = inf if confirm is None else monotonic() + confirm
+
+        async def wait_while(question: Callable[[GroupLookup], bool]) -> None:
+            with suppress(TimeoutError):  # do not wait for a peer that hangs
+                await wait_until(
+                    runtime.bell,
+                    lambda: not self._ask_groups(question),
+                    timeout_s=min(runtime.config.publish_wait_max_s, until - monotonic()),
+                    again_s=_POLL_S,
+                )
+
+        await wait_while(lambda groups: groups.awaits_marks(monotonic()))
+        if self._may_miss_groups(channel):
+            await wait_while(lambda groups: groups.awaits_members(channel, monotonic()))
 
     # ---------------------------------------------------------------- members
 
@@ -187,8 +258,9 @@ class ShardedScope(Scope):
         timeout: float | None = None,
     ) -> None:
         """See `Node.join`."""
-        if not isinstance(client, Client):
-            await self._follow(channel, timeout)
+        if isinstance(client, Member | Address):
+            owner = client.node
+            await self._follow(channel, timeout, lambda: owner not in self._unanswered(channel))
         await super().join(
             channel, client, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
         )
@@ -230,7 +302,7 @@ class ShardedScope(Scope):
         """
         runtime, scope = self._runtime, self._scope
         runtime.check_can_wait()
-        await self._follow(channel, _ANSWER_S)
+        silent = await self._follow_to_remove(channel, only)
         engine = runtime.core.engine
         here: list[tuple[NodeId, list[int]]] = []
         elsewhere: list[tuple[NodeId, Ranges]] = []
@@ -252,10 +324,29 @@ class ShardedScope(Scope):
                 await give_way()
             ended += runtime.write(ev.DeleteChannel(scope, channel, part))
         if elsewhere:
-            await self._ask_to_remove(channel, elsewhere)
+            silent.update(await self._ask_to_remove(elsewhere))
+        if silent:
+            raise UnreachableError(
+                f"members of {channel!r} may still be there: no answer from {self._names(silent)}"
+            )
         return ended + asked
 
-    async def _ask_to_remove(self, channel: str, seqs: list[tuple[NodeId, Ranges]]) -> None:
+    async def _follow_to_remove(
+        self, channel: str, only: set[tuple[NodeId, str]] | None
+    ) -> set[NodeId]:
+        """Fetch the members that are to be removed; return the owners that did not answer."""
+        check_channel(channel)
+        needed = self._unanswered(channel) if only is None else {owner for owner, _ in only}
+
+        def silent() -> set[NodeId]:
+            return needed & self._unanswered(channel, also_down=needed)
+
+        with suppress(TimeoutError):
+            await self._follow(channel, _ANSWER_S, lambda: not silent())
+        return silent()
+
+    async def _ask_to_remove(self, seqs: list[tuple[NodeId, Ranges]]) -> list[NodeId]:
+        """Ask owners to end these memberships; return the owners that did not confirm."""
         runtime, scope = self._runtime, self._scope
         event = ev.AskToRemove(scope, seqs)
 
@@ -265,7 +356,7 @@ class ShardedScope(Scope):
                 return runtime.core.engine.not_removed(scope, seqs)
 
         runtime.write(event)
-        try:
+        with suppress(TimeoutError):
             await wait_until(
                 runtime.bell,
                 lambda: not left(),
@@ -273,11 +364,7 @@ class ShardedScope(Scope):
                 again_s=_ASK_AGAIN_S,
                 again=lambda: runtime.write(event),
             )
-        except TimeoutError:
-            names = runtime.confirmations.requests.names_of(left())
-            raise UnreachableError(
-                f"members of {channel!r} may still be there: no answer from {', '.join(names)}"
-            ) from None
+        return left()
 
     # ---------------------------------------------------------------- messages
 
@@ -305,15 +392,13 @@ class ShardedScope(Scope):
         """See `Node.publish`."""
         if confirm is not None:
             check_seconds("confirm", confirm)
-        if self._must_follow(channel):
-            wait_s = self._runtime.config.publish_wait_max_s
-            with suppress(TimeoutError):  # do not wait for an owner that hangs
-                await self._follow(channel, wait_s if confirm is None else min(wait_s, confirm))
         if after is not None and confirm is None:
             check_token(after)
             await wait_until_seen_here(self._runtime, after, None)
             await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
             after = None
+        if self._may_miss_groups(channel):
+            await self._find_groups(channel, confirm)
         return await super().publish(
             channel,
             data,
@@ -333,8 +418,7 @@ class ShardedScope(Scope):
         exclude: Client | Member | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
-        if self._must_follow(channel):
-            self._runtime.write(ev.FollowChannel(self._scope, channel))
+        if self._may_miss_groups(channel) and self._misses_group(channel):
             raise QueueFullError(
                 f"nothing was sent: this node has just asked who is in the queue groups of "
                 f"{channel!r}; try again, or use publish(), which waits"
@@ -354,7 +438,7 @@ class ShardedScope(Scope):
         check_seconds("timeout", timeout)
         began_at = monotonic()
         if isinstance(to, str):
-            await self._follow(to, timeout)
+            await self._follow(to, timeout, partial(self._can_request, to))
         left_s = _seconds_left(began_at + timeout)
         return await super().request(to, data, timeout=left_s, headers=headers, exclude=exclude)
 

@@ -46,7 +46,7 @@ def parts_of(
     parts win over the snapshot in any order of arrival.
     """
     clients = held.channels.get(channel, NO_CLIENTS)
-    members = sorted([(seq, client) for client, seq in clients.items() if seq >= first])
+    members = sorted([(seq, client) for client, seq in clients.items() if first <= seq < beyond])
     extras = {b: held.extras[b] for b in held.extras.keys() & clients.values()}
     rows, left = iter(members), len(members)
     while True:
@@ -150,6 +150,11 @@ class Followed(MemberSet):
                     held.patterns.touch(channel)
                 self._ended.append((held, channel, [*clients.values()]))
         self._mutating = False
+
+    @property
+    def unswept(self) -> bool:
+        """Whether `sweep_ended` has something to do."""
+        return bool(self._ended)
 
     def sweep_ended(self, seqs_max: int | None = None) -> bool:
         """Sweep up to `seqs_max` index entries of ended channels; return whether any remain.

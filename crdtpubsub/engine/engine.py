@@ -31,6 +31,7 @@ from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.engine.replication.scopes import take_run
 from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.rng import Rng
+from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, Frame, Goodbye, Message, NodeInfo
@@ -550,6 +551,11 @@ class Engine:
     def sharded(self, scope: str) -> bool:
         """Return whether `scope` is open and sharded."""
         return any(state.scope == scope for state in self._replication.sharded.values())
+
+    def sharded_state(self, scope: str) -> ShardedState | None:
+        """Return the state of an open scope, or None if the scope is not sharded."""
+        state = self._replication.scopes[scope]
+        return state if isinstance(state, ShardedState) else None
 
     def link_of(self, node_id: NodeId) -> str | None:
         """Return the endpoint of the working link to `node_id`, or None."""

@@ -221,8 +221,8 @@ def _record(message: Message) -> tuple[object, ...]:
             return Kind.MARKS, scope, since, version, present, absent
         case Follow(scope, channel, entry, groups_only):
             return Kind.FOLLOW, scope, channel, _digest_entry(entry), groups_only
-        case Members(scope, channel, delta, more):
-            return Kind.MEMBERS, scope, channel, _delta(delta), more
+        case Members(scope, channel, delta, list_end):
+            return Kind.MEMBERS, scope, channel, _delta(delta), list_end
         case Pull(scope, owner, ranges, id_):
             return Kind.PULL, scope, bytes.fromhex(owner), _u64s(ranges), id_
         case Sums(scope, owner, ranges, sums):

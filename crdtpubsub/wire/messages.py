@@ -346,7 +346,7 @@ class Members:
     scope: str
     channel: str
     delta: Delta
-    more: bool = False  # further parts follow this one
+    list_end: int = 0  # in each part of a list, where the ranges of the list end; 0 in an update
 
 
 # ---------------------------------------------------------------- application messages

@@ -283,11 +283,12 @@ class _Reader:
         )
 
     def members(self, record: tuple[Any, ...]) -> Members:
-        _, scope, channel, packed, more = record
+        _, scope, channel, packed, list_end = record
         delta, channel = self._delta(packed), self._name("channel", channel)
         if delta.entries and [*delta.entries] != [channel]:
             refuse("members of another channel")
-        return Members(self._name("scope", scope), channel, delta, fields.flag(more))
+        fields.number("end of a list", list_end, SEQ_MAX)
+        return Members(self._name("scope", scope), channel, delta, list_end)
 
     def publication_after(self, record: tuple[Any, ...]) -> Publication:
         after = tuple([self._delta(delta) for delta in fields.unchunked(record[1])])

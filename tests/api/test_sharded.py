@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from crdtpubsub import (
     Change,
     ClosedError,
+    Config,
     ConfigError,
     Exit,
     InvalidNameError,
@@ -23,8 +25,9 @@ from crdtpubsub import (
     SyncNode,
     UnreachableError,
 )
+from crdtpubsub.engine.sharding.state import ShardedState
 from tests.api.helpers import WAIT_S, message, nodes, story, until
-from tests.internals import core_of
+from tests.internals import cluster_of, core_of
 
 CHAT = "chat"
 
@@ -292,3 +295,93 @@ async def test_wrong_arguments_are_refused_as_in_any_scope() -> None:
                 scope.members(wrong)
             with pytest.raises(InvalidNameError):
                 scope.local_members(wrong)
+
+
+def state(scope: Scope) -> ShardedState:
+    (found,) = core_of(scope.node).engine._replication.sharded.values()
+    return found
+
+
+@pytest.mark.parametrize("owner_sharded", [True, False])
+@story
+async def test_first_publication_after_opening_reaches_queue_groups(owner_sharded: bool) -> None:
+    async with nodes(2, config=Config(publish_wait_max_s=WAIT_S)) as (a, b):
+        worker = b.scope(CHAT, sharded=owner_sharded).client("worker")
+        await worker.join("work", queue="workers")
+        await until(lambda: CHAT in cluster_of(core_of(a).engine).peers[b.id].info.scopes)
+        with core_of(b).lock:  # no marks arrive before the publication starts
+            publishing = asyncio.create_task(a.scope(CHAT, sharded=True).publish("work", 1))
+            await asyncio.sleep(0)
+        assert dict((await publishing).groups) == {"workers": Outcome.QUEUED}
+        assert (await message(worker)).data == 1
+
+
+@story
+async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatch) -> None:
+    monkeypatch.setattr(ShardedState, "gossip_in", lambda *_: None)
+    async with nodes(2, config=Config(publish_wait_max_s=0.5)) as (a, b):
+        here, client = a.scope(CHAT, sharded=True), b.scope(CHAT, sharded=True).client("ann")
+        await client.join("room")
+        await until(lambda: b.id in state(here).interests.unknown)
+        here.publish_nowait("room", 1)
+        began_at = monotonic()
+        for number in range(10):
+            await here.publish(f"room {number}", number)
+        assert monotonic() - began_at < 3.0
+        assert not state(here).follows
+        assert (await message(client)).data == 1
+
+
+@story
+async def test_unlinked_owner_is_named_and_the_others_are_served(monkeypatch) -> None:
+    monkeypatch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.5)
+    async with sharded(3) as (here, there, third):
+        ann, bob, cid = there.client("ann"), there.client("bob"), third.client("cid")
+        for client in (ann, bob, cid):
+            await client.join("room", wait="all", timeout=WAIT_S)
+        cluster = cluster_of(core_of(here.node).engine)
+        link_of = cluster.link_of
+        monkeypatch.setattr(
+            cluster, "link_of", lambda x: None if x == third.node.id else link_of(x)
+        )
+        assert await here.leave("room", bob.address)
+        asking = asyncio.create_task(here.request("room", 1, timeout=WAIT_S))
+        (await message(ann)).reply(2)
+        assert (await asking).data == 2
+        with pytest.raises(TimeoutError, match=r"no answer from node 'n2'$"):
+            await here.wait_for("room", 0, timeout=0.05)
+        with pytest.raises(UnreachableError, match=r"no answer from node 'n2'$"):
+            await here.leave("room", cid.address)
+        with pytest.raises(UnreachableError, match=r"no answer from node 'n2'$"):
+            await here.del_channel("room")
+        assert (ann.channels, cid.channels) == ((), ("room",))
+
+
+@story
+async def test_peer_with_too_many_marks_syncs_and_recovers() -> None:
+    async with nodes(2, config=Config(owner_members_max=3)) as (a, b):
+        here, there = a.scope(CHAT, sharded=True), b.scope(CHAT, sharded=True)
+        await until(lambda: all(state(scope).interests.peers for scope in (here, there)))
+        client, interests = there.client("ann"), state(here).interests
+        for channel in "abcde":
+            await client.join(channel, queue="workers")
+            await there.synced(timeout=WAIT_S)
+        assert interests.peers[b.id].too_many
+        await same(here)
+        await same(there)
+        await here.publish("e", 1, after=there.token())
+        assert (await message(client)).data == 1
+        for channel in "abc":
+            await client.leave(channel)
+        await until(lambda: not interests.unknown)
+        assert (interests.peers[b.id].too_many, interests.peers[b.id].count) == (False, 2)
+
+
+@story
+async def test_scope_object_keeps_no_state_per_channel() -> None:
+    async with sharded(1) as (here,):
+        await here.client("worker").join("work", queue="workers")
+        await here.publish("work", 1)
+        assert "work" in state(here).follows
+        tables = [name for name, value in vars(here).items() if isinstance(value, dict) and value]
+        assert tables == ["_routes"]  # the engine's cache, which has a limit

@@ -101,3 +101,15 @@ def test_peer_with_too_many_marks_is_sent_everything() -> None:
     assert len(known.table) == 0
     known.take(HER, Marks("s", 0, 5, pack_marks([1])))
     assert (known.owners(1), known.unknown) == ([HER], {})
+    assert not known.peers[HER].too_many
+
+
+def test_list_that_is_refused_cancels_the_one_being_loaded() -> None:
+    known = Interests(5, lambda _marks: None)
+    known.meet(HER)
+    known.take(HER, Marks("s", 0, 2, pack_marks(range(5))))
+    known.work()
+    known.take(HER, Marks("s", 0, 3, pack_marks(range(6))))
+    while known.busy:
+        known.work()
+    assert (len(known.table), known.unknown, known.peers[HER].version) == (0, {HER: None}, 3)

@@ -41,7 +41,7 @@ def acquainted() -> Engine:
     node.handle(said(HER, msg.Marks(SECOND, 0, 3, marks), seq=2), 0.2)
     node.handle(ev.FollowChannel(CHAT, "room"), 0.2)
     listed = Delta(HER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
-    node.handle(said(HER, msg.Members(SECOND, "room", listed), seq=3), 0.2)
+    node.handle(said(HER, msg.Members(SECOND, "room", listed, 3), seq=3), 0.2)
     asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
     node.handle(said(HER, asked, seq=4), 0.2)
     node.handle(ev.Tick(), 0.3)
@@ -107,7 +107,7 @@ def test_an_interrupt_anywhere_in_a_sharded_scope(what: str) -> None:
             marks = pack_marks(map(mark_of, ("room", "hall")))
             node.handle(said(HER, msg.Marks(SECOND, 0, 9, marks), seq=6), 6.0)
             listed = Delta(HER, (1, 7), {"room": {"him": 3}})
-            node.handle(said(HER, msg.Members(SECOND, "room", listed), seq=7), 6.0)
+            node.handle(said(HER, msg.Members(SECOND, "room", listed, 7), seq=7), 6.0)
             while chat.busy:
                 node.handle(ev.Tick(), 6.1)
             known = {c for c in ("room", "hall", "attic") if chat.interests.owners(mark_of(c))}

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.marks import mark_of
 from crdtpubsub.engine.events import FollowChannel, Join, JoinMany, Leave, OpenScope
 from crdtpubsub.engine.messaging.outcome import Outcome
@@ -42,6 +43,13 @@ def join(world: World, i: int, channel: str, client: str) -> None:
 def leave(world: World, i: int, channel: str, client: str) -> None:
     process = world.slots[i]
     process.feed(Leave(CHAT, channel, process.node, client, by_client=True))
+
+
+def reset_links(world: World, *targets: int) -> None:
+    """Break the links that lead to these nodes."""
+    for i in targets:
+        for link in world.links_to(world.slots[i]):
+            world.break_link(link, refused=False)
 
 
 def said(world: World, kind: str = "Marks") -> int:
@@ -117,17 +125,24 @@ def test_a_node_that_starts_reaches_all_members_before_any_marks_came(full: int)
     assert all((f"client {i}", "room", b"6") in world.slots[i].delivered for i in range(6))
 
 
-def test_joins_within_a_node_send_nothing() -> None:
+@pytest.mark.parametrize(
+    "members",
+    [10_000, pytest.param(1_000_000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])],
+)
+def test_joins_within_a_node_send_nothing(members: int) -> None:
     world = sharded_world(3, nodes=10)
     for i in range(10):
         join(world, i, "room", "first")
     world.run_for(2.0)
     before = said(world), said(world, "Deltas")
     for i in range(10):
-        world.slots[i].feed(JoinMany(CHAT, [("room", f"client {n}") for n in range(1000)]))
+        rows = [("room", f"client {n}") for n in range(members // 10 - 1)]
+        world.slots[i].feed(JoinMany(CHAT, rows))
     world.run_for(2.0)
     assert (said(world), said(world, "Deltas")) == before
     assert len(state(world.slots[0]).interests.table) == 9
+    assert sum(len(state(process).marks) for process in world.slots) == 10
+    assert len(truth(world)) == members
 
 
 def test_only_member_that_leaves_and_is_back_within_a_second_costs_no_frame() -> None:
@@ -149,15 +164,12 @@ def test_only_member_that_leaves_and_is_back_within_a_second_costs_no_frame() ->
 
 def test_marks_are_right_soon_after_links_were_reset_under_churn() -> None:
     world = sharded_world(5, nodes=5)
-    for second in range(20):
+    for _ in range(20):  # 2 s each
         for number in range(40):
             i, channel = number % 5, f"channel {world.rng.randrange(50)}"
             (join if world.rng.random() < 0.6 else leave)(world, i, channel, "ann")
             world.run_for(0.05)
-        if second % 2:
-            for process in world.slots:
-                for link in world.links_to(process):
-                    world.break_link(link, refused=False)
+        reset_links(world, *range(5))
     world.run_until(lambda: marks_are_right(world), within=3.0)
 
 
@@ -216,39 +228,119 @@ def test_follower_holds_all_members_of_one_channel_until_nobody_reads_them() -> 
     assert len(world.members(0, "room", scope=CHAT)) == 1999
 
 
-def test_followers_see_the_truth_under_churn_crashes_and_a_cut() -> None:
-    world = sharded_world(8, nodes=5)
-    for i in range(2):
+class Watcher:
+    """A snapshot of the room on one node, kept current by that node's changes alone."""
+
+    def __init__(self, world: World, i: int) -> None:
+        self.world, self.i = world, i
         state(world.slots[i]).wanted = lambda channel: True
         follow(world, i)
-    views: dict[int, set[str]] = {0: set(), 1: set()}
-    for second in range(40):
-        for _ in range(20):
+        world.run_until(lambda: followed(world, i) is True, within=1.0)
+        self.view = set(world.members(i, "room", scope=CHAT))
+        self.position = len(world.slots[i].changes)
+        assert self.view == truth(world)
+
+    def apply_changes(self) -> None:
+        changes = self.world.slots[self.i].changes
+        for change in changes[self.position :]:
+            if change.scope == CHAT:
+                number = self.world.number(change.owner)
+                left = {f"{row[1]}@{number}" for row in change.left}
+                joined = {f"{row[1]}@{number}" for row in change.joined}
+                assert left <= self.view
+                assert not joined & (self.view - left)
+                self.view = self.view - left | joined
+        self.position = len(changes)
+        assert self.view == self.world.members(self.i, "room", scope=CHAT)
+
+
+def test_followers_see_the_truth_under_churn_crashes_and_a_cut() -> None:
+    world = sharded_world(8, nodes=5)
+    for i in range(5):
+        join(world, i, "room", "first")
+    world.run_for(1.0)
+    watchers = [Watcher(world, 0), Watcher(world, 1)]
+    sides = [0, 2], [1, 3, 4]
+    for step in range(50):
+        for _ in range(16):
             i = world.rng.randrange(5)
             if world.slots[i].running:
                 client = f"client {world.rng.randrange(30)}"
                 (join if world.rng.random() < 0.6 else leave)(world, i, "room", client)
             world.run_for(0.05)
-        if second == 5:
-            world.crash(4)
-        if second == 10:
-            world.restart(4)
-            world.slots[4].feed(OpenScope(CHAT, sharded=True))
-        if second == 15:
-            world.partition([0, 2], [1, 3, 4])
-        if second == 30:
-            world.heal()
-    for i, view in views.items():
-        world.run_until(
-            lambda i=i: world.members(i, "room", scope=CHAT) == truth(world), within=25.0
-        )
-        for change in world.slots[i].changes:
-            number = world.number(change.owner)
-            if change.scope == CHAT:
-                view -= {f"{row[1]}@{number}" for row in change.left if row[0] == "room"}
-                view |= {f"{row[1]}@{number}" for row in change.joined if row[0] == "room"}
-        assert view == truth(world)
+            for watcher in watchers:
+                watcher.apply_changes()
+        world.run_for(0.2)
+        for watcher in watchers:
+            watcher.apply_changes()
+            wrong = {int(member.split("@")[1]) for member in watcher.view ^ truth(world)}
+            excused = [4] if 5 < step < 13 else sides[1 - watcher.i] if 15 < step < 40 else []
+            assert wrong <= set(excused), step
+        match step:
+            case 5:
+                world.crash(4)
+            case 10:
+                world.restart(4)
+                world.slots[4].feed(OpenScope(CHAT, sharded=True))
+            case 15:
+                world.partition(*sides)
+            case 30:
+                world.heal()
+            case 42:
+                watchers.append(Watcher(world, 2))
     world.slots[0].engine.set_of(CHAT).check()
+
+
+@pytest.mark.parametrize("targets", [(0,), (1,), (0, 1)])
+def test_changes_during_a_link_reset_arrive_with_the_new_link(targets: tuple[int, ...]) -> None:
+    world = sharded_world(1, nodes=2)
+    world.slots[1].feed(Join(CHAT, "a.*", "ann", meta=PATTERN))
+    join(world, 1, "room", "ann")
+    follow(world, 0)
+    world.run_for(1.0)
+    reset_links(world, *targets)
+    world.slots[1].feed(Join(CHAT, "b.*", "ann", meta=PATTERN))
+    join(world, 1, "room", "bob")
+    world.run_for(2.0)
+    assert world.slots[0].engine.route(CHAT, "b.1").links
+    assert not world.slots[0].engine.route(CHAT, "c.1").links
+    assert world.members(0, "room", scope=CHAT) == truth(world)
+
+
+def test_follow_waits_for_an_owner_that_is_alive_but_unlinked() -> None:
+    world = sharded_world(1, nodes=3)
+    for i in (1, 2):
+        join(world, i, "room", "ann")
+    world.run_for(1.0)
+    reset_links(world, 1)
+    while world.slots[0].engine.link_of(world.slots[1].node):
+        world.run_for(0.0002)
+    follow(world, 0)
+    for _ in range(2000):
+        if not followed(world, 0):
+            world.run_for(0.001)
+    assert followed(world, 0)
+    assert world.members(0, "room", scope=CHAT) == truth(world)
+
+
+def test_updates_do_not_postpone_the_renewal_of_a_follow() -> None:
+    world = sharded_world(1, nodes=2)
+    Watcher(world, 0)
+    for number in range(20):
+        join(world, 1, "room", f"client {number}")
+        world.run_for(5.0)
+        assert world.members(0, "room", scope=CHAT) == truth(world)
+
+
+def test_expired_follow_of_a_quiet_channel_leaves_nothing_behind() -> None:
+    world = sharded_world(1, nodes=2)
+    world.slots[1].feed(JoinMany(CHAT, [("room", f"client {n}") for n in range(2500)]))
+    follow(world, 0)
+    world.run_for(2.0)
+    held, followers = state(world.slots[0]).members.followed, state(world.slots[1])._followers
+    assert (held.total(), bool(followers)) == (2500, True)
+    world.run_for(140.0)
+    assert (held.total(), bool(followers)) == (0, False)
 
 
 def test_full_scope_that_became_too_large_is_reported_once(

@@ -112,7 +112,7 @@ EXAMPLES: tuple[Message, ...] = (
     Live("default", A, (1, 9), {2: 0, 5: 3}),
     Marks("chat", 7, 2**40, b"\0\0\0\1\xff\0\0\0", b"\0\0\0\2"),
     Follow("chat", "room", DigestEntry(B, (1, 4), 3, 77), groups_only=True),
-    Members("chat", "room", Delta(A, (1, 9), {"room": {"ann": 2}}), more=True),
+    Members("chat", "room", Delta(A, (1, 9), {"room": {"ann": 2}}), list_end=12),
     Publication("default", "prices", b"\x01", "ann", {"traceparent": "00-1"}, (B, "bob")),
     Publications("default", "prices", (b"\x01", b"", b"\xc0")),
     Age(2300, 5000),

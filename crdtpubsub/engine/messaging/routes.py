@@ -27,7 +27,7 @@ class Route:
     mine: tuple[tuple[str, tuple[str, ...]], ...] = ()
     # In a sharded scope: owners whose number of members is unknown, and may be zero.
     maybe: frozenset[NodeId] = frozenset()
-    more_groups: bool = False  # there are queue groups whose members are not known here
+    more_groups: bool = False  # there may be queue groups whose members are not known here
 
     @property
     def members(self) -> int:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from typing import Final
+from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.delta import Change, Delta
 from crdtpubsub.crdt.followed import Followed, narrowed, parts_of, tally_of
@@ -36,7 +37,14 @@ class _Follow:
     until: float
     ask_at: dict[NodeId, float] = field(default_factory=dict)
     answered: set[NodeId] = field(default_factory=set)
+    awaited_since: dict[NodeId, float] = field(default_factory=dict)
     complete: bool = False
+
+    def forget(self, owner: NodeId) -> None:
+        """Drop the request state of an owner."""
+        self.answered.discard(owner)
+        self.awaited_since.pop(owner, None)
+        self.ask_at.pop(owner, None)
 
 
 class Follows:
@@ -87,6 +95,21 @@ class Follows:
             follow.complete = all(map(follow.answered.__contains__, self._owners_of(channel)))
         return follow.complete
 
+    def answered(self, channel: str) -> AbstractSet[NodeId]:
+        """Return the owners whose whole member list for the channel has arrived."""
+        follow = self._follows.get(channel)
+        return frozenset() if follow is None else follow.answered
+
+    def awaited_s(self, channel: str, owner: NodeId, now: float) -> float:
+        """Return the seconds since a publisher first waited for this owner's list."""
+        follow = self._follows.get(channel)
+        return 0.0 if follow is None else now - follow.awaited_since.setdefault(owner, now)
+
+    def fresh(self, channel: str, now: float) -> bool:
+        """Return whether the follow was started or extended in the last `REPEAT_S` seconds."""
+        follow = self._follows.get(channel)
+        return follow is not None and follow.until - now > FOLLOWED_S - REPEAT_S
+
     def recover(self, *, anew: bool) -> None:
         """Ask all owners again after an interrupt; `anew` also discards their earlier answers."""
         self._due = dict.fromkeys(self._follows, 0.0)
@@ -107,22 +130,25 @@ class Follows:
     def forget(self, owner: NodeId) -> None:
         """Drop the request state of an owner that left the scope."""
         for follow in self._follows.values():
-            follow.ask_at.pop(owner, None)
-            follow.answered.discard(owner)
+            follow.forget(owner)
 
     def take(self, message: Members, sender: NodeId, now: float) -> Change | None:
         """Merge an owner's members and return the change, or None if the record is ignored."""
         follow, delta = self._follows.get(message.channel), message.delta
         if follow is None or delta.owner != sender:
             return None
-        known = self._members.known(message.channel, sender)
-        complete = not delta.ranges or delta.ranges[0] <= top(known)
-        change = self._members.merge_in(message.channel, delta)
-        if not complete:  # an earlier record was lost
-            self.refresh((message.channel,), sender)
-        elif not message.more:
+        channel = message.channel
+        change = self._members.merge_in(channel, delta)
+        known_below = top(self._prefix(channel, sender))
+        if message.list_end and known_below >= message.list_end:
             follow.answered.add(sender)
             follow.ask_at[sender] = now + REPEAT_S
+        elif message.list_end:  # ask again only if the other parts stop coming
+            follow.ask_at[sender] = now + ANSWER_S
+            self.refresh((channel,))
+        elif known_below < top(delta.ranges):  # an earlier record is lost, or still queued
+            follow.ask_at[sender] = min(follow.ask_at.get(sender, now), now + ANSWER_S)
+            self.refresh((channel,))
         return change
 
     # ---------------------------------------------------------------- time
@@ -154,7 +180,10 @@ class Follows:
     def _ask(self, channel: str, now: float) -> None:
         follow = self._follows[channel]
         due = follow.until
-        for owner in sorted(self._owners_of(channel)):
+        owners = sorted(self._owners_of(channel))
+        for former in follow.ask_at.keys() - owners:  # without renewals, its answer goes stale
+            follow.forget(former)
+        for owner in owners:
             ask_at = follow.ask_at.get(owner, 0.0)
             if now >= ask_at:
                 self._send(owner, Follow(self._scope, channel, self._digest_entry(channel, owner)))
@@ -163,10 +192,14 @@ class Follows:
             due = min(due, ask_at)
         self._schedule(channel, due)
 
+    def _prefix(self, channel: str, owner: NodeId) -> Ranges:
+        """Return the owner's known sequence numbers up to the first gap."""
+        known = self._members.known(channel, owner)
+        return known[:2] if known[:1] == (1,) else EMPTY
+
     def _digest_entry(self, channel: str, owner: NodeId) -> DigestEntry:
         """Return a digest entry of the gap-free prefix, after which the owner resumes."""
-        known = self._members.known(channel, owner)
-        ranges = known[:2] if known[:1] == (1,) else EMPTY
+        ranges = self._prefix(channel, owner)
         return DigestEntry(
             owner, ranges, *tally_of(self._members.hold(owner), channel, top(ranges))
         )
@@ -178,6 +211,15 @@ class Follows:
         if len(self._heap) > 2 * len(self._due) + 16:
             self._heap = [(at, name) for name, at in self._due.items()]
             heapify(self._heap)
+
+
+class _Transfer(NamedTuple):
+    """A member list that is being sent in parts."""
+
+    peer: NodeId
+    channel: str
+    list_end: int
+    parts: Iterator[tuple[Delta, bool]]
 
 
 class Followers:
@@ -197,7 +239,8 @@ class Followers:
         self._send = send
         self._until: dict[str, dict[NodeId, float]] = {}
         self._unsent_from: dict[str, int] = {}  # channel -> first sequence number not yet sent
-        self._transfers: deque[tuple[NodeId, str, Iterator[tuple[Delta, bool]]]] = deque()
+        self._transfers: deque[_Transfer] = deque()
+        self._expire_at = -_NEVER
 
     def __bool__(self) -> bool:
         return bool(self._until)
@@ -215,19 +258,32 @@ class Followers:
         self._transfers = deque(
             [transfer for transfer in self._transfers if transfer[:2] != (sender, channel)]
         )
-        parts = parts_of(held, channel, first, members.next_seq, self._part)
-        self._transfers.appendleft((sender, channel, parts))
+        self._transfers.appendleft(self._transfer(sender, channel, first))
         self.work()
+
+    def resend(self, peer: NodeId) -> None:
+        """Queue whole member lists for a follower whose link was reset.
+
+        Each direction has its own link, so the follower may not notice that it lost records.
+        """
+        self._cancel(peer)
+        for channel, followers in self._until.items():
+            if peer in followers:
+                self._transfers.append(self._transfer(peer, channel))
 
     def recover(self) -> None:
         """Queue whole member lists for all followers after an interrupt."""
-        members, self._transfers = self._members, deque()
-        held = members.hold(members.me)
+        self._transfers = deque()
         for channel, followers in self._until.items():
-            self._unsent_from[channel] = members.next_seq
-            for node_id in followers:
-                parts = parts_of(held, channel, 1, members.next_seq, self._part)
-                self._transfers.append((node_id, channel, parts))
+            self._unsent_from[channel] = self._members.next_seq
+            self._transfers += [self._transfer(peer, channel) for peer in followers]
+
+    def _transfer(self, peer: NodeId, channel: str, first: int = 1) -> _Transfer:
+        held, end = self._members.hold(self._members.me), self._members.next_seq
+        return _Transfer(peer, channel, end, parts_of(held, channel, first, end, self._part))
+
+    def _cancel(self, peer: NodeId) -> None:
+        self._transfers = deque([transfer for transfer in self._transfers if transfer.peer != peer])
 
     @property
     def busy(self) -> bool:
@@ -236,21 +292,17 @@ class Followers:
 
     def work(self) -> None:
         """Send the next part of one queued member list."""
-        peer, channel, parts = self._transfers.popleft()
+        peer, channel, list_end, parts = transfer = self._transfers.popleft()
         delta, more = next(parts)
-        self._send([peer], Members(self._scope, channel, delta, more))
+        self._send([peer], Members(self._scope, channel, delta, list_end))
         if more:
-            self._transfers.append((peer, channel, parts))
+            self._transfers.append(transfer)
 
     def announce(self, touched: Container[str], changed: Ranges, now: float) -> None:
         """Send the `changed` sequence numbers to the followers of the `touched` channels."""
         beyond, delta = self._members.next_seq, None
         for channel in [channel for channel in self._until if channel in touched]:
-            followers = self._until[channel]
-            for node_id in [node_id for node_id, until in followers.items() if now >= until]:
-                del followers[node_id]
-            if not followers:
-                self._drop(channel)
+            if not (followers := self._prune(channel, now)):
                 continue
             if delta is None:
                 delta = self._members.delta(self._members.me, changed)
@@ -261,11 +313,27 @@ class Followers:
 
     def forget(self, peer: NodeId) -> None:
         """Remove the peer as a follower of all channels."""
-        self._transfers = deque([transfer for transfer in self._transfers if transfer[0] != peer])
+        self._cancel(peer)
         for channel, followers in [*self._until.items()]:
             followers.pop(peer, None)
             if not followers:
                 self._drop(channel)
+
+    def expire(self, now: float) -> None:
+        """Drop the expired followers of all channels, at most once in `REPEAT_S` seconds."""
+        if now >= self._expire_at:
+            self._expire_at = now + REPEAT_S
+            for channel in [*self._until]:
+                self._prune(channel, now)
+
+    def _prune(self, channel: str, now: float) -> dict[NodeId, float]:
+        """Drop the channel's expired followers, and return the others."""
+        followers = self._until[channel]
+        for node_id in [node_id for node_id, until in followers.items() if now >= until]:
+            del followers[node_id]
+        if not followers:
+            self._drop(channel)
+        return followers
 
     def _drop(self, channel: str) -> None:
         del self._until[channel], self._unsent_from[channel]

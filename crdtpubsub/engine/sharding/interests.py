@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from crdtpubsub.crdt.intervals import top
 from crdtpubsub.crdt.marks import ARRAYS, NUMBERS_MAX, MarkTable, read_marks
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Marks
+from crdtpubsub.wire.messages import DigestEntry, Marks
 
 __all__ = ["Interests", "PeerMarks"]
 
@@ -44,7 +45,9 @@ class PeerMarks:
     count: int = 0
     sum: int = 0
     loading: _Loading | None = None
-    too_many: bool = False  # the peer exceeded a limit, so it gets every publication
+    # The peer exceeded a limit, so it gets every publication. No marks are stored, but `version`,
+    # `count` and `sum` still follow the peer's, so that tokens and digests agree.
+    too_many: bool = False
 
 
 class Interests:
@@ -113,9 +116,22 @@ class Interests:
         self._mutating = False
         return complete
 
+    def take_digest(self, entry: DigestEntry) -> None:
+        """Adopt a peer's own digest entry if its marks were refused."""
+        state, version = self.peers[entry.owner], top(entry.ranges) - 1
+        if state.too_many and state.loading is None and version >= state.version:
+            state.version, state.count, state.sum = version, entry.count, entry.sum
+
+    def wants_marks(self, peer: NodeId) -> bool:
+        """Return whether a pull can help: no list is loading, and the peer's marks would fit."""
+        state = self.peers[peer]
+        fits = bool(self._free) and state.count <= self._marks_max
+        return state.loading is None and (fits or not state.too_many)
+
     def _take(self, peer: NodeId, marks: Marks) -> bool:
         state = self.peers[peer]
-        if marks.version <= state.version:
+        reload = state.too_many and not marks.since and marks.version == state.version
+        if marks.version <= state.version and not reload:
             return True  # stale or duplicate
         if not marks.since:
             self._begin(peer, state, marks)
@@ -124,10 +140,13 @@ class Interests:
             if len(loading.waiting) < WAITING_MAX:
                 loading.waiting.append(marks)
             return True
+        if state.too_many:
+            state.version = marks.version
+            return True
         if marks.since > state.version or not state.version:
             return False
         if 4 * state.count + len(marks.present) > 4 * self._marks_max:
-            self._refuse(peer, state)
+            self._refuse(peer, state, marks.version)
             return True
         present, absent = read_marks(marks.present), read_marks(marks.absent)
         add, discard, number = self.table.add, self.table.discard, state.number
@@ -150,18 +169,19 @@ class Interests:
                 return
             self._drop(state.loading.number)
             state.loading = None
+            del self._loading[peer]
         if not self._free or len(marks.present) > 4 * self._marks_max:
-            self._refuse(peer, state)
+            self._refuse(peer, state, marks.version)
             return
         state.loading = _Loading(self._free.pop(), marks.version, read_marks(marks.present))
         self._loading[peer] = None
         if len(state.loading.marks) <= SLICE_MARKS:
             self._load(peer)
 
-    def _refuse(self, peer: NodeId, state: PeerMarks) -> None:
+    def _refuse(self, peer: NodeId, state: PeerMarks, version: int) -> None:
         """Drop the marks of a peer that exceeded a limit, and treat them as unknown."""
         self._drop(state.number)
-        self.peers[peer] = PeerMarks(too_many=True)
+        self.peers[peer] = PeerMarks(version=version, count=self._marks_max + 1, too_many=True)
         self.unknown[peer] = None
         self._changed(None)
 
@@ -180,7 +200,7 @@ class Interests:
             return
         self._drop(state.number)
         del self._loading[peer]
-        state.loading = None
+        state.loading, state.too_many = None, False
         state.number, state.version = number, loading.version
         state.count, state.sum = loading.count, sum(loading.marks)
         self._owners[number] = peer

@@ -78,10 +78,10 @@ class SharedPatterns:
         subscribed, unknown = set[NodeId](), set[NodeId]()
         for node_id in among:
             patterns = self._theirs.clients(node_id, self._scope)
-            if not patterns:
-                unknown.add(node_id)
-            elif any(pattern in patterns for pattern in matching):
+            if any(pattern in patterns for pattern in matching):
                 subscribed.add(node_id)
+            elif not patterns or node_id not in self._follows.answered(self._scope):
+                unknown.add(node_id)
         return subscribed, unknown
 
     def refresh(self, now: float) -> None:
@@ -89,15 +89,21 @@ class SharedPatterns:
         self._follows.follow(self._scope, now)
         self._follows.refresh((self._scope,))
 
+    def link_up(self, peer: NodeId) -> None:
+        """Exchange patterns with the peer again, because the old link may have lost changes."""
+        self._follows.refresh((self._scope,), peer)
+        self._followers.resend(peer)
+
     def take(self, message: Members, sender: NodeId, now: float) -> bool:
         """Merge a peer's patterns; return whether routes may have changed."""
+        was_unknown = sender not in self._follows.answered(self._scope)
         change = self._follows.take(message, sender, now)
         if change is None:
             return False
         for _, pattern, _, _ in change.joined:
             self._known.touch(pattern)
         self._drop_unused([row[1] for row in change.removed])
-        return bool(change)
+        return was_unknown or bool(change)
 
     def forget(self, node_id: NodeId) -> None:
         """Drop the patterns and the follow of a peer that left the scope."""
@@ -126,6 +132,7 @@ class SharedPatterns:
 
     def tick(self, now: float) -> None:
         """Send the next part of a pattern list, and the requests that are due."""
+        self._followers.expire(now)
         if self._followers.busy:
             self._followers.work()
         if now >= self._follows.next_deadline():

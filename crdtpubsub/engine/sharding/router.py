@@ -94,9 +94,8 @@ class ShardedRouter(Router):
             marked |= subscribed - held
             unknown |= pending
         unknown -= held | marked
-        more_groups = False
-        if not self.follows.complete(channel):
-            more_groups = any(map(self._listed, self.interests.owners(marks[1])))
+        grouped = {*self.interests.owners(marks[1]), *self.interests.unknown, *self._unsynced}
+        more_groups = any(map(self._listed, grouped - self.follows.answered(channel)))
         if not marked and not unknown and not more_groups:
             return route
         return self._extended(route, marked, unknown, more_groups=more_groups)

@@ -25,6 +25,7 @@ from crdtpubsub.engine.replication.antientropy import AntiEntropy, Compared
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.engine.sharding.follows import Followers, Follows
+from crdtpubsub.engine.sharding.groups import GroupLookup
 from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.engine.sharding.router import ShardedRouter
@@ -41,6 +42,9 @@ UNMARK_S: Final = 1.0
 
 ANSWER_S: Final = 0.5
 """The minimum interval between two requests for the marks of one peer."""
+
+SLICE_ENDED: Final = 1000
+"""Members of expired follows that are freed per slice."""
 
 _NEVER: Final = float("inf")
 _U64: Final = (1 << 64) - 1
@@ -139,6 +143,7 @@ class ShardedState(ScopeState):
         """Whether a local caller still reads the members of a channel."""
         followed = members.followed
         self.follows = Follows(self.second, followed, self._owners_of, self._ask_members)
+        self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced)
         part, send = config.transfer_births, cluster.send
         self._followers = Followers(self.second, members, part, send)
         self._changed_channels: dict[
@@ -197,6 +202,7 @@ class ShardedState(ScopeState):
         self._followers.forget(node_id)
         self._patterns.forget(node_id)
         self.follows.forget(node_id)
+        self.groups.forget(node_id)
         self.members.followed.drop(node_id)
         self.equal_stamp.pop(node_id, None)
         self._routes.clear()
@@ -211,6 +217,8 @@ class ShardedState(ScopeState):
         if not peer.linked or peer.node not in self.interests.peers:
             return
         self.follows.refresh(self.follows, peer.node)
+        self._followers.resend(peer.node)
+        self._patterns.link_up(peer.node)
         self._refresh_patterns()
         if peer.new or not self.interests.peers[peer.node].version:
             self._asked_at[peer.node] = now
@@ -232,7 +240,9 @@ class ShardedState(ScopeState):
         self._routes.clear()
         if was_up:
             self._hide(peer.node, cause)
-        elif rows := self.members.followed.listing(peer.node):
+            return
+        self.follows.refresh(self.follows, peer.node)
+        if rows := self.members.followed.listing(peer.node):
             changed = Changed(self.scope, peer.node, rows, (), (), cause, whole=True)
             self._cluster.out.append(changed)
 
@@ -360,7 +370,12 @@ class ShardedState(ScopeState):
     @property
     def busy(self) -> bool:
         """Whether a slice of work waits to be done."""
-        return self.interests.busy or self._followers.busy or self._patterns.busy
+        return (
+            self.interests.busy
+            or self._followers.busy
+            or self._patterns.busy
+            or self.members.followed.unswept
+        )
 
     def tick(self, now: float) -> None:
         """Send the announcements and requests that are due, and run a slice of pending work."""
@@ -373,6 +388,8 @@ class ShardedState(ScopeState):
         if now >= self.follows.next_deadline():
             for channel in self.follows.tick(now, self.wanted):
                 self._unfollowed(channel)
+        self.members.followed.sweep_ended(SLICE_ENDED)
+        self._followers.expire(now)
         self._patterns.tick(now)
 
     def next_deadline(self) -> float:
@@ -463,6 +480,9 @@ class ShardedState(ScopeState):
 
     def _rows_in(self, rows: Rows, sender: NodeId, now: float) -> None:
         self.pushed(now)
+        for entry in rows.rows or ():
+            if entry.owner == sender:
+                self.interests.take_digest(entry)
         equal = rows.root == self._root(sender)
         if not equal and rows.rows is not None:
             for entry in rows.rows:
@@ -481,13 +501,12 @@ class ShardedState(ScopeState):
         """Pull missing marks from a peer, unless a request or a load is in progress."""
         known = self.interests.peers[peer]
         if (
-            known.loading is not None
-            or known.too_many
+            not self.interests.wants_marks(peer)
             or now < self._asked_at.get(peer, -_NEVER) + ANSWER_S
         ):
             return
         self._asked_at[peer] = now
-        version = 0 if whole else known.version
+        version = 0 if whole or known.too_many else known.version
         self._cluster.send([peer], Pull(self.second, peer, (version + 1, version + 2), 1))
 
     # ---------------------------------------------------------------- followed channels
@@ -498,13 +517,19 @@ class ShardedState(ScopeState):
             self._marked[mark_of(channel)] = self._marked[mark_of(channel, grouped=True)] = channel
         self.follows.follow(channel, now)
 
+    def unanswered(self, channel: str) -> set[NodeId]:
+        """Return the peers, alive or down, that may have unknown members in the channel."""
+        return self._possible_owners(channel) - self.follows.answered(channel)
+
     def _owners_of(self, channel: str) -> set[NodeId]:
-        """Return the linked sharded peers that may have members in the channel."""
+        """Return the peers that a complete member list needs: the alive ones, linked or not."""
+        return set(filter(self._cluster.listed, self._possible_owners(channel)))
+
+    def _possible_owners(self, channel: str) -> set[NodeId]:
         interests = self.interests
         marks = mark_of(channel), mark_of(channel, grouped=True)
         owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.unknown}
-        owners.update(self.members.followed.by_owner(channel))
-        return {node_id for node_id in owners if self._cluster.link_of(node_id) is not None}
+        return owners.union(self.members.followed.by_owner(channel))
 
     def _ask_members(self, owner: NodeId, follow: Follow) -> None:
         self._cluster.send([owner], follow)
