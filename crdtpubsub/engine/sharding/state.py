@@ -43,6 +43,9 @@ UNMARK_S: Final = 1.0
 ANSWER_S: Final = 0.5
 """The minimum interval between two requests for the marks of one peer."""
 
+SYNC_S: Final = 0.01
+"""The first pause between digests to an unsynced full node. It doubles up to `ANSWER_S`."""
+
 SLICE_ENDED: Final = 1000
 """Members of expired follows that are freed per slice."""
 
@@ -124,6 +127,7 @@ class ShardedState(ScopeState):
         self._rng = rng
         self._full: set[NodeId] = set()
         self.unsynced: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
+        self._sync_at, self._sync_pause_s = _NEVER, SYNC_S
         self.router = self._routes = ShardedRouter(
             members, cluster.listed, cluster.link_of, self.router.turns, self.unsynced
         )
@@ -188,6 +192,7 @@ class ShardedState(ScopeState):
         if full:
             self._full.add(node_id)
             self.unsynced[node_id] = None
+            self._sync_at, self._sync_pause_s = now + SYNC_S, SYNC_S
         elif sharded:
             self.interests.meet(node_id)
             self._asked_at[node_id] = now
