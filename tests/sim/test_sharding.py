@@ -453,3 +453,16 @@ def test_quiet_mixed_cluster_compares_roots_alone(monkeypatch: pytest.MonkeyPatc
     rounds = [message for message in sent if isinstance(message, Rows)]
     assert len(rounds) >= 100
     assert [message for message in rounds if message.rows is not None] == []
+
+
+def test_groups_of_full_nodes_are_known_before_the_next_gossip_round() -> None:
+    world = World(1, nodes=5, settle=True)
+    for process in world.slots[1:]:
+        process.feed(OpenScope(CHAT))
+        process.feed(Join(CHAT, "work", "worker", "workers"))
+    world.run_for(2.0)
+    world.slots[0].feed(OpenScope(CHAT, sharded=True))
+    assert world.slots[0].engine.route(CHAT, "work").more_groups
+    world.run_for(0.2)
+    route = world.slots[0].engine.route(CHAT, "work")
+    assert (route.more_groups, route.members) == (False, 4)

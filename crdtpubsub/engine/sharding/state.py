@@ -215,10 +215,8 @@ class ShardedState(ScopeState):
     def link_changed(self, peer: Peer, now: float) -> None:
         """Drop the cached routes, and resynchronize with the peer if its link came up."""
         self._routes.clear()
-        if peer.linked and peer.node in self.unsynced:  # the reply has the peer's digest entry
-            me = self.members.me
-            rows = self.gossip.say([me, peer.node], reply=False)
-            self._cluster.send([peer.node], rows)
+        if peer.linked and peer.node in self.unsynced:
+            self._sync_at, self._sync_pause_s = now, SYNC_S
         if not peer.linked or peer.node not in self.interests.peers:
             return
         self.follows.refresh(self.follows, peer.node)
@@ -234,6 +232,17 @@ class ShardedState(ScopeState):
     def _introduce(self, peer: Peer) -> None:
         if peer.linked:
             self._cluster.send([peer.node], self._marks_since(0))
+
+    def _sync(self, now: float) -> None:
+        """Ask unsynced full nodes for their digest entries, ahead of gossip: publishers wait."""
+        if self.gossip.pending:  # a digest must not overtake the deltas that it counts
+            self._sync_at = max(self.flush_at, now)
+            return
+        for peer in self.unsynced:
+            self._cluster.send([peer], self.gossip.say([self.members.me, peer], reply=False))
+        again = self.unsynced and self._sync_pause_s <= ANSWER_S
+        self._sync_at = now + self._sync_pause_s if again else _NEVER
+        self._sync_pause_s *= 2
 
     def _on_synced(self, peer: NodeId) -> None:
         if peer in self.unsynced:
@@ -386,6 +395,8 @@ class ShardedState(ScopeState):
         """Send the announcements and requests that are due, and run a slice of pending work."""
         if now >= self._next_announcement():
             self.announce(now)
+        if now >= self._sync_at:
+            self._sync(now)
         if self.interests.busy:
             self.interests.work()
         if self._followers.busy:
@@ -400,7 +411,7 @@ class ShardedState(ScopeState):
     def next_deadline(self) -> float:
         """Return when `tick` has something to do."""
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
-        return min(self._next_announcement(), asked_at)
+        return min(self._next_announcement(), asked_at, self._sync_at)
 
     def _next_announcement(self) -> float:
         if (
