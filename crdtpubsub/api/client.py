@@ -187,8 +187,14 @@ class Client:
         """
         check_timeout(timeout)
         self._check_process()
-        item = self._mailbox.take()
-        return await self._wait_and_take(self._mailbox.take, timeout) if item is None else item
+        mailbox = self._mailbox
+        while True:
+            if (item := mailbox.take()) is not None:
+                return item
+            if mailbox.closed or timeout is not None or blocking.here():
+                return await self._wait_and_take(mailbox.take, timeout)
+            self._runtime.check_can_wait()
+            await ring(mailbox.bell, mailbox.ready)
 
     async def get_many(
         self, at_most: int = 1024, *, timeout: float | None = None
