@@ -103,6 +103,9 @@ MOVED: Final = {
 }
 """Old name -> new name, within this package."""
 
+_MOVED_ELSEWHERE: Final = {"waiting": ("Events",)}
+"""Old module -> its public classes that did not move with it."""
+
 
 class _OldNames(MetaPathFinder, Loader):
     """Finds a module by its old name."""
@@ -118,7 +121,9 @@ class _OldNames(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Put the module of the new name in the place of `module`."""
         package, _, name = module.__name__.partition(".")
-        sys.modules[module.__name__] = import_module(f"{package}.{MOVED[name]}")
+        moved = sys.modules[module.__name__] = import_module(f"{package}.{MOVED[name]}")
+        for public in _MOVED_ELSEWHERE.get(name, ()):
+            setattr(moved, public, getattr(sys.modules[package], public))
 
 
 sys.meta_path.append(_OldNames())

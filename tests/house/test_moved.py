@@ -22,3 +22,7 @@ def test_earlier_module_name_is_the_same_module(old: str) -> None:
 def test_a_pickle_of_an_earlier_version_is_read() -> None:
     pickled = b"ccrdtpubsub.views\nAddress\n."
     assert pickle.loads(pickled) is crdtpubsub.Address
+
+
+def test_public_class_that_left_its_module_is_still_found_there() -> None:
+    assert import_module("crdtpubsub.waiting").Events is crdtpubsub.Events
