@@ -9,12 +9,14 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
+from contextlib import closing
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from crdtpubsub import SyncNode
+from crdtpubsub import Codec, SyncNode
 from tests.internals import engine_of
 from tests.net.cluster import ROOT, free_port
 
@@ -210,6 +212,24 @@ def test_client_replaces_one_on_a_released_node(released: Path, workers: list[Wo
         assert workers[0].ask("exit") == "removed"
         assert [member.meta for member in node.members("room")] == ["new"]
         assert workers[0].ask("wait", "room", 1) == [["ann", "new"]]
+
+
+def test_released_node_reads_coded_data_and_acknowledges_a_flush(
+    released: Path, workers: list[Worker]
+) -> None:
+    port = free_port()
+    workers.append(Worker(released, port, "old", [], LISTENER))
+    assert workers[0].answer() == "ready"
+    workers[0].ask("join", "ann", "room")
+    with closing(
+        SyncNode.shared(seeds=[f"tcp://127.0.0.1:{port}"], codec=Codec.standard())
+    ) as node:
+        assert [peer.name for peer in node.met(timeout=30)] == ["old"]
+        node.publish("room", Decimal("1.5"))
+        node.flush(timeout=30)
+        assert node.publish("room", 2, confirm=30).complete
+        tagged, plain = workers[0].ask("read", 2)
+        assert ("1.5" in tagged.values(), "$type" in tagged, plain) == (True, True, 2)
 
 
 def test_a_released_node_is_told_no_ages(released: Path, workers: list[Worker]) -> None:
