@@ -18,7 +18,7 @@ with it off, too: `CRDTPUBSUB_TEST_PLAIN=1 python -m pytest tests/api`.
     join without an event                   nobody watches the channel     23 to 6 us
       runtime/memberships.py
     merge table by table                    new memberships in a row       2.1 to 1 us
-      crdt/admission.py:in_a_row
+      crdt/admission.py:dense_keys
     queue for many clients at once          the same clients, in a row     5.4 to 1 us
       runtime/fast/fan_out.py
     nap instead of a wake-up                callers publish in a stream    2.6 to 1.5 us

@@ -78,11 +78,11 @@ def liveness_of(engine: Engine) -> Liveness:
     return engine._liveness
 
 
-def asking_of(engine: Engine) -> ConfirmedSender:
+def confirmed_sender_of(engine: Engine) -> ConfirmedSender:
     """Return the publisher's side of confirmed messages."""
-    return engine._asking
+    return engine._confirmed_sender
 
 
-def answering_of(engine: Engine) -> ConfirmedReceiver:
+def confirmed_receiver_of(engine: Engine) -> ConfirmedReceiver:
     """Return the receiver's side of confirmed messages."""
-    return engine._answering
+    return engine._confirmed_receiver

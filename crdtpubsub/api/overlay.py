@@ -224,8 +224,8 @@ class Overlay:
             timeout = await self._requests.invite(channel, client, packed, group, timeout)
         if wait is not None:
             with runtime.core.lock:
-                knowing = runtime.core.engine.knowing
-                token = knowing.membership(self._scope, channel, owner, client.id)
+                seen_tokens = runtime.core.engine.seen_tokens
+                token = seen_tokens.membership(self._scope, channel, owner, client.id)
             enough = None if wait == "all" else wait
             await wait_until_seen(runtime, token, timeout_s=timeout, enough=enough)
 

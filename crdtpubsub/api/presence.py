@@ -115,7 +115,7 @@ class Presence:
         """See `Node.token`."""
         self._runtime.check()
         with self._runtime.core.lock:
-            token = self._runtime.core.engine.knowing.token(self._scope)
+            token = self._runtime.core.engine.seen_tokens.token(self._scope)
         if token is None:
             raise QueueFullError("too many separate changes for a token: `await synced()` first")
         return token
@@ -126,7 +126,7 @@ class Presence:
         if token is None:
             self._runtime.check()
             with self._runtime.core.lock:
-                token = self._runtime.core.engine.knowing.token(self._scope)
+                token = self._runtime.core.engine.seen_tokens.token(self._scope)
         if token is not None:
             check_token(token)
             await wait_until_seen(self._runtime, token, timeout_s=timeout)

@@ -154,7 +154,7 @@ class ShardedScope(Scope):
             assert state is not None
             awaited = filter(core.engine.listed, state.unanswered(channel))
             linked = any(map(core.engine.link_of, awaited))
-            return not linked and bool(state.router.everybody(channel))
+            return not linked and bool(state.router.all_members(channel))
 
     # ---------------------------------------------------------------- queue groups
 

@@ -111,7 +111,7 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
     runtime.request_acks()
     with runtime.core.lock:
         engine = runtime.core.engine
-        tokens = [engine.knowing.token(scope) for scope in engine.scopes()]
+        tokens = [engine.seen_tokens.token(scope) for scope in engine.scopes()]
     for token in filter(None, tokens):
         # A peer's answer arrives after all messages that the peer sent to these clients.
         left_s = max(0.0, min(_LEAVE_CONFIRM_S, began_at + timeout_s - monotonic()))
@@ -165,14 +165,14 @@ async def wait_until_seen(
     """
     runtime.check_can_wait()
     number = runtime.write(ev.AskSeen(token))
-    knowing = runtime.core.engine.knowing
+    seen_tokens = runtime.core.engine.seen_tokens
 
     def missing() -> dict[str, tuple[str, str]]:
         runtime.check()
         with runtime.core.lock:
             runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
-            confirmed, reasons = knowing.answers(token, number)
-            seen_locally = knowing.seen(token)
+            confirmed, reasons = seen_tokens.answers(token, number)
+            seen_locally = seen_tokens.seen(token)
             names = {peer.node: peer.name for peer in runtime.core.engine.peers()}
         if enough is not None and len(confirmed) >= enough and seen_locally:
             return {}
@@ -198,7 +198,7 @@ async def wait_until_seen(
     except TimeoutError:
         raise NotSeenError(missing=missing(), waited_s=timeout_s) from None
     finally:
-        knowing.forget(number)
+        seen_tokens.forget(number)
 
 
 async def wait_until_seen_here(runtime: Runtime, token: Token, timeout_s: float | None) -> None:
@@ -214,7 +214,7 @@ async def wait_until_seen_here(runtime: Runtime, token: Token, timeout_s: float 
         runtime.check()
         with runtime.core.lock:
             runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
-            return runtime.core.engine.knowing.seen(token)
+            return runtime.core.engine.seen_tokens.seen(token)
 
     try:
         await wait_until(runtime.bell, seen, timeout_s=timeout_s, again_s=_POLL_S)

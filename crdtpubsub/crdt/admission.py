@@ -7,7 +7,7 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, intersection, pairs, top, union
 
-__all__ = ["JUMP_MAX", "RANGES_MAX", "SEQS_END", "admissible", "in_a_row"]
+__all__ = ["JUMP_MAX", "RANGES_MAX", "SEQS_END", "admissible", "dense_keys"]
 
 RANGES_MAX: Final = 64
 """Maximum number of seen ranges per owner. Further ranges are dropped until gossip repeats them."""
@@ -22,7 +22,7 @@ ones (`MemberSet.skip`). A legitimate larger jump takes several merges.
 SEQS_END: Final = 2**62
 """Exclusive upper bound of seqs, also on the wire. No real node issues so many."""
 
-ROW_MIN: Final = 8
+BULK_MIN: Final = 8
 """Minimum size of a bulk merge. Fewer joins are merged as quickly one by one."""
 
 _RANGES_TRIED: Final = 1024
@@ -49,7 +49,7 @@ def admissible(seen: Ranges, ranges: Ranges) -> Ranges:
     return _coalesce(kept)
 
 
-def in_a_row(seen: Ranges, delta: Delta) -> list[str | None] | None:
+def dense_keys(seen: Ranges, delta: Delta) -> list[str | None] | None:
     """Return the keys of `delta` for a bulk merge, or None if the delta does not qualify.
 
     The list is `[channel, client, channel, client, ...]` in seq order, with `None, None` for a seq
@@ -61,7 +61,7 @@ def in_a_row(seen: Ranges, delta: Delta) -> list[str | None] | None:
         return None
     live = sum(map(len, delta.entries.values()))
     width = ranges[1] - ranges[0]
-    if live < ROW_MIN or width > 2 * live or ranges[1] > top(seen) + JUMP_MAX:
+    if live < BULK_MIN or width > 2 * live or ranges[1] > top(seen) + JUMP_MAX:
         return None
     keys: list[str | None] = [None] * (2 * width)
     for channel, clients in delta.entries.items():

@@ -121,8 +121,8 @@ class Change:
     removed: list[MemberRow] = field(default_factory=list)
     updated: list[MemberRow] = field(default_factory=list)
     channels: list[str] = field(default_factory=list)
-    """Unwatched channels that had bulk joins, which `joined` omits: see `MemberSet.told`."""
-    seqs_met: int = 0
+    """Unwatched channels that had bulk joins, which `joined` omits: see `MemberSet.watched`."""
+    superseded: int = 0
     """How often a newer seq replaced an older one of the same client."""
     touched: bool = False
     """Whether any state changed: memberships, declarations or seen ranges."""

@@ -130,7 +130,7 @@ class Followed(MemberSet):
         current = held.channels.get(channel, NO_CLIENTS).get(client)
         if current == seq:
             if extra[0] > held.extras.get(seq, PLAIN)[0]:
-                self._reversion(held, channel, client, seq, extra, change)
+                self._set_version(held, channel, client, seq, extra, change)
             return
         if contains(known, seq) or (current is not None and current > seq):
             return  # the member has already left
@@ -227,9 +227,9 @@ class ShardedMembers(MemberSet):
             return super().unlisted(owner, channel)
         return self.followed.unlisted(owner, channel)
 
-    def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
-        """As `MemberSet.has_some`."""
-        return super().has_some(owner, ranges) or self.followed.has_some(owner, ranges)
+    def any_live(self, owner: NodeId, ranges: Ranges) -> bool:
+        """As `MemberSet.any_live`."""
+        return super().any_live(owner, ranges) or self.followed.any_live(owner, ranges)
 
     def extra(self, owner: NodeId, seq: int) -> Extra:
         """As `MemberSet.extra`."""

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from crdtpubsub import fast
-from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX, SEQS_END, admissible, in_a_row
+from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX, SEQS_END, admissible, dense_keys
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Change, Delta, Extra
 from crdtpubsub.crdt.intervals import (
     EMPTY,
@@ -71,8 +71,8 @@ class MemberSet:
         self._by_channel: dict[str, dict[NodeId, Clients]] = {}
         self._next = first_seq
         self.patterns = Patterns(self._has_unlisted)
-        self._by_table = fast.enabled
-        self.told: Container[str] | None = None
+        self._bulk_merge = fast.enabled
+        self.watched: Container[str] | None = None
         """The channels whose bulk joins are itemised in `Change.joined`; None means all."""
         # If this node had the scope open before, the seqs issued then count as removed.
         self._mine = self.hold(me)
@@ -189,7 +189,7 @@ class MemberSet:
                     found.setdefault(owner, set()).update(clients)
         return found
 
-    def hears(self, owner: NodeId, channel: str, client: str) -> bool:
+    def receives(self, owner: NodeId, channel: str, client: str) -> bool:
         """Return whether `client` receives messages of `channel`, as a member or by a pattern."""
         if client in self.clients(owner, channel):
             return True
@@ -200,7 +200,7 @@ class MemberSet:
         state = self._owners.get(owner)
         return () if state is None else state.channels.keys()
 
-    def has_some(self, owner: NodeId, ranges: Ranges) -> bool:
+    def any_live(self, owner: NodeId, ranges: Ranges) -> bool:
         """Return whether any seq of `owner` inside `ranges` is live."""
         state = self._owners.get(owner)
         return state is not None and next(state.seqs.within(ranges), None) is not None
@@ -328,7 +328,7 @@ class MemberSet:
         seqs = (first, seq)
         try:
             self._next = seq
-            return self._put_in_a_row(state, Delta(self.me, seqs, entries, extras), keys), seqs
+            return self._insert_bulk(state, Delta(self.me, seqs, entries, extras), keys), seqs
         except BaseException:
             self._rebuild(state)
             raise
@@ -356,7 +356,7 @@ class MemberSet:
         if extra[1:] == (old_group, old_meta):
             return Change(self.me), EMPTY
         try:
-            self._reversion(state, channel, client, seq, extra, change)
+            self._set_version(state, channel, client, seq, extra, change)
         except BaseException:
             self._rebuild(state)
             raise
@@ -412,8 +412,8 @@ class MemberSet:
         mine = delta.owner == self.me
         if mine and top(delta.ranges) > self._next:
             raise Claimed(top(delta.ranges), self._next - 1)
-        if self._by_table and not mine and (keys := in_a_row(state.seen, delta)) is not None:
-            fresh = self._merge_in_a_row(state, delta, keys)
+        if self._bulk_merge and not mine and (keys := dense_keys(state.seen, delta)) is not None:
+            fresh = self._merge_bulk(state, delta, keys)
             if fresh is not None:
                 return fresh
         ranges = admissible(state.seen, delta.ranges)
@@ -432,7 +432,7 @@ class MemberSet:
             raise
         return change
 
-    def _merge_in_a_row(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change | None:
+    def _merge_bulk(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change | None:
         """Merge a dense range of new seqs in bulk: the fast path of `merge`.
 
         Return None, with the set unchanged, if a client is a member already under an older seq.
@@ -442,14 +442,14 @@ class MemberSet:
             if existing is not None and not existing.keys().isdisjoint(clients):
                 return None
         try:
-            return self._put_in_a_row(state, delta, keys)
+            return self._insert_bulk(state, delta, keys)
         except BaseException:
             self._rebuild(state)
             raise
 
-    def _put_in_a_row(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change:
+    def _insert_bulk(self, state: Owner, delta: Delta, keys: list[str | None]) -> Change:
         """Insert all of `delta`, whose members must be new. `keys` is as from `dense_keys`."""
-        first, extras, told = delta.ranges[0], delta.extras, self.told
+        first, extras, watched = delta.ranges[0], delta.extras, self.watched
         seen = union(state.seen, delta.ranges)
         change = Change(state.node, touched=True)
         for seq, extra in extras.items():  # extras first: see `_insert`
@@ -457,7 +457,7 @@ class MemberSet:
             state.put_extra(keys[at] or "", keys[at + 1] or "", seq, extra)
         for channel, clients in delta.entries.items():
             (state.channels.get(channel) or self._add_channel(state, channel)).update(clients)
-            if told is not None and channel not in told:
+            if watched is not None and channel not in watched:
                 change.channels.append(channel)
                 continue
             change.joined += [
@@ -479,7 +479,7 @@ class MemberSet:
                 if current == seq:
                     extra = delta.extras.get(seq, PLAIN)
                     if extra[0] > state.extras.get(seq, PLAIN)[0]:
-                        self._reversion(state, channel, client, seq, extra, change)
+                        self._set_version(state, channel, client, seq, extra, change)
                     continue
                 if not whole and not contains(ranges, seq):
                     continue  # the range was not admitted; gossip repeats it
@@ -489,7 +489,7 @@ class MemberSet:
                     # The owner issued the larger seq after the smaller one was removed.
                     if current > seq:
                         continue
-                    change.seqs_met += 1
+                    change.superseded += 1
                     self._drop(state, current, change)
                 self._insert(state, channel, client, seq, delta.extras.get(seq, PLAIN), change)
                 existing = state.channels[channel]
@@ -553,11 +553,11 @@ class MemberSet:
         if client != DECLARATION:
             change.joined.append((channel, client, seq, extra))
 
-    def _reversion(
+    def _set_version(
         self, state: Owner, channel: str, client: str, seq: int, extra: Extra, change: Change
     ) -> None:
         change.touched = True
-        state.seqs.reversion(seq, state.extras.get(seq, PLAIN)[0], extra[0])
+        state.seqs.set_version(seq, state.extras.get(seq, PLAIN)[0], extra[0])
         state.put_extra(channel, client, seq, extra)
         if client != DECLARATION:
             change.updated.append((channel, client, seq, extra))

@@ -177,7 +177,7 @@ class SeqIndex:
         page = self._pages.get(seq >> _SHIFT)
         return None if page is None else page.get(seq & _LOW)
 
-    def some(self, share: float) -> int:
+    def sample(self, share: float) -> int:
         """Return a seq in the page at fraction `share` (< 1) of all pages; 0 if there are none."""
         pages = list(self._pages)
         return (pages[int(share * len(pages))] << _SHIFT) + 1 if pages else 0
@@ -253,7 +253,7 @@ class SeqIndex:
         if not page.count:
             del self._pages[number]
 
-    def reversion(self, seq: int, old: int, new: int) -> None:
+    def set_version(self, seq: int, old: int, new: int) -> None:
         """Update the checksums for a change of `seq` from version `old` to `new`."""
         moved = mix(seq, new) - mix(seq, old)
         page = self._pages[seq >> _SHIFT]

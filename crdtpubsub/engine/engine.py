@@ -77,17 +77,19 @@ class Engine:
         self._now = now
         info = NodeInfo(node, name, endpoint, 0, (DEFAULT_SCOPE,))
         self._replication = Replication(info, seeds, self.config, rng, now)
-        self._knowing = SeenTokens(self._replication)
+        self._tokens = SeenTokens(self._replication)
         self._cluster = self._replication.cluster
         self._introduction = Introduction(self._cluster, now)
         self._liveness = Liveness(self._cluster, now)
         limits = self.config.outbox_bytes_max, self.config.outboxes_bytes_max
-        self._asking = ConfirmedSender(self._cluster, *limits)
-        self._answering = ConfirmedReceiver(self._cluster, rng)
-        self.inviting = Invitations(self._replication)
+        self._confirmed_sender = ConfirmedSender(self._cluster, *limits)
+        self._confirmed_receiver = ConfirmedReceiver(self._cluster, rng)
+        self.invitations = Invitations(self._replication)
         scopes, clock = self._replication.scopes, lambda: self._now
-        self.picking = ConfirmedGroups(self._cluster, self._asking, scopes, clock)
-        self._cluster.watchers = (self._asking, self._answering, self._liveness)
+        self.confirmed_groups = ConfirmedGroups(
+            self._cluster, self._confirmed_sender, scopes, clock
+        )
+        self._cluster.watchers = (self._confirmed_sender, self._confirmed_receiver, self._liveness)
         self._leaving = self._gone = False
         if not fast.enabled:
             self.receive_in_order = lambda *_: None  # type: ignore[method-assign]
@@ -143,9 +145,9 @@ class Engine:
             case ev.CloseScope():
                 return self._replication.close_scope(event.scope, exits=event.exits)
             case ev.AskRows():
-                return self._knowing.ask_rows(event.scope, event.since, now)
+                return self._tokens.request_digests(event.scope, event.since, now)
             case ev.AskSeen():
-                return self._knowing.ask(event.token, event.number, now)
+                return self._tokens.ask(event.token, event.number, now)
             case ev.LinkUp():
                 self._introduction.link_up(event.endpoint, event.link, now)
             case ev.LinkDown():
@@ -198,25 +200,25 @@ class Engine:
             self._liveness.next_deadline(),
             self._replication.next_deadline(),
             self._cluster.inbound.next_due(),
-            self._asking.next_deadline(),
-            self.picking.next_deadline(),
+            self._confirmed_sender.next_deadline(),
+            self.confirmed_groups.next_deadline(),
         )
 
     @property
     def busy(self) -> bool:
         """Whether `Tick` has something to do at once."""
-        return self._replication.busy or self._answering.due
+        return self._replication.busy or self._confirmed_receiver.due
 
     # ---------------------------------------------------------------- confirmed publications
 
     @property
     def owes_answers(self) -> bool:
         """Whether answers to confirmed messages wait to be sent."""
-        return self._answering.due
+        return self._confirmed_receiver.due
 
     def answer(self) -> None:
         """Send the pending answers without waiting for the next `Tick`."""
-        self._answering.tick()
+        self._confirmed_receiver.tick()
 
     def ask(
         self, message: msg.Counted, owners: Iterable[NodeId], deadline: float, now: float
@@ -229,11 +231,11 @@ class Engine:
             QueueFullError: an owner has too many unanswered messages; nothing was sent.
         """
         self._wake_up(now)
-        return self._asking.ask(message, owners, deadline, now)
+        return self._confirmed_sender.ask(message, owners, deadline, now)
 
     def terms(self, node_id: NodeId) -> msg.Terms | None:
         """Return the `Terms` that must precede confirmed messages; None if none may be sent."""
-        return self._asking.terms(node_id)
+        return self._confirmed_sender.terms(node_id)
 
     def knows_age(self, node_id: NodeId) -> bool:
         """Return whether a node supports `Age` records."""
@@ -241,14 +243,14 @@ class Engine:
 
     def unanswered(self) -> dict[NodeId, int]:
         """Count the unanswered confirmed messages and replies by owner."""
-        return self._asking.unanswered()
+        return self._confirmed_sender.unanswered()
 
     def answered(self, sender: NodeId, counter: int, *, took: int, full: int) -> None:
         """Record the result of a confirmed delivery: `took` clients accepted, `full` were full."""
         if sender == self.me:
-            self.picking.answered(counter, took=took, full=full)
+            self.confirmed_groups.answered(counter, took=took, full=full)
         else:
-            self._answering.answered(sender, counter, took=took, full=full)
+            self._confirmed_receiver.answered(sender, counter, took=took, full=full)
 
     @property
     def replacing(self) -> set[str]:
@@ -263,7 +265,7 @@ class Engine:
 
     def next_flush(self) -> float:
         """Return the next push or confirmation deadline; local calls affect no other."""
-        return min(self._replication.next_flush(), self._asking.next_deadline())
+        return min(self._replication.next_flush(), self._confirmed_sender.next_deadline())
 
     def _wake_up(self, now: float) -> None:
         """Advance the clock; after a pause beyond the suspicion timeout, mark all peers down."""
@@ -282,25 +284,25 @@ class Engine:
         perform the resulting effects.
         """
         self._replication.recover()
-        self.picking.recover(self._now)
+        self.confirmed_groups.recover(self._now)
 
     # ---------------------------------------------------------------- consistency
 
     def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
         """Return the reachable peers without a matching digest since that `AskRows` stamp."""
-        return self._knowing.unequal(scope, since_stamp)
+        return self._tokens.unequal(scope, since_stamp)
 
     @property
-    def knowing(self) -> SeenTokens:
+    def seen_tokens(self) -> SeenTokens:
         """The tokens of this node, and the peers' answers to `AskSeen`."""
-        return self._knowing
+        return self._tokens
 
     def watch(self, watched: bool, read: Container[str] = ()) -> None:
         """Limit the members that `Changed` lists; by default it lists all.
 
         List those of the channels in `read` and, if `watched`, all of a node that comes or goes.
         """
-        self._replication.tell(read, whole=watched)
+        self._replication.watch(read, whole=watched)
 
     # ---------------------------------------------------------------- frames in
 
@@ -317,7 +319,7 @@ class Engine:
             return None
         scope, count = self._replication.scopes.get(record.scope), len(record.payloads)
         clients = () if scope is None else scope.router.route(record.channel).clients
-        if not clients or not cluster.inbound.passes(header, count, size_bytes, now):
+        if not clients or not cluster.inbound.record_in_order(header, count, size_bytes, now):
             return None
         self._now = now
         cluster.counters["publications_received"] += count
@@ -336,12 +338,12 @@ class Engine:
         if header.to == ANYBODY:
             late, gap = False, cluster.inbound.greeted(sender, header.link, header.seq)
         else:
-            late, gap = cluster.inbound.place(sender, header.link, header.seq, frame.part)
+            late, gap = cluster.inbound.record_frame(sender, header.link, header.seq, frame.part)
         if late:
             self.counters["late_frame"] += 1
         if not frame.part:
             cluster.inbound.ages.pop(sender, None)
-            self._answering.frame()
+            self._confirmed_receiver.frame()
         messages = frame.messages
         for message in messages if len(messages) == 1 else runs(messages):
             if isinstance(message, list | msg.Publications):
@@ -377,7 +379,7 @@ class Engine:
             cluster.out.append(Gap(sender, lost))
         # A probe ends a flush, whose sender waits for the acknowledgement; see `Flush`.
         at_once = gap or (probed and (count > 0 or inbound.owes(sender)))
-        if inbound.must_tell(sender, size_bytes, at_once=at_once):
+        if inbound.should_ack(sender, size_bytes, at_once=at_once):
             cluster.send([sender], msg.Taken(header.link, header.seq))
         elif count and known:
             inbound.owe(sender, now)
@@ -424,9 +426,9 @@ class Engine:
             ):
                 self._replication.gossip_in(message, sender, now, gap_free=gap_free)
             case msg.Ask():
-                self._knowing.on_ask(message, sender)
+                self._tokens.on_ask(message, sender)
             case msg.Seen():
-                self._knowing.on_seen(message, sender, now)
+                self._tokens.on_seen(message, sender, now)
             case msg.Probe():
                 live.on_probe(message, sender, now)
             case msg.Ack():
@@ -452,9 +454,9 @@ class Engine:
             case msg.Age():
                 self._cluster.inbound.ages[sender] = message
             case msg.Terms():
-                self._answering.terms(message, sender, now)
+                self._confirmed_receiver.terms(message, sender, now)
             case msg.Answers():
-                self._asking.answers(message, sender, now, late=late)
+                self._confirmed_sender.answers(message, sender, now, late=late)
             case msg.Hello() | msg.Publications():
                 pass  # handled in `_received`
             case _:
@@ -463,12 +465,12 @@ class Engine:
     def _counted(self, message: msg.Counted, sender: NodeId, now: float, *, late: bool) -> None:
         if isinstance(message, msg.Addressed) and not message.counter:
             self._replication.deliver(message, sender, now, late=late)
-        elif not self._answering.take(message, sender):
+        elif not self._confirmed_receiver.take(message, sender):
             return
         elif isinstance(message, msg.Reply):
             self._cluster.out.append(Replied(sender, message))
         elif isinstance(message, msg.Invite):
-            took, full = self.inviting.accept(message, sender, now)
+            took, full = self.invitations.accept(message, sender, now)
             self.answered(sender, message.counter, took=took, full=full)
         elif not self._replication.deliver(message, sender, now, late=False):
             self.answered(sender, message.counter, took=0, full=0)
@@ -489,11 +491,11 @@ class Engine:
         """Flush acknowledgements, answers and changes, then send the final goodbye."""
         self._leaving = True
         self._acknowledge(inf)
-        self._answering.tick()
+        self._confirmed_receiver.tick()
         self._replication.flush_all(now)
         if to is None:
             self._cluster.broadcast(Goodbye())
-            self._introduction.take_leave()
+            self._introduction.send_goodbyes()
             self._gone = True
             return
         self._cluster.send(to, Goodbye())
@@ -507,9 +509,9 @@ class Engine:
             self._liveness.tick(now)
         self._replication.tick(now)
         self._acknowledge(now)
-        self._asking.tick(now)
-        self.picking.tick(now)
-        self._answering.tick()
+        self._confirmed_sender.tick(now)
+        self.confirmed_groups.tick(now)
+        self._confirmed_receiver.tick()
 
     @property
     def info(self) -> NodeInfo:
@@ -542,7 +544,7 @@ class Engine:
     def not_removed(self, scope: str, seqs: Iterable[tuple[NodeId, Ranges]]) -> list[NodeId]:
         """Return the owners that still have one of the given memberships."""
         members = self.set_of(scope)
-        return [owner for owner, ranges in seqs if members.has_some(owner, ranges)]
+        return [owner for owner, ranges in seqs if members.any_live(owner, ranges)]
 
     def serve_readers(self, wanted: Callable[[str, str], bool]) -> None:
         """Set the callback that reports whether a scope and channel still has readers."""

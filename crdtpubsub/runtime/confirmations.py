@@ -100,7 +100,7 @@ class Confirmations:
                 continue
             group_message = replace(message, group=group)
             try:
-                counter = core.engine.picking.ask(group_message, now + confirm_s, now)
+                counter = core.engine.confirmed_groups.ask(group_message, now + confirm_s, now)
             except QueueFullError:
                 if not (ticket.counter or ticket.picks or route.clients or len(route.groups) > 1):
                     raise  # the only recipient, so nothing was sent
@@ -138,7 +138,7 @@ class Confirmations:
         after: Token | None,
     ) -> Receipt:
         """Queue `message` for one member of each queue group; see `queue_groups.pick`."""
-        ahead = () if after is None else self._runtime.core.engine.knowing.deltas(after)
+        ahead = () if after is None else self._runtime.core.engine.seen_tokens.deltas(after)
         receipt = pick(self._runtime.core, route, message, ahead, refused, full)
         self._runtime.tally(refused)
         return receipt

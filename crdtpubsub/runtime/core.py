@@ -369,7 +369,9 @@ class Core:
         self.perform()
         self._reindex_channels()
         for counter, ticket in list(self.tickets.items()):
-            if not self.engine.picking.is_open(counter):  # settled, but the effect was lost
+            if not self.engine.confirmed_groups.is_open(
+                counter
+            ):  # settled, but the effect was lost
                 ticket.give_up()
                 self.wake_ticket(ticket)
                 del self.tickets[counter]

@@ -64,7 +64,7 @@ def ungrouped_exclude(members: MemberSet, publication: Addressed) -> tuple[NodeI
     if publication.exclude is None:
         return None
     owner, client = publication.exclude
-    is_recipient = members.hears(owner, publication.channel, client)
+    is_recipient = members.receives(owner, publication.channel, client)
     grouped = client in members.grouped(owner, publication.channel)
     return publication.exclude if is_recipient and not grouped else None
 
@@ -90,7 +90,7 @@ class _Picker:
         If all candidates refuse, return the first candidate's owner and the last refusal.
         """
         me, channel = self._core.engine.me, self._publication.channel
-        turns = self._core.engine.picking.turns(self._publication.scope)
+        turns = self._core.engine.confirmed_groups.turns(self._publication.scope)
         outcome = Outcome.REFUSED_NO_LINK
         for member in turns.order(channel, group, candidates, slow=self._is_slow):
             client, owner = member

@@ -114,8 +114,8 @@ class Requests:
         """Attach to the core of the starting node."""
         self._core = core
         core.at_end.append(self.give_up)
-        core.engine.inviting.has_client = self.has_client
-        core.engine.inviting.takes_messages = lambda client: core.mailbox_of(client) is not None
+        core.engine.invitations.has_client = self.has_client
+        core.engine.invitations.takes_messages = lambda client: core.mailbox_of(client) is not None
 
     def has_client(self, scope: str, client: str) -> bool:
         """Return whether peers may invite `client` to a channel of `scope`."""
@@ -173,8 +173,11 @@ class Requests:
         headers: dict[str, str],
         timeout_s: float,
     ) -> int | None:
-        picking, full = self._core.engine.picking, None
-        turns, members = picking.turns(to.scope), picking.everybody(to.scope, to.channel)
+        confirmed_groups, full = self._core.engine.confirmed_groups, None
+        turns, members = (
+            confirmed_groups.turns(to.scope),
+            confirmed_groups.all_members(to.scope, to.channel),
+        )
         for member in turns.order(to.channel, NO_GROUP, members):
             if member in excluded:
                 continue

@@ -456,7 +456,7 @@ class Runtime:
         )
         gathered = plain and sender.gather(stream, payload)
         if route.links and not gathered:
-            ahead = () if after is None else engine.knowing.deltas(after)
+            ahead = () if after is None else engine.seen_tokens.deltas(after)
             record = sender.encoder.publication(
                 scope, channel, payload, headers=headers, exclude=exclude, after=ahead
             )
@@ -475,7 +475,7 @@ class Runtime:
             )
             return self.confirmations.pick(route, addressed, refused, full, after)
         if refused or exclude is not None:
-            if exclude and not engine.set_of(scope).hears(exclude[0], channel, exclude[1]):
+            if exclude and not engine.set_of(scope).receives(exclude[0], channel, exclude[1]):
                 exclude = None  # not a recipient, so the receipt must not subtract it
             self.tally(refused)
             return receipt_of(self.id, route, refused, exclude)

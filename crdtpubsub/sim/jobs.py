@@ -148,12 +148,12 @@ class Work:
         process, request = question.asker, question.request
         engine = process.engine
         process.feed(Flush(DEFAULT_SCOPE))
-        everybody = engine.picking.everybody(DEFAULT_SCOPE, _CHANNEL)
-        turns = engine.picking.turns(DEFAULT_SCOPE)
-        for member in turns.order(_CHANNEL, NO_GROUP, everybody):
+        all_members = engine.confirmed_groups.all_members(DEFAULT_SCOPE, _CHANNEL)
+        turns = engine.confirmed_groups.turns(DEFAULT_SCOPE)
+        for member in turns.order(_CHANNEL, NO_GROUP, all_members):
             if member in question.refused:
                 continue
-            self._check_pick(process, member, everybody, question.refused)
+            self._check_pick(process, member, all_members, question.refused)
             turns.took(_CHANNEL, NO_GROUP, member)
             question.member = member
             client, owner = member
@@ -173,28 +173,28 @@ class Work:
                 question.counter = process.ask(attempt, (owner,), left_s)
             return
         question.over = True
-        if not everybody and process.engine.members(DEFAULT_SCOPE, _CHANNEL):
+        if not all_members and process.engine.members(DEFAULT_SCOPE, _CHANNEL):
             self._world.checks.fail(f"node {process.index} says that nobody is there to ask")
 
     def _check_pick(
         self,
         process: Process,
         member: InGroup,
-        everybody: tuple[InGroup, ...],
+        all_members: tuple[InGroup, ...],
         refused: list[InGroup],
     ) -> None:
         """Fail if a suspect or lagging member was picked while a healthy one is reachable."""
         peers = {peer.node: peer for peer in process.engine.peers()}
         doubtful = [
             other
-            for other in everybody
+            for other in all_members
             if (peer := peers.get(other[1])) is not None
             and peer.linked
             and (peer.lagging or peer.state is not PeerState.ALIVE)
         ]
         good = [
             other
-            for other in everybody
+            for other in all_members
             if other not in doubtful
             and other not in refused
             and (other[1] == process.node or process.engine.link_of(other[1]) is not None)

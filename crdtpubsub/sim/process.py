@@ -386,7 +386,7 @@ class Process:
             (client, publication.channel, publication.payload) for client in route.clients
         ]
         self._publish(route.endpoints, publication)
-        turns = self.engine.picking.turns(publication.scope)
+        turns = self.engine.confirmed_groups.turns(publication.scope)
         for group, members in route.groups:
             for member in turns.order(publication.channel, group, members):
                 self._pick(publication, group, member)
@@ -414,7 +414,7 @@ class Process:
     def ask_one(self, message: Addressed, wait_s: float) -> int:
         """Send a confirmed message to one member of its group; return its key in `settled`."""
         now = self.clock()
-        number = self.engine.picking.ask(message, now + wait_s, now)
+        number = self.engine.confirmed_groups.ask(message, now + wait_s, now)
         self.settled[number] = {}
         self.perform()
         return number

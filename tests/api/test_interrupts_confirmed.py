@@ -23,7 +23,7 @@ from crdtpubsub.runtime.ticket import Ticket
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.api.helpers import WAIT_S, at_once, story, wait_until
 from tests.api.test_interrupts import PLACES_MIN, SPARED, check
-from tests.internals import answering_of, asking_of, core_of, node_of
+from tests.internals import confirmed_receiver_of, confirmed_sender_of, core_of, node_of
 from tests.interrupts import interrupted
 
 pytestmark = [
@@ -46,7 +46,7 @@ def started(call: Coroutine[Any, Any, Receipt]) -> asyncio.Future[None] | None:
 
 def left_open(core: Core) -> dict[str, object]:
     """All that a node keeps of what it has asked and was not answered."""
-    asking, picking = asking_of(core.engine), core.engine.picking
+    asking, confirmed_groups = confirmed_sender_of(core.engine), core.engine.confirmed_groups
     with core.lock:
         owners = asking._owners.values()
         kept = {
@@ -55,7 +55,7 @@ def left_open(core: Core) -> dict[str, object]:
             "bytes": [owner.bytes for owner in owners if owner.bytes],
             "all bytes": asking._bytes,
             "at how many": dict(asking._asked),
-            "picked": [*picking._asked, *picking._mine],
+            "picked": [*confirmed_groups._asked, *confirmed_groups._mine],
             "tickets": list(core.tickets),
         }
     return {what: some for what, some in kept.items() if some}
@@ -64,7 +64,7 @@ def left_open(core: Core) -> dict[str, object]:
 def answers_kept(core: Core, asker: Node) -> int:
     """How many answers that owner keeps for `asker`, in case it asks again."""
     with core.lock:
-        return len(answering_of(core.engine)._tables[asker.id].answers)
+        return len(confirmed_receiver_of(core.engine)._tables[asker.id].answers)
 
 
 class Afar:

@@ -126,7 +126,7 @@ async def test_unreachable_peer_is_named_with_the_reason() -> None:
         assert [peer.name for peer in skipped] == ["n1"]
         with core.lock:
             cluster_of(core.engine).move(cluster_of(core.engine).peers[there.id], Sign.SLEPT, 0.0)
-            assert core.engine.knowing.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
+            assert core.engine.seen_tokens.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
 
 
 @story
@@ -162,7 +162,7 @@ async def test_publish_after_an_unknown_token_can_be_cancelled() -> None:
         await bob.join("ears", wait="all", timeout=WAIT_S)
         await here.client("ann").join("room")
         never = Token.parse(str(here.token()).replace(here.id, "ab" * 16))
-        assert not engine_of(here).knowing.seen(never)
+        assert not engine_of(here).seen_tokens.seen(never)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
                 await here.publish("ears", "lost", after=never)

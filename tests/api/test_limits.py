@@ -25,7 +25,7 @@ from crdtpubsub.wire.codec import Encoder, chunk, cluster_tag, frame
 from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.api.helpers import WAIT_S, nodes, story, until
-from tests.internals import answering_of, cluster_of, core_of, engine_of
+from tests.internals import cluster_of, confirmed_receiver_of, core_of, engine_of
 
 SMALL: Final = Config(
     owner_members_max=2, candidates_max=2, peers_max=1, outboxes_bytes_max=17 * 1024 * 1024
@@ -98,7 +98,7 @@ async def confirmed_beyond_limit(here: Node, there: Node) -> str:
         msg.Addressed(n, DEFAULT_SCOPE, "room", "", b"", {}) for n in range(1, ANSWERS_MAX + 2)
     ]
     with core_of(here).lock:
-        table = answering_of(engine_of(here))._tables[there.id].id
+        table = confirmed_receiver_of(engine_of(here))._tables[there.id].id
     hears(here, there.id, msg.Terms(table, 1, 0), *asked)
     return there.id
 

@@ -38,7 +38,7 @@ from crdtpubsub.wire.messages import Counted
 from tests.api.helpers import WAIT_S, at_once, in_a_child, message, nodes, story, until
 from tests.api.test_interrupts import PLACES_MIN, SPARED
 from tests.cancelling import cancelled_everywhere
-from tests.internals import asking_of, core_of, engine_of, runtime_of
+from tests.internals import confirmed_sender_of, core_of, engine_of, runtime_of
 from tests.interrupts import interrupted
 
 pytestmark = pytest.mark.net
@@ -115,7 +115,7 @@ async def test_members_are_asked_in_turn_wherever_they_live() -> None:
 
 def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
     """As if these nodes were what they are not, for as long as the test needs."""
-    turns = engine_of(node).picking.turns(DEFAULT_SCOPE)
+    turns = engine_of(node).confirmed_groups.turns(DEFAULT_SCOPE)
     turns._grade = lambda owner: grades.get(owner, Grade.GOOD)
 
 
@@ -147,7 +147,7 @@ async def test_member_with_too_many_open_requests_is_skipped() -> None:
             await node.client(node.name).join("work")
         await here.wait_for("work", 2, timeout=WAIT_S)
         engine = engine_of(here)
-        ask = asking_of(engine).ask
+        ask = confirmed_sender_of(engine).ask
         full = {there.id}
 
         def full_at(said: Counted, owners: tuple[NodeId, ...], *when: float) -> int:
@@ -155,7 +155,7 @@ async def test_member_with_too_many_open_requests_is_skipped() -> None:
                 raise QueueFullError("4096 are open")
             return ask(said, owners, *when)
 
-        asking_of(engine).ask = full_at  # type: ignore[method-assign, assignment]
+        confirmed_sender_of(engine).ask = full_at  # type: ignore[method-assign, assignment]
         for n in range(3):
             with pytest.raises(TimeoutError, match="from 'n2'"):
                 await here.request("work", n, timeout=0.05)

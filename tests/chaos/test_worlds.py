@@ -15,15 +15,15 @@ from tests.crdt.planted import PLANTED
 
 CAUGHT: Final = {
     "a LIVE asserts beyond what was seen": "lost",
-    "a LIVE ends what lies beyond its runs": "lost",
-    "a birth is used again when what had it is gone": "resurrected",
-    "a delta claims wider runs than its sender has seen": "lost",
+    "a LIVE ends what lies beyond its ranges": "lost",
+    "a seq is used again after its removal": "resurrected",
+    "a delta claims wider ranges than its sender has seen": "lost",
     "a removal ends dots that were never observed": "resurrected",
-    "a removal goes by the key and does not compare the birth": "lost",
-    "a slice claims the runs of the whole": "lost",
+    "a removal goes by the key and does not compare the seq": "lost",
+    "a slice claims the ranges of the whole": "lost",
     "an entry is dropped from a slice": "lost",
-    "an update is a new birth": "lost",
-    "of two births of one client the smaller stays": "lost",
+    "an update is a new seq": "lost",
+    "of two seqs of one client the smaller stays": "lost",
     "the context is ignored on insert": "resurrected",
 }
 """Planted bugs that show in calls and reads, and as what."""

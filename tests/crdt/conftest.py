@@ -13,5 +13,5 @@ from crdtpubsub.crdt import admission
 def small_bulk_merges() -> Iterator[None]:
     """Use the bulk merge from two joins on, because the histories here are small."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admission, "ROW_MIN", 2)
+        patch.setattr(admission, "BULK_MIN", 2)
         yield

@@ -61,7 +61,7 @@ def _context_ignored() -> Patches:
     return [(MemberSet, "_merge_entries", wrong)]
 
 
-@planted("a delta claims wider runs than its sender has seen")
+@planted("a delta claims wider ranges than its sender has seen")
 def _wide_context() -> Patches:
     right = MemberSet.delta
 
@@ -85,7 +85,7 @@ def _entry_dropped() -> Patches:
     return [(Delta, "slices", wrong)]
 
 
-@planted("a slice claims the runs of the whole")
+@planted("a slice claims the ranges of the whole")
 def _slice_of_the_whole() -> Patches:
     right = Delta.slices
 
@@ -112,7 +112,7 @@ def _seen_too_early() -> Patches:
     return [(MemberSet, "merge_live", wrong)]
 
 
-@planted("a birth is used again when what had it is gone")
+@planted("a seq is used again after its removal")
 def _seq_reused() -> Patches:
     right = MemberSet.join
 
@@ -125,7 +125,7 @@ def _seq_reused() -> Patches:
     return [(MemberSet, "join", wrong)]
 
 
-@planted("a removal goes by the key and does not compare the birth")
+@planted("a removal goes by the key and does not compare the seq")
 def _removal_by_key() -> Patches:
     right = MemberSet.merge
     keys: dict[tuple[NodeId, int], tuple[str, str]] = {}
@@ -168,7 +168,7 @@ def _live_too_wide() -> Patches:
     return [(MemberSet, "live", wrong)]
 
 
-@planted("a LIVE ends what lies beyond its runs")
+@planted("a LIVE ends what lies beyond its ranges")
 def _live_ends_too_much() -> Patches:
     right = MemberSet.merge_live
 
@@ -182,13 +182,13 @@ def _live_ends_too_much() -> Patches:
 
 @planted("the version is ignored: an update of what is live is lost")
 def _version_ignored() -> Patches:
-    right = MemberSet._reversion
+    right = MemberSet._set_version
 
     def wrong(self: MemberSet, state: Owner, *rest: Any) -> None:
         if state.node == self.me:
             right(self, state, *rest)
 
-    return [(MemberSet, "_reversion", wrong)]
+    return [(MemberSet, "_set_version", wrong)]
 
 
 @planted("the version is ignored: the last to arrive wins")
@@ -204,13 +204,13 @@ def _last_wins() -> Patches:
                     extra: Extra = delta.extras.get(seq, PLAIN)
                     now = state.channels.get(channel, {}).get(client)
                     if now == seq and state.extras.get(seq, PLAIN) != extra:
-                        self._reversion(state, channel, client, seq, extra, change)
+                        self._set_version(state, channel, client, seq, extra, change)
         return change
 
     return [(MemberSet, "merge", wrong)]
 
 
-@planted("an update is a new birth")
+@planted("an update is a new seq")
 def _update_is_new() -> Patches:
     def wrong(
         self: MemberSet, state: Owner, channel: str, client: str, seq: int, *extra: Any
@@ -224,7 +224,7 @@ def _update_is_new() -> Patches:
     return [(MemberSet, "_update", wrong)]
 
 
-@planted("of two births of one client the smaller stays")
+@planted("of two seqs of one client the smaller stays")
 def _smaller_stays() -> Patches:
     right = MemberSet._merge_entries
 

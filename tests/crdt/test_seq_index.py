@@ -103,7 +103,7 @@ def test_pages_are_a_dict_with_sums(
             seqs.put(seq, (f"c{seq % 7}", "" if seq % 3 else "u"), turn)
             live[seq] = turn
         elif turn < 3:
-            seqs.reversion(seq, live[seq], turn)
+            seqs.set_version(seq, live[seq], turn)
             live[seq] = turn
         else:
             seqs.remove(seq, live.pop(seq))

@@ -20,8 +20,8 @@ def test_sequential_joins_merge_as_if_one_by_one(monkeypatch: pytest.MonkeyPatch
     a, template, delta = sequential_joins()
     changes = []
     for least in (2, 99):
-        monkeypatch.setattr(admission, "ROW_MIN", least)
-        assert (admission.in_a_row(template.seen(A), delta) is None) is (least == 99)
+        monkeypatch.setattr(admission, "BULK_MIN", least)
+        assert (admission.dense_keys(template.seen(A), delta) is None) is (least == 99)
         b = copy.deepcopy(template)
         changes.append(b.merge(delta))
         assert canonical(b)[A] == canonical(a)[A]
@@ -33,7 +33,7 @@ def test_sequential_joins_merge_as_if_one_by_one(monkeypatch: pytest.MonkeyPatch
 
 def test_unwatched_joins_report_only_their_channel() -> None:
     _, b, delta = sequential_joins()
-    b.told = {"z"}
+    b.watched = {"z"}
     change = b.merge(delta)
     assert [row[:2] for row in change.joined] == [("z", "u")]
     assert change.channels == ["x", "y"]
@@ -47,8 +47,8 @@ def test_newer_join_replaces_the_older_one_of_its_client() -> None:
     for channel in ("x", "y", "w"):
         join(a, channel, "u" if channel == "x" else "new")
     delta = a.delta(A, (3, a.next_seq))
-    assert admission.in_a_row(b.seen(A), delta) is not None
+    assert admission.dense_keys(b.seen(A), delta) is not None
     change = b.merge(delta)
-    assert change.seqs_met == 1
+    assert change.superseded == 1
     assert [row[:2] for row in change.removed] == [("x", "u")]
     check_indexes(b)

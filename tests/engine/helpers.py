@@ -11,15 +11,15 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 
-ME, HER, HIM = (NodeId(f"{number:032x}") for number in (1, 2, 3))
-MINE, HERS = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
+ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in (1, 2, 3))
+OWN_ENDPOINT, PEER_ENDPOINT = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 
 
 def engine() -> Engine:
-    return Engine(ME, name="me", endpoint=MINE, rng=random.Random(1), now=0.0)
+    return Engine(ME, name="me", endpoint=OWN_ENDPOINT, rng=random.Random(1), now=0.0)
 
 
-def said(
+def frame_from(
     by: NodeId,
     *messages: msg.Message,
     link: int = 1,
@@ -43,11 +43,11 @@ def nonce_on(node: Engine, endpoint: str) -> int:
 
 def linked(node: Engine, now: float = 0.1) -> None:
     """Connect both ways with the peer HER, whose next frame is number 2 on link 1."""
-    info = info_of(HER, HERS)
-    node.handle(said(HER, msg.Hello(info, 7), to=ANYBODY), now)
-    node.handle(ev.LinkUp(HERS, 1), now)
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, info, ())
-    node.handle(said(HER, welcome, seq=1), now)
+    info = info_of(PEER, PEER_ENDPOINT)
+    node.handle(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), now)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), now)
+    welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info, ())
+    node.handle(frame_from(PEER, welcome, seq=1), now)
     (peer,) = node.peers()
     assert peer.linked
     node.take()

@@ -15,7 +15,7 @@ from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.links.sent import Sent
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
-from tests.engine.helpers import HER, HIM, ME, engine, linked, publication, said
+from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
 
 STEPS = st.lists(
     st.sampled_from(["put", "put", "put", "draw", "draw", "arrive", "arrive", "ack", "reset"])
@@ -62,13 +62,13 @@ class Pair:
             self.take(*self.way.pop(0))
 
     def take(self, link: int, seq: int, published: int, here: int) -> None:
-        late, _ = self.inbound.place(HER, link, seq, 0)
+        late, _ = self.inbound.record_frame(PEER, link, seq, 0)
         if not late:
-            self.gaps += self.inbound.account(HER, published, here, 0)
+            self.gaps += self.inbound.account(PEER, published, here, 0)
             self.received += here
 
     def ack(self) -> None:
-        if (taken := self.inbound.taken(HER)) is not None:
+        if (taken := self.inbound.taken(PEER)) is not None:
             self.outbox.release(*taken, 0.0)
 
     def reset(self) -> None:
@@ -124,20 +124,20 @@ def test_every_publication_is_received_or_reported_lost(
 
 def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:
     inbound = Inbound()
-    assert inbound.account(HER, 0, 7, 0) == 0
-    inbound.forget(HER)  # purged: it may return
-    assert inbound.account(HER, 9, 1, 0) == 2
-    assert inbound.account(HER, 0, 0, 0) == 0  # its table was full of others
-    assert inbound.account(HER, 0, 3, 0) == 0
-    assert inbound.account(HER, 4, 0, 0) == 1
+    assert inbound.account(PEER, 0, 7, 0) == 0
+    inbound.forget(PEER)  # purged: it may return
+    assert inbound.account(PEER, 9, 1, 0) == 2
+    assert inbound.account(PEER, 0, 0, 0) == 0  # its table was full of others
+    assert inbound.account(PEER, 0, 3, 0) == 0
+    assert inbound.account(PEER, 4, 0, 0) == 1
 
 
 def test_sender_forgets_nodes_that_are_long_gone() -> None:
     sent = Sent()
     for n in range(3 * Sent.NODE_IDS_MAX):
         sent.add(NodeId(f"{n + 16:032x}"), 1)
-        sent.add(HIM, 1)
-    assert sent.to(HIM) == 3 * Sent.NODE_IDS_MAX
+        sent.add(OTHER, 1)
+    assert sent.to(OTHER) == 3 * Sent.NODE_IDS_MAX
     assert len(sent._to) == Sent.NODE_IDS_MAX
 
 
@@ -145,13 +145,13 @@ def test_publications_are_acknowledged_when_a_probe_follows() -> None:
     """A peer that closes or drains waits for the acknowledgement, and sends nothing more."""
     node = engine()
     linked(node)
-    node.handle(said(HER, publication(1), seq=2), 0.2)
+    node.handle(frame_from(PEER, publication(1), seq=2), 0.2)
     assert acks(node) == []
-    node.handle(said(HER, msg.Probe(0), seq=3, published=1), 0.2)
+    node.handle(frame_from(PEER, msg.Probe(0), seq=3, published=1), 0.2)
     assert acks(node) == [msg.Taken(1, 3)]
-    node.handle(said(HER, msg.Probe(0), seq=4, published=1), 0.2)
+    node.handle(frame_from(PEER, msg.Probe(0), seq=4, published=1), 0.2)
     assert acks(node) == []  # nothing was owed
-    node.handle(said(HER, publication(2), msg.Probe(0), seq=5, published=1), 0.2)
+    node.handle(frame_from(PEER, publication(2), msg.Probe(0), seq=5, published=1), 0.2)
     assert acks(node) == [msg.Taken(1, 5)]
 
 
@@ -159,7 +159,7 @@ def test_publications_in_a_frame_with_a_goodbye_are_not_lost() -> None:
     node = engine()
     linked(node)
     node.handle(ev.Join("default", "room", "alice"), 0.1)
-    node.handle(said(HER, publication(1), msg.Goodbye(), seq=2), 0.2)
+    node.handle(frame_from(PEER, publication(1), msg.Goodbye(), seq=2), 0.2)
     assert node.counters["publications_received"] == 1
     assert not [effect for effect in node.take() if isinstance(effect, ef.Gap)]
 
@@ -167,13 +167,13 @@ def test_publications_in_a_frame_with_a_goodbye_are_not_lost() -> None:
 def test_publication_is_acknowledged_within_a_tenth_of_a_second() -> None:
     node = engine()
     linked(node)
-    node.handle(said(HER, publication(1), seq=2), 0.2)
-    node.handle(said(HER, publication(2), seq=3), 0.25)
+    node.handle(frame_from(PEER, publication(1), seq=2), 0.2)
+    node.handle(frame_from(PEER, publication(2), seq=3), 0.25)
     assert node.next_deadline() <= 0.2 + ACK_LATEST_S
     node.take()
     node.handle(ev.Tick(), 0.2 + ACK_LATEST_S)
     assert acks(node) == [msg.Taken(1, 3)]
-    node.handle(said(HER, msg.Facts(()), seq=4), 0.31)
+    node.handle(frame_from(PEER, msg.Facts(()), seq=4), 0.31)
     node.take()
     for tenth in range(4, 20):
         node.handle(ev.Tick(), tenth / 10)
@@ -183,16 +183,16 @@ def test_publication_is_acknowledged_within_a_tenth_of_a_second() -> None:
 def test_any_next_frame_reveals_missing_publications() -> None:
     node = engine()
     linked(node)
-    node.handle(said(HER, publication(1), seq=2, published=4), 0.2)
-    node.handle(said(HER, msg.Facts(()), seq=9, published=5), 0.3)
-    node.handle(said(HER, msg.Facts(()), link=2, seq=1, published=8), 0.4)
+    node.handle(frame_from(PEER, publication(1), seq=2, published=4), 0.2)
+    node.handle(frame_from(PEER, msg.Facts(()), seq=9, published=5), 0.3)
+    node.handle(frame_from(PEER, msg.Facts(()), link=2, seq=1, published=8), 0.4)
     gaps = [effect for effect in node.take() if isinstance(effect, ef.Gap)]
-    assert gaps == [ef.Gap(HER, 4), ef.Gap(HER, 3)]
+    assert gaps == [ef.Gap(PEER, 4), ef.Gap(PEER, 3)]
     assert node.counters["publications_lost"] == 7
     assert node.counters["publications_received"] == 1
 
 
 def test_publications_of_an_unknown_node_are_reported_lost() -> None:
     node = engine()
-    node.handle(said(HIM, publication(1)), 0.2)
-    assert ef.Gap(HIM, 1) in node.take()
+    node.handle(frame_from(OTHER, publication(1)), 0.2)
+    assert ef.Gap(OTHER, 1) in node.take()

@@ -8,7 +8,7 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import Age, Frame, Header, Publication, Publications
-from tests.engine.helpers import HER, HIM, ME, engine, linked
+from tests.engine.helpers import ME, OTHER, PEER, engine, linked
 
 
 def ages_of(
@@ -29,8 +29,8 @@ def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
     to_ann = msg.Addressed(0, DEFAULT_SCOPE, "room", "ann", b"\x01")
     old, older = Age(100, 0), Age(200, 500)
     records = (one, old, one, many, to_ann, older, one, one)
-    assert ages_of(node, HER, 2, *records) == [None, old, old, old, older]
-    assert ages_of(node, HER, 2, many, part=1) == [older], "the same frame goes on"
-    assert ages_of(node, HIM, 2, one) == []
-    assert ages_of(node, HER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
-    assert ages_of(node, HER, 3, many) == [None]
+    assert ages_of(node, PEER, 2, *records) == [None, old, old, old, older]
+    assert ages_of(node, PEER, 2, many, part=1) == [older], "the same frame goes on"
+    assert ages_of(node, OTHER, 2, one) == []
+    assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
+    assert ages_of(node, PEER, 3, many) == [None]

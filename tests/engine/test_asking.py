@@ -11,7 +11,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from tests.engine.helpers import HER, HIM, engine, linked, said
+from tests.engine.helpers import OTHER, PEER, engine, frame_from, linked
 
 MIB = 1024 * 1024
 
@@ -29,7 +29,7 @@ def test_payload_for_many_owners_counts_once_towards_the_limit() -> None:
     node = engine()
     linked(node)
     others = [NodeId(f"{number:032x}") for number in range(10, 30)]
-    assert node.ask(question(16 * MIB), [HER, HIM, *others], 1.0, 0.2) == 1  # 352 MiB if copied
+    assert node.ask(question(16 * MIB), [PEER, OTHER, *others], 1.0, 0.2) == 1  # 352 MiB if copied
     for number, owner in enumerate(others[:3]):
         with pytest.raises(QueueFullError, match="16777216 bytes, the limit"):
             node.ask(question(1), [owner], 1.0, 0.2)  # each owner has its own limit
@@ -38,40 +38,40 @@ def test_payload_for_many_owners_counts_once_towards_the_limit() -> None:
         node.ask(question(1), [NodeId("f" * 32)], 1.0, 0.2)
     node.take()
     node.handle(ev.Tick(), 1.1)
-    assert {outcome for _, owner, outcome in settled(node) if owner not in (HER, HIM)} == {
+    assert {outcome for _, owner, outcome in settled(node) if owner not in (PEER, OTHER)} == {
         Outcome.REFUSED_NO_LINK
     }
-    assert node.ask(question(16 * MIB), [HER], 2.0, 1.2) == 5
+    assert node.ask(question(16 * MIB), [PEER], 2.0, 1.2) == 5
 
 
 def test_every_owner_is_settled_once() -> None:
     node = engine()
     linked(node)
-    node.handle(said(HER, msg.Answers(7, 0, ()), seq=2), 0.2)
-    counter = node.ask(question(1), [HER, HIM], 5.0, 0.3)
-    assert node.terms(HER) == msg.Terms(7, counter)
-    assert node.terms(HIM) is None
+    node.handle(frame_from(PEER, msg.Answers(7, 0, ()), seq=2), 0.2)
+    counter = node.ask(question(1), [PEER, OTHER], 5.0, 0.3)
+    assert node.terms(PEER) == msg.Terms(7, counter)
+    assert node.terms(OTHER) is None
     answers = msg.Answers(7, 0, ((counter, 3, 2),))
-    node.handle(said(HER, answers, seq=3), 0.4)
-    node.handle(said(HER, answers, seq=4), 0.5)
-    node.handle(said(HER, msg.Answers(8, 0, ()), seq=5), 0.6)
-    assert settled(node) == [(counter, HER, Outcome.DELIVERED)]
+    node.handle(frame_from(PEER, answers, seq=3), 0.4)
+    node.handle(frame_from(PEER, answers, seq=4), 0.5)
+    node.handle(frame_from(PEER, msg.Answers(8, 0, ()), seq=5), 0.6)
+    assert settled(node) == [(counter, PEER, Outcome.DELIVERED)]
     node.handle(ev.Tick(), 5.1)
-    assert settled(node) == [(counter, HIM, Outcome.REFUSED_NO_LINK)]
+    assert settled(node) == [(counter, OTHER, Outcome.REFUSED_NO_LINK)]
 
 
 def test_linked_owner_without_an_answer_table_is_not_unlinked() -> None:
     """The receipt must not say `no link` about two nodes that are connected."""
     node = engine()
     linked(node)
-    asked = node.ask(question(1), [HER], 1.0, 0.2)
+    asked = node.ask(question(1), [PEER], 1.0, 0.2)
     stranger = NodeId(f"{77:032x}")
     elsewhere = node.ask(question(1), [stranger], 1.0, 0.2)
-    assert node.link_of(HER) is not None
+    assert node.link_of(PEER) is not None
     node.take()
     node.handle(ev.Tick(), 1.1)
     assert settled(node) == [
-        (asked, HER, Outcome.REFUSED_SILENT),
+        (asked, PEER, Outcome.REFUSED_SILENT),
         (elsewhere, stranger, Outcome.REFUSED_NO_LINK),
     ]
     assert Outcome.REFUSED_SILENT.refused

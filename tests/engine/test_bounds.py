@@ -42,7 +42,7 @@ def at(number: int) -> str:
     return f"tcp://127.0.0.1:{number + 1000}"
 
 
-def said(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> ev.Received:
+def frame_from(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> ev.Received:
     return ev.Received(Frame(Header(b"", by, to, 1, seq, 0), (message,)), 100)
 
 
@@ -54,7 +54,7 @@ def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> Nod
 def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) -> bool:
     """Complete the handshake with node `number`; return whether the node was admitted."""
     info = info or info_of(number)
-    node.handle(said(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), now)
+    node.handle(frame_from(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(at(number), number + 1), now)
     hellos = [
         effect.message
@@ -64,7 +64,7 @@ def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) ->
         and isinstance(effect.message, msg.Hello)
     ]
     for hello in hellos[-1:]:
-        node.handle(said(info.node, msg.Welcome(hello.nonce, 8, info, ()), seq=1), now)
+        node.handle(frame_from(info.node, msg.Welcome(hello.nonce, 8, info, ()), seq=1), now)
     return info.node in [peer.node for peer in node.peers()]
 
 
@@ -106,7 +106,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     assert all(meet(node, number, now=0.1) for number in range(3))
     down(node, 1, 1.0)
     down(node, 0, 20.0)
-    node.handle(said(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
+    node.handle(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
     assert ef.Connect(at(7)) in node.take()
     assert node.handle(ev.LinkFailed(at(7)), 40.0)
     assert ef.Disconnect(at(1)) in node.take()  # down the longest
@@ -118,7 +118,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
 def test_link_without_free_files_waits_for_the_next_dead_peer() -> None:
     node = engine()
     assert meet(node, 1, now=0.1)
-    node.handle(said(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 0.2)
+    node.handle(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 0.2)
     assert not node.handle(ev.LinkFailed(at(7)), 0.2)
     node.take()
     down(node, 1, 0.3)
@@ -141,11 +141,11 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
     """A peer that knows the nonce of a link can send in the name of this node."""
     node = engine()
     for number in range(MINE_MAX + 100):
-        node.handle(said(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 0.1)
+        node.handle(frame_from(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 0.1)
         node.handle(ev.LinkUp(at(number), number + 1), 0.1)
         nonce = cluster_of(node).links[at(number)].nonce
         mine = NodeInfo(ME, "me", at(number), 0, (DEFAULT_SCOPE,))
-        node.handle(said(ME, msg.Hello(mine, nonce), to=ANYBODY), 0.1)
+        node.handle(frame_from(ME, msg.Hello(mine, nonce), to=ANYBODY), 0.1)
         node.take()
     cluster = cluster_of(node)
     assert len(cluster.mine) == MINE_MAX
@@ -155,7 +155,7 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
 def test_goodbyes_of_many_nodes_are_bounded() -> None:
     node = engine()
     for number in range(9000):
-        node.handle(said(node_id(number), msg.Goodbye()), 0.1)
+        node.handle(frame_from(node_id(number), msg.Goodbye()), 0.1)
     assert len(cluster_of(node).left) <= 4096
 
 
@@ -164,7 +164,7 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     node = engine()
     for number in range(60):
         assert meet(node, number, 0.1, info_of(number, scopes=64))
-    node.handle(said(node_id(99), msg.Hello(info_of(99), 7), to=ANYBODY), 0.1)
+    node.handle(frame_from(node_id(99), msg.Hello(info_of(99), 7), to=ANYBODY), 0.1)
     node.handle(ev.LinkUp(at(99), 99), 0.1)
     welcomes = [
         effect.message
@@ -183,7 +183,7 @@ def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
     joins = [remote.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
     for seq, (_, seqs) in enumerate(joins, start=2):
         deltas = msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), seqs),))
-        node.handle(said(node_id(1), deltas, seq=seq), 0.2)
+        node.handle(frame_from(node_id(1), deltas, seq=seq), 0.2)
     mine = node.set_of(DEFAULT_SCOPE)
     assert mine.size(node_id(1)) == 100
     assert node.counters["owner_full"] == 50
@@ -191,9 +191,12 @@ def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
     # A removal frees capacity, and the rejected members are pulled again.
     _, gone = remote.remove(node_id(1), (1, 41))
     node.handle(
-        said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), gone),)), seq=152), 0.3
+        frame_from(
+            node_id(1), msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), gone),)), seq=152
+        ),
+        0.3,
     )
     assert mine.size(node_id(1)) == 60
     rest = remote.delta(node_id(1), (101, 131))
-    node.handle(said(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
+    node.handle(frame_from(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
     assert mine.size(node_id(1)) == 90

@@ -12,7 +12,7 @@ from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.names import NodeId
 
 MIB = 1024 * 1024
-HER = NodeId("02" * 16)
+PEER = NodeId("02" * 16)
 
 
 def cut(number: int, size: int, at: int, data: memoryview) -> bytes:
@@ -23,7 +23,7 @@ def outboxes(count: int, budget: Budget) -> list[Outbox]:
     boxes = [Outbox(16 * MIB, MIB, cut, budget=budget) for _ in range(count)]
     for box in boxes:
         box.connected(1)
-        box.bind(HER)
+        box.bind(PEER)
     return boxes
 
 
@@ -91,7 +91,7 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
                 held[number].pop(0)
         elif step == "x":
             box.clear()
-            box.bind(HER)
+            box.bind(PEER)
             held[number].clear()
         elif step == "r":
             budget.clear()

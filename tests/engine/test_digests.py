@@ -18,30 +18,30 @@ from crdtpubsub.engine.replication.antientropy import (
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import (
-    HER,
     ME,
+    PEER,
     engine,
+    frame_from,
     linked,
-    said,
 )
 
 
 def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     """Their segments would be 2**50 tuples, made under the lock."""
     members = MemberSet(ME)
-    members.hold(HER)
+    members.hold(PEER)
     paths: Counter[str] = Counter()
     gossip = AntiEntropy(
         DEFAULT_SCOPE, members, Config(), random.Random(1), lambda path: paths.update([path])
     )
-    gossip.on_sums(msg.Sums(DEFAULT_SCOPE, HER, (1, 2**62), (1, 2, 3)), HER)
+    gossip.on_sums(msg.Sums(DEFAULT_SCOPE, PEER, (1, 2**62), (1, 2, 3)), PEER)
     assert not gossip.differing
     assert paths["sums_misfit"] == 1
     # A claim of many seqs is accepted up to `JUMP_MAX`; comparing them is cheap too.
-    members.merge(members.delta(HER, ()).__class__(HER, (1, 2**62), {}))
-    theirs = msg.DigestEntry(HER, members.seen(HER), 1, 1)
+    members.merge(members.delta(PEER, ()).__class__(PEER, (1, 2**62), {}))
+    theirs = msg.DigestEntry(PEER, members.seen(PEER), 1, 1)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (theirs,), reply=False)
-    compared = gossip.compare(rows, HER, [ME, HER], 1.0, gap_free=True)
+    compared = gossip.compare(rows, PEER, [ME, PEER], 1.0, gap_free=True)
     (sums,) = compared.messages
     assert isinstance(sums, msg.Sums)
     assert 0 < len(sums.sums) <= SEGMENTS_MAX
@@ -63,7 +63,7 @@ def test_peer_with_an_equal_digest_is_not_asked_again() -> None:
     node.handle(ev.AskRows(DEFAULT_SCOPE, stamp), 0.3)
     assert [e for e in node.take() if isinstance(e, ef.Send)]
     equal = msg.Rows(DEFAULT_SCOPE, asked.root, asked.rows, reply=True, stamp=stamp)
-    node.handle(said(HER, equal, seq=2), 0.4)
+    node.handle(frame_from(PEER, equal, seq=2), 0.4)
     assert node.unequal(DEFAULT_SCOPE, stamp) == ()
     node.take()
     node.handle(ev.AskRows(DEFAULT_SCOPE, stamp), 0.5)

@@ -8,15 +8,15 @@ from crdtpubsub.crdt.followed import Followed
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.sharding.follows import Followers, Follows
 from crdtpubsub.wire.messages import DigestEntry, Follow, Members
-from tests.engine.helpers import HER, ME
+from tests.engine.helpers import ME, PEER
 
 
 def test_list_is_complete_only_with_all_its_parts() -> None:
-    members, records = MemberSet(HER), list[Members]()
+    members, records = MemberSet(PEER), list[Members]()
     for number in range(30):
         members.add("room", str(number))
     owner = Followers("s", members, 10, lambda _, record: records.append(record))
-    owner.take(Follow("s", "room", DigestEntry(HER, (), 0, 0)), ME, 1.0)
+    owner.take(Follow("s", "room", DigestEntry(PEER, (), 0, 0)), ME, 1.0)
     while owner.busy:
         owner.work()
     for change, client in ((members.end, "0"), (members.add, "new")):
@@ -25,9 +25,9 @@ def test_list_is_complete_only_with_all_its_parts() -> None:
     assert len(records) == 5  # three parts and two updates
     for order in permutations(range(5)):
         held = Followed(ME)
-        follows = Follows("s", held, lambda _: [HER], lambda *_: None)
+        follows = Follows("s", held, lambda _: [PEER], lambda *_: None)
         follows.follow("room", 1.0)
         for count, index in enumerate(order, 1):
-            follows.take(records[index], HER, 1.0)
+            follows.take(records[index], PEER, 1.0)
             assert follows.complete("room") == ({0, 1, 2} <= set(order[:count])), order
-        assert held.clients(HER, "room") == members.clients(HER, "room")
+        assert held.clients(PEER, "room") == members.clients(PEER, "room")

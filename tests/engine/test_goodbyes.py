@@ -9,13 +9,13 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY
 from tests.engine.helpers import (
-    HER,
-    HERS,
+    PEER,
+    PEER_ENDPOINT,
     engine,
+    frame_from,
     info_of,
     linked,
     publication,
-    said,
     sent,
 )
 
@@ -23,11 +23,11 @@ from tests.engine.helpers import (
 def test_node_that_closes_at_once_says_goodbye_to_welcomed_peers() -> None:
     """A peer lists this node at its WELCOME, and would otherwise suspect it."""
     node = engine()
-    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
-    node.handle(ev.LinkUp(HERS, 1), 0.1)
+    node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
     node.take()
     node.handle(ev.SayGoodbye(), 0.2)
-    assert node.take() == [ef.Greet(HERS, HER, msg.Goodbye())]
+    assert node.take() == [ef.Greet(PEER_ENDPOINT, PEER, msg.Goodbye())]
 
 
 def test_acknowledgements_are_sent_before_the_goodbye() -> None:
@@ -35,12 +35,12 @@ def test_acknowledgements_are_sent_before_the_goodbye() -> None:
     node = engine()
     linked(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(said(HER, msg.Terms(0, 1, 1), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Terms(0, 1, 1), seq=2), 0.2)
     node.handle(ev.Tick(), 0.2)
     (table,) = [m.table for m in sent(node) if isinstance(m, msg.Answers)]
     question = msg.Addressed(1, DEFAULT_SCOPE, "room", "", b"bye", {})
-    node.handle(said(HER, publication(1), msg.Terms(table, 1), question, seq=3), 0.3)
-    node.answered(HER, 1, took=1, full=0)
+    node.handle(frame_from(PEER, publication(1), msg.Terms(table, 1), question, seq=3), 0.3)
+    node.answered(PEER, 1, took=1, full=0)
     node.take()
     node.handle(ev.SayGoodbye(), 0.3)
     kinds = [type(message) for message in sent(node)]
@@ -51,7 +51,7 @@ def test_peer_that_got_the_goodbye_gets_nothing_more() -> None:
     """Others still get their messages while this peer does not answer any more."""
     node = engine()
     linked(node)
-    node.handle(ev.SayGoodbye((HER,)), 0.2)
+    node.handle(ev.SayGoodbye((PEER,)), 0.2)
     assert msg.Goodbye() in sent(node)
     for tenths in range(3, 200):
         node.handle(ev.Tick(), tenths / 10)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine.messaging.queue_groups import Grade, InGroup, Turns, in_turn
+from crdtpubsub.engine.messaging.queue_groups import Grade, InGroup, Turns, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.names import NodeId
 
@@ -80,8 +80,8 @@ def test_unreachable_members_are_skipped_and_doubtful_ones_last() -> None:
     for _ in range(5):
         assert list(at.order("jobs", "workers", members)) == [("w", C), ("u", A)]
         at.took("jobs", "workers", ("w", C))
-    everybody = list(at.order("jobs", "workers", members, unlinked=True))
-    assert everybody == [("w", C), ("u", A), ("v", B)]
+    all_members = list(at.order("jobs", "workers", members, unlinked=True))
+    assert all_members == [("w", C), ("u", A), ("v", B)]
 
 
 def test_first_messages_of_many_publishers_spread_over_a_group() -> None:
@@ -99,10 +99,10 @@ def test_turns_are_bounded() -> None:
 
 
 def test_turn_passes_to_the_member_after_a_missing_one() -> None:
-    assert in_turn(("u", "w", "x"), "w") == ("w", "x", "u")
-    assert in_turn(("u", "w", "x"), "v") == ("w", "x", "u")
-    assert in_turn(("u", "w", "x"), "z") == ("u", "w", "x")
-    assert in_turn((), "z") == ()
+    assert rotated(("u", "w", "x"), "w") == ("w", "x", "u")
+    assert rotated(("u", "w", "x"), "v") == ("w", "x", "u")
+    assert rotated(("u", "w", "x"), "z") == ("u", "w", "x")
+    assert rotated((), "z") == ()
 
 
 def routed() -> tuple[MemberSet, Router]:
@@ -141,18 +141,18 @@ def test_requests_can_go_to_members_of_every_group() -> None:
     members.join("work", "")
     other.join("work", "u", group="workers")
     members.merge(other.delta(B, other.seen(B)))
-    asked = router.everybody("work")
+    asked = router.all_members("work")
     assert asked == (("plain", A), ("u", B), ("v", A))
-    assert router.everybody("work") is asked
+    assert router.all_members("work") is asked
     router.changed(members.join("work", "w")[0])
-    assert router.everybody("work") == (*asked, ("w", A))
+    assert router.all_members("work") == (*asked, ("w", A))
     listed.remove(B)
     router.clear()
-    assert router.everybody("work") == (("plain", A), ("v", A), ("w", A))
-    assert router.everybody("room") == ()
+    assert router.all_members("work") == (("plain", A), ("v", A), ("w", A))
+    assert router.all_members("room") == ()
     for n in range(router.EVERYBODY_MAX + 5):
-        router.everybody(f"room-{n}")
-    assert len(router._everybody) <= router.EVERYBODY_MAX
+        router.all_members(f"room-{n}")
+    assert len(router._all_members) <= router.EVERYBODY_MAX
 
 
 def test_route_without_queue_groups_has_all_members() -> None:

@@ -31,37 +31,37 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.engine.helpers import (
-    HER,
-    HERS,
-    HIM,
     ME,
-    MINE,
+    OTHER,
+    OWN_ENDPOINT,
+    PEER,
+    PEER_ENDPOINT,
     delivered,
     engine,
+    frame_from,
     info_of,
     nonce_on,
     publication,
-    said,
 )
 from tests.internals import cluster_of, liveness_of
 
-HIS = "tcp://127.0.0.1:3"
+OTHER_ENDPOINT = "tcp://127.0.0.1:3"
 U32 = 2**32 - 1
 
 
 def link_peer(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
     """Admit and link a peer, whose next frame is number 2 on link 1."""
     info = info_of(node_id, endpoint)
-    node.handle(said(node_id, msg.Hello(info, 7), to=ANYBODY), now)
+    node.handle(frame_from(node_id, msg.Hello(info, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(endpoint, link), now)
-    node.handle(said(node_id, msg.Welcome(nonce_on(node, endpoint), 8, info, ()), seq=1), now)
+    node.handle(frame_from(node_id, msg.Welcome(nonce_on(node, endpoint), 8, info, ()), seq=1), now)
     node.take()
 
 
 def link_both(node: Engine) -> None:
-    """Link the hostile peer `HER` and the honest peer `HIM`, which `HER` impersonates."""
-    link_peer(node, HER, HERS, 1)
-    link_peer(node, HIM, HIS, 2)
+    """Link the hostile peer `PEER` and the honest peer `OTHER`, which `PEER` impersonates."""
+    link_peer(node, PEER, PEER_ENDPOINT, 1)
+    link_peer(node, OTHER, OTHER_ENDPOINT, 2)
 
 
 def sent_of_kind(node: Engine, kind: type[msg.Message]) -> list[msg.Message]:
@@ -80,14 +80,16 @@ def peer(node: Engine, node_id: NodeId) -> NodeInfo:
 def answer(
     node: Engine, node_id: NodeId, info: NodeInfo, seq: int, now: float, link: int = 1
 ) -> None:
-    """Let `HIM` answer a pending probe, or the probe that an accusation by `HER` triggers."""
-    node.handle(said(HER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
+    """Let `OTHER` answer a pending probe, or the probe that an accusation by `PEER` triggers."""
+    node.handle(frame_from(PEER, msg.Accuse(node_id, U32, msg.Opinion.SUSPECT), seq=900 + seq), now)
     probes = [
         e.message
         for e in node.take()
-        if isinstance(e, ef.Send) and isinstance(e.message, msg.Probe) and HIS in e.endpoints
+        if isinstance(e, ef.Send)
+        and isinstance(e.message, msg.Probe)
+        and OTHER_ENDPOINT in e.endpoints
     ]
-    node.handle(said(node_id, msg.Ack(probes[-1].nonce, info), seq=seq, link=link), now)
+    node.handle(frame_from(node_id, msg.Ack(probes[-1].nonce, info), seq=seq, link=link), now)
 
 
 # ---------------------------------------------------------------- forged counters
@@ -98,11 +100,11 @@ def test_sequence_numbers_claimed_by_others_are_skipped() -> None:
     node = engine()
     link_both(node)
     lie = Delta(ME, (1, 1000), {})
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     assert node.members(DEFAULT_SCOPE, "room") == ((ME, "alice", 1000),)
     assert node.set_of(DEFAULT_SCOPE).seen(ME) == (1, 1001)
-    other = MemberSet(HIM)  # a peer that accepted the claim
+    other = MemberSet(OTHER)  # a peer that accepted the claim
     other.hold(ME)
     other.merge(lie)
     change = other.merge(node.set_of(DEFAULT_SCOPE).delta(ME, (1, 2**62)))
@@ -114,7 +116,7 @@ def test_numbers_claimed_in_a_digest_are_skipped_too() -> None:
     node = engine()
     link_both(node)
     row = msg.DigestEntry(ME, (1, 500), 0, 0)
-    node.handle(said(HIM, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=2), 0.2)
+    node.handle(frame_from(OTHER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=2), 0.2)
     assert node.set_of(DEFAULT_SCOPE).next_seq == 500
 
 
@@ -124,47 +126,49 @@ def test_claims_cannot_use_up_the_sequence_numbers() -> None:
     link_both(node)
     for seq in range(2, 200):
         lie = Delta(ME, (1, 2**62), {})
-        node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=seq), 0.2 + seq / 1000)
+        node.handle(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=seq), 0.2 + seq / 1000)
     assert node.set_of(DEFAULT_SCOPE).next_seq == 1 + JUMP_MAX
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (Delta(HIM, (1, 2**62), {}),)), seq=201), 0.5)
-    assert node.set_of(DEFAULT_SCOPE).seen(HIM) == (1, 1 + JUMP_MAX)
+    node.handle(
+        frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (Delta(OTHER, (1, 2**62), {}),)), seq=201), 0.5
+    )
+    assert node.set_of(DEFAULT_SCOPE).seen(OTHER) == (1, 1 + JUMP_MAX)
 
 
 def test_honest_numbers_beyond_the_maximum_jump_are_reached() -> None:
     """An owner may skip more than 2**32 numbers while it is not heard."""
     here = MemberSet(ME)
-    here.hold(HIM)
+    here.hold(OTHER)
     far = 3 * JUMP_MAX + 7
-    genuine = Delta(HIM, (1, far + 1), {"room": {"bob": far}})
+    genuine = Delta(OTHER, (1, far + 1), {"room": {"bob": far}})
     steps = 0
-    while here.size(HIM) == 0:
+    while here.size(OTHER) == 0:
         here.merge(genuine)
         steps += 1
         assert steps < 10
     here.check()
-    assert here.seen(HIM) == (1, far + 1)
+    assert here.seen(OTHER) == (1, far + 1)
 
 
 def test_forged_node_info_is_refused_or_undone_by_its_node() -> None:
     """With incarnation 2**32 - 1 in its name a node could never announce an address again."""
     node = engine()
     link_both(node)
-    genuine = info_of(HIM, HIS)
-    lie = NodeInfo(HIM, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
-    node.handle(said(HIM, msg.Facts((lie,)), seq=2), 0.2)
-    node.handle(said(HER, msg.Facts((lie,)), seq=2), 0.2)
-    assert peer(node, HIM) == genuine
+    genuine = info_of(OTHER, OTHER_ENDPOINT)
+    lie = NodeInfo(OTHER, "liar", "tcp://127.0.0.1:66", U32, (DEFAULT_SCOPE,))
+    node.handle(frame_from(OTHER, msg.Facts((lie,)), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Facts((lie,)), seq=2), 0.2)
+    assert peer(node, OTHER) == genuine
     assert node.counters["fact_refused"] == 1
-    small = NodeInfo(HIM, "liar", HIS, INCARNATION_JUMP_MAX, ())
-    node.handle(said(HIM, msg.Facts((small,)), seq=3), 0.3)
-    assert peer(node, HIM) == small, "within a jump nobody can tell"
-    assert not node.set_of(DEFAULT_SCOPE).holds(HIM)
+    small = NodeInfo(OTHER, "liar", OTHER_ENDPOINT, INCARNATION_JUMP_MAX, ())
+    node.handle(frame_from(OTHER, msg.Facts((small,)), seq=3), 0.3)
+    assert peer(node, OTHER) == small, "within a jump nobody can tell"
+    assert not node.set_of(DEFAULT_SCOPE).holds(OTHER)
     node.handle(ev.Tick(), 1.0)
-    answer(node, HIM, genuine, 4, 2.0)
-    assert peer(node, HIM) == small, "one answer may be late"
-    answer(node, HIM, genuine, 5, 3.0)
-    assert peer(node, HIM) == genuine
-    assert node.set_of(DEFAULT_SCOPE).holds(HIM)
+    answer(node, OTHER, genuine, 4, 2.0)
+    assert peer(node, OTHER) == small, "one answer may be late"
+    answer(node, OTHER, genuine, 5, 3.0)
+    assert peer(node, OTHER) == genuine
+    assert node.set_of(DEFAULT_SCOPE).holds(OTHER)
     assert node.counters["fact_undone"] == 1
 
 
@@ -173,7 +177,7 @@ def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
     link_both(node)
     for second in range(3):
         accuse = msg.Accuse(ME, U32, msg.Opinion.DOWN)
-        node.handle(said(HER, accuse, seq=2 + second), 1.0 + 1.1 * second)
+        node.handle(frame_from(PEER, accuse, seq=2 + second), 1.0 + 1.1 * second)
     assert node.info.incarnation == 3, "one at a time, once a second"
     assert node.counters["refuted"] == 3
 
@@ -183,19 +187,19 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     """One frame in the name of a peer would make all its later frames look late."""
     node = engine()
     link_both(node)
-    genuine = info_of(HIM, HIS)
+    genuine = info_of(OTHER, OTHER_ENDPOINT)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(said(HIM, msg.Echo(1), link=link, seq=seq), 0.3)
+    node.handle(frame_from(OTHER, msg.Echo(1), link=link, seq=seq), 0.3)
     node.take()
-    node.handle(said(HIM, publication(1), seq=2), 0.4)
+    node.handle(frame_from(OTHER, publication(1), seq=2), 0.4)
     assert delivered(node) == []
     assert node.counters["publications_late"] == 1
-    answer(node, HIM, genuine, 3, 1.0)
-    answer(node, HIM, genuine, 4, 1.0 + OVERRULED_S + 0.1)
+    answer(node, OTHER, genuine, 3, 1.0)
+    answer(node, OTHER, genuine, 4, 1.0 + OVERRULED_S + 0.1)
     assert sent_of_kind(node, msg.Taken) == [msg.Taken(1, 4)], (
         "else the peer is out of credit for minutes"
     )
-    node.handle(said(HIM, publication(2), seq=5), 4.0)
+    node.handle(frame_from(OTHER, publication(2), seq=5), 4.0)
     assert delivered(node) == [b"2"]
 
 
@@ -204,13 +208,13 @@ def test_replay_of_an_older_link_delivers_nothing() -> None:
     link_both(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     node.take()
-    node.handle(said(HIM, publication(1), link=1, seq=2), 0.3)
-    node.handle(said(HIM, publication(2), link=2, seq=0), 0.4)
+    node.handle(frame_from(OTHER, publication(1), link=1, seq=2), 0.3)
+    node.handle(frame_from(OTHER, publication(2), link=2, seq=0), 0.4)
     assert delivered(node) == [b"1", b"2"]
     for _ in range(5):
-        node.handle(said(HIM, publication(1), link=1, seq=2), 0.5)
+        node.handle(frame_from(OTHER, publication(1), link=1, seq=2), 0.5)
     assert delivered(node) == []
-    node.handle(said(HIM, publication(3), link=2, seq=1), 0.6)
+    node.handle(frame_from(OTHER, publication(3), link=2, seq=1), 0.6)
     assert delivered(node) == [b"3"]
 
 
@@ -225,7 +229,7 @@ def test_claims_about_own_members_change_none_of_them() -> None:
     forged = Delta(ME, (1, 2), {"room": {"mallory": 1}})
     loud = Delta(ME, (1, 2), {"room": {"alice": 1}}, {1: (U32, "", b"\xc3")})
     for seq, delta in enumerate((forged, loud)):
-        node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2 + seq), 0.3)
+        node.handle(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2 + seq), 0.3)
     assert node.members(DEFAULT_SCOPE, "room") == ((ME, "alice", 1),)
     assert node.set_of(DEFAULT_SCOPE).extra(ME, 1)[0] == 0
 
@@ -238,7 +242,7 @@ def test_any_node_may_remove_a_member_and_it_gets_one_exit() -> None:
     node.take()
     for seq in (2, 3):
         live = msg.Live(DEFAULT_SCOPE, ME, (1, 2**62), {})
-        node.handle(said(HER, live, seq=seq), 0.3)
+        node.handle(frame_from(PEER, live, seq=seq), 0.3)
     exits = [e for e in node.take() if isinstance(e, ef.Exited)]
     assert [e.client for e in exits] == ["alice"]
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.4)
@@ -256,21 +260,23 @@ def test_an_unknown_writer_is_stored_nowhere() -> None:
     pull = msg.Pull(DEFAULT_SCOPE, ghost, (), 1)
     messages: tuple[msg.Message, ...] = (deltas, live, sums, rows, pull)
     for seq, message in enumerate(messages):
-        node.handle(said(HER, message, seq=2 + seq), 0.3)
+        node.handle(frame_from(PEER, message, seq=2 + seq), 0.3)
     assert not node.set_of(DEFAULT_SCOPE).holds(ghost)
     assert node.channels(DEFAULT_SCOPE) == ()
-    assert [p.node for p in node.peers()] == [HER, HIM]
+    assert [p.node for p in node.peers()] == [PEER, OTHER]
 
 
 def test_reflected_hello_does_not_close_a_link() -> None:
     """A peer knows the nonce of this node; sent back, it looks like a connection to itself."""
     node = engine()
-    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
-    node.handle(ev.LinkUp(HERS, 1), 0.1)
-    nonce = nonce_on(node, HERS)
-    node.handle(said(HER, msg.Welcome(nonce, 8, info_of(HER, HERS), ()), seq=1), 0.1)
-    node.handle(said(ME, msg.Hello(node.info, nonce), to=ANYBODY), 0.2)
-    assert ef.Disconnect(HERS) not in node.take()
+    node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    nonce = nonce_on(node, PEER_ENDPOINT)
+    node.handle(
+        frame_from(PEER, msg.Welcome(nonce, 8, info_of(PEER, PEER_ENDPOINT), ()), seq=1), 0.1
+    )
+    node.handle(frame_from(ME, msg.Hello(node.info, nonce), to=ANYBODY), 0.2)
+    assert ef.Disconnect(PEER_ENDPOINT) not in node.take()
     assert node.peers()[0].linked
 
 
@@ -278,11 +284,13 @@ def test_another_node_at_the_address_of_a_peer_keeps_its_link() -> None:
     """A node that advertises another endpoint answers on the link to the peer."""
     node = engine()
     link_both(node)
-    node.handle(ev.LinkDown(HIS), 0.2)
-    node.handle(ev.LinkUp(HIS, 5), 0.3)
-    nonce = nonce_on(node, HIS)
-    node.handle(said(HER, msg.Welcome(nonce, 8, info_of(HER, HERS), ()), seq=2), 0.4)
-    assert ef.Disconnect(HIS) not in node.take()
+    node.handle(ev.LinkDown(OTHER_ENDPOINT), 0.2)
+    node.handle(ev.LinkUp(OTHER_ENDPOINT, 5), 0.3)
+    nonce = nonce_on(node, OTHER_ENDPOINT)
+    node.handle(
+        frame_from(PEER, msg.Welcome(nonce, 8, info_of(PEER, PEER_ENDPOINT), ()), seq=2), 0.4
+    )
+    assert ef.Disconnect(OTHER_ENDPOINT) not in node.take()
 
 
 # ---------------------------------------------------------------- dials
@@ -305,13 +313,13 @@ def test_remote_stranger_that_advertises_loopback_is_refused() -> None:
         )
     ):
         node_id = NodeId(f"{number + 10:032x}")
-        node.handle(said(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
+        node.handle(frame_from(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), 0.1)
         assert not [e for e in node.take() if isinstance(e, ef.Connect)], endpoint
     assert node.counters["loopback_refused"] == 9
-    link_peer(node, HER, "tcp://10.0.0.2:1", 1)
-    node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:22"),)), seq=2), 0.3)
-    moved = NodeInfo(HER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
-    node.handle(said(HER, msg.Facts((moved,)), seq=3), 0.3)
+    link_peer(node, PEER, "tcp://10.0.0.2:1", 1)
+    node.handle(frame_from(PEER, msg.Facts((info_of(OTHER, "tcp://127.0.0.1:22"),)), seq=2), 0.3)
+    moved = NodeInfo(PEER, "peer", "tcp://127.0.0.1:22", 1, (DEFAULT_SCOPE,))
+    node.handle(frame_from(PEER, msg.Facts((moved,)), seq=3), 0.3)
     assert not [e for e in node.take() if isinstance(e, ef.Connect)]
     assert not is_local("tcp://10.0.0.2:1")
     assert not is_local("tcp://node-7.example:1")
@@ -326,7 +334,7 @@ def test_a_flood_of_hellos_dials_few_and_lets_them_go() -> None:
     for number in range(20_000):
         node_id = NodeId(f"{number + 10:032x}")
         info = info_of(node_id, f"tcp://10.{number % 250}.{number // 250}.1:80")
-        node.handle(said(node_id, msg.Hello(info, 7), to=ANYBODY), now)
+        node.handle(frame_from(node_id, msg.Hello(info, 7), to=ANYBODY), now)
         now += 0.001
         if number % 50 == 0:
             node.handle(ev.Tick(), now)
@@ -342,25 +350,27 @@ def test_liar_leaves_room_for_other_unverified_peers() -> None:
     node = engine()
     link_both(node)
     many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
-    node.handle(said(HER, msg.Facts(many), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Facts(many), seq=2), 0.2)
     assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == 128
     honest = info_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
-    node.handle(said(HIM, msg.Facts((honest,)), seq=2), 0.3)
+    node.handle(frame_from(OTHER, msg.Facts((honest,)), seq=2), 0.3)
     assert ef.Connect(honest.endpoint) in node.take()
 
 
 def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
     config = Config(peers_max=40)
-    node = Engine(ME, name="me", endpoint=MINE, config=config, rng=random.Random(1), now=0.0)
-    link_peer(node, HER, HERS, 1)
+    node = Engine(
+        ME, name="me", endpoint=OWN_ENDPOINT, config=config, rng=random.Random(1), now=0.0
+    )
+    link_peer(node, PEER, PEER_ENDPOINT, 1)
     rows = tuple(msg.DigestEntry(NodeId(f"{n + 10:032x}"), (1, 2), 1, 1) for n in range(100))
-    node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, rows, reply=True), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Rows(DEFAULT_SCOPE, 1, rows, reply=True), seq=2), 0.2)
     node.handle(ev.Tick(), 0.9)
     for seq, probe in enumerate(sent_of_kind(node, msg.ProbeFor)):
         assert isinstance(probe, msg.ProbeFor)
         info = info_of(probe.target, f"tcp://10.0.0.1:{seq + 1}")
         said_by_her = msg.RelayedAck(probe.nonce, probe.target, info)
-        node.handle(said(HER, said_by_her, seq=3 + seq), 1.0)
+        node.handle(frame_from(PEER, said_by_her, seq=3 + seq), 1.0)
     assert len(node.peers()) == 40
     assert node.counters["peers_full"] == 61
 
@@ -369,19 +379,25 @@ def test_one_connection_leads_to_one_node() -> None:
     """A thousand nodes that answer on one link must not replace each other."""
     node = engine()
     link_both(node)
-    nonce = cluster_of(node).links[HERS].nonce
+    nonce = cluster_of(node).links[PEER_ENDPOINT].nonce
     for number in range(1000):
         node_id = NodeId(f"{number + 10:032x}")
-        node.handle(said(node_id, msg.Welcome(nonce, 8, info_of(node_id, HERS)), seq=1), 0.3)
-        node.handle(said(node_id, msg.Echo(nonce), seq=2), 0.3)
-    assert [peer.node for peer in node.peers()] == [HER, HIM]
+        node.handle(
+            frame_from(node_id, msg.Welcome(nonce, 8, info_of(node_id, PEER_ENDPOINT)), seq=1), 0.3
+        )
+        node.handle(frame_from(node_id, msg.Echo(nonce), seq=2), 0.3)
+    assert [peer.node for peer in node.peers()] == [PEER, OTHER]
     assert node.counters["answers_of_others"] == 2000
-    node.handle(ev.LinkDown(HERS), 0.4)  # the next connection may lead to another
-    node.handle(ev.LinkUp(HERS, 3), 0.4)
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.4)  # the next connection may lead to another
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 3), 0.4)
     node_id = NodeId(f"{10:032x}")
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, info_of(node_id, HERS))
-    node.handle(said(node_id, welcome, seq=3), 0.4)
-    assert {peer.node: peer.up for peer in node.peers()} == {HER: False, HIM: True, node_id: True}
+    welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info_of(node_id, PEER_ENDPOINT))
+    node.handle(frame_from(node_id, welcome, seq=3), 0.4)
+    assert {peer.node: peer.up for peer in node.peers()} == {
+        PEER: False,
+        OTHER: True,
+        node_id: True,
+    }
 
 
 def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
@@ -390,14 +406,14 @@ def test_addresses_that_turn_out_to_be_mine_or_aliases_are_few() -> None:
     for number in range(500):
         node_id, endpoint = NodeId(f"{number + 10:032x}"), f"tcp://10.0.0.1:{number + 1}"
         now = 1.0 + number * 20
-        node.handle(said(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), now)
+        node.handle(frame_from(node_id, msg.Hello(info_of(node_id, endpoint), 7), to=ANYBODY), now)
         node.handle(ev.LinkUp(endpoint, number + 10), now)
         nonce = nonce_on(node, endpoint)
         if number % 2:
-            node.handle(said(ME, msg.Hello(node.info, nonce), to=ANYBODY), now)
+            node.handle(frame_from(ME, msg.Hello(node.info, nonce), to=ANYBODY), now)
         else:
-            welcome = msg.Welcome(nonce, 8, info_of(HER, HERS), ())
-            node.handle(said(HER, welcome, seq=number + 2), now)
+            welcome = msg.Welcome(nonce, 8, info_of(PEER, PEER_ENDPOINT), ())
+            node.handle(frame_from(PEER, welcome, seq=number + 2), now)
         node.take()
     assert len(cluster_of(node).mine) <= MINE_MAX
     assert not cluster_of(node).aliases
@@ -448,14 +464,14 @@ def test_a_flood_of_questions_is_answered_up_to_a_budget(kind: str) -> None:
     question = questions[kind]
     said_units = 0
     for seq in range(3000):
-        node.handle(said(HER, question, seq=2 + seq), 0.3)
+        node.handle(frame_from(PEER, question, seq=2 + seq), 0.3)
         node.handle(ev.Tick(), 0.3)
         said_units += units(node)
     assert node.counters["over_budget"] > 0 or kind == "rows"
     assert said_units < 520_000
-    node.handle(said(HIM, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=2), 0.3)
+    node.handle(frame_from(OTHER, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=2), 0.3)
     assert units(node) == 1600, "others are served as before"
-    node.handle(said(HER, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=3002), 2.0)
+    node.handle(frame_from(PEER, msg.Pull(DEFAULT_SCOPE, ME, (1, 2**62), 9), seq=3002), 2.0)
     assert units(node) == 1600, "the budget refills over time"
 
 
@@ -463,23 +479,25 @@ def test_endless_hash_questions_do_not_delay_other_peers() -> None:
     """Each peer has its own queue of differences."""
     node = engine()
     link_both(node)
-    remote = MemberSet(HER)
+    remote = MemberSet(PEER)
     for number in range(100):
         remote.skip(1 + number * SEGMENT_SEQS)
         remote.join("room", f"c{number}")
-    seen = remote.seen(HER)
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, seen),)), seq=2), 0.2)
+    seen = remote.seen(PEER)
+    node.handle(
+        frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, seen),)), seq=2), 0.2
+    )
     node.take()
-    question = msg.Sums(DEFAULT_SCOPE, HER, seen, (1,) * segment_count(seen))
-    node.handle(said(HER, question, seq=3), 0.3)
-    node.handle(said(HIM, question, seq=2), 0.3)
+    question = msg.Sums(DEFAULT_SCOPE, PEER, seen, (1,) * segment_count(seen))
+    node.handle(frame_from(PEER, question, seq=3), 0.3)
+    node.handle(frame_from(OTHER, question, seq=2), 0.3)
     replies: list[str] = []
     for seq in range(4, 104):
-        node.handle(said(HER, question, seq=seq), 0.3)
+        node.handle(frame_from(PEER, question, seq=seq), 0.3)
         node.handle(ev.Tick(), 0.3)
         sends = [e for e in node.take() if isinstance(e, ef.Send)]
         replies += [e.endpoints[0] for e in sends if isinstance(e.message, msg.Live)]
-    assert replies == [HERS, HIS] * 50
+    assert replies == [PEER_ENDPOINT, OTHER_ENDPOINT] * 50
 
 
 def test_repeated_digest_entry_is_compared_once() -> None:
@@ -487,9 +505,9 @@ def test_repeated_digest_entry_is_compared_once() -> None:
     link_both(node)
     add_members(node, 100)
     lie = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 5, 5)
-    first = msg.DigestEntry(HER, (1, 50), 3, 3)
+    first = msg.DigestEntry(PEER, (1, 50), 3, 3)
     rows = msg.Rows(DEFAULT_SCOPE, 1, (lie, first) * 1000, reply=True)
-    node.handle(said(HER, rows, seq=2), 0.3)
+    node.handle(frame_from(PEER, rows, seq=2), 0.3)
     assert len(sent_of_kind(node, msg.Pull)) == 1
 
 
@@ -498,18 +516,18 @@ def test_hashes_of_too_many_segments_are_refused() -> None:
     link_both(node)
     ranges = (1, SEGMENT_SEQS * (SEGMENTS_MAX + 5))
     sums = msg.Sums(DEFAULT_SCOPE, ME, ranges, (1,) * segment_count(ranges))
-    node.handle(said(HER, sums, seq=2), 0.3)
+    node.handle(frame_from(PEER, sums, seq=2), 0.3)
     assert node.counters["sums_misfit"] == 1
 
 
 def test_endless_ranges_cost_no_more_than_their_size() -> None:
     """A range that does not fit is not compared with all known ones."""
     here = MemberSet(ME)
-    here.hold(HIM)
-    here.merge(Delta(HIM, tuple(range(1, 4 * RANGES_MAX + 1, 2)), {}))
-    assert len(here.seen(HIM)) <= 2 * RANGES_MAX
-    here.merge(Delta(HIM, tuple(range(1000, 400_000, 2)), {}))
-    assert len(here.seen(HIM)) <= 2 * RANGES_MAX
+    here.hold(OTHER)
+    here.merge(Delta(OTHER, tuple(range(1, 4 * RANGES_MAX + 1, 2)), {}))
+    assert len(here.seen(OTHER)) <= 2 * RANGES_MAX
+    here.merge(Delta(OTHER, tuple(range(1000, 400_000, 2)), {}))
+    assert len(here.seen(OTHER)) <= 2 * RANGES_MAX
     here.check()
 
 
@@ -518,7 +536,7 @@ def test_hellos_are_welcomed_a_few_times_a_second() -> None:
     node = engine()
     link_both(node)
     for _ in range(1000):
-        node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 1.5)
+        node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 1.5)
     assert len(sent_of_kind(node, msg.Welcome)) <= WELCOMES_PER_S
     assert node.counters["welcomes_refused"] > 900
 
@@ -527,7 +545,7 @@ def test_requests_to_probe_are_passed_on_up_to_a_budget() -> None:
     node = engine()
     link_both(node)
     for seq in range(5000):
-        node.handle(said(HER, msg.ProbeFor(seq, HIM), seq=2 + seq), 0.3)
+        node.handle(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=2 + seq), 0.3)
     assert len(sent_of_kind(node, msg.Probe)) <= 260
     assert len(liveness_of(node)._relays) <= 260
 
@@ -536,21 +554,21 @@ def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:
     """A request of a hundred bytes would otherwise trigger 200 kB."""
     node = engine()
     link_both(node)
-    node.handle(said(HER, msg.Terms(5, 0), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Terms(5, 0), seq=2), 0.2)
     node.handle(ev.Tick(), 0.2)
     (none,) = sent_of_kind(node, msg.Answers)
     assert isinstance(none, msg.Answers)
     questions = [msg.Addressed(n, DEFAULT_SCOPE, "nobody", "", b"") for n in range(1, 8193)]
-    frame = Frame(Header(b"", HER, ME, 1, 3), (msg.Terms(none.table, 0), *questions))
+    frame = Frame(Header(b"", PEER, ME, 1, 3), (msg.Terms(none.table, 0), *questions))
     node.handle(ev.Received(frame), 0.3)
     replies = 0
     for number in range(1000):
-        node.handle(said(HER, msg.Terms(none.table, 0, number + 1), seq=4 + number), 0.4)
+        node.handle(frame_from(PEER, msg.Terms(none.table, 0, number + 1), seq=4 + number), 0.4)
         node.handle(ev.Tick(), 0.4)
         replies += len(sent_of_kind(node, msg.Answers))
     assert replies < 70
     assert node.counters["over_budget"] > 900
-    node.handle(said(HER, msg.Terms(none.table, 0, 2000), seq=2000), 2.0)
+    node.handle(frame_from(PEER, msg.Terms(none.table, 0, 2000), seq=2000), 2.0)
     node.handle(ev.Tick(), 2.0)
     assert len(sent_of_kind(node, msg.Answers)) == 1, "who asks again later is answered"
 
@@ -560,11 +578,11 @@ def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     node = engine()
     link_both(node)
     add_members(node, 1)
-    token = node.knowing.token(DEFAULT_SCOPE)
+    token = node.seen_tokens.token(DEFAULT_SCOPE)
     assert token is not None
     number = node.handle(ev.AskSeen(token), 0.3)
     node.take()
-    frame = Frame(Header(b"", HER, ME, 1, 2), (msg.Seen(DEFAULT_SCOPE, number, False),) * 60_000)
+    frame = Frame(Header(b"", PEER, ME, 1, 2), (msg.Seen(DEFAULT_SCOPE, number, False),) * 60_000)
     node.handle(ev.Received(frame), 0.3)
     assert 1 < len(sent_of_kind(node, msg.Rows)) < 40_000
     assert node.counters["over_budget"] > 20_000
@@ -587,7 +605,7 @@ def test_question_about_removals_stops_at_the_first_live_member(
 
     monkeypatch.setattr(SeqIndex, "within", counted)
     everything = Writes(ME, 3001, (), (1, 3001), ())
-    node.handle(said(HER, msg.Ask(DEFAULT_SCOPE, 1, (everything,)), seq=2), 0.3)
+    node.handle(frame_from(PEER, msg.Ask(DEFAULT_SCOPE, 1, (everything,)), seq=2), 0.3)
     assert sent_of_kind(node, msg.Seen) == [msg.Seen(DEFAULT_SCOPE, 1, False)]
     assert looked_at == 1
 
@@ -595,7 +613,7 @@ def test_question_about_removals_stops_at_the_first_live_member(
 def test_each_costly_question_is_a_batch_of_its_own() -> None:
     """Other threads wait for the lock during one answer, not during a whole frame."""
     pull = msg.Pull(DEFAULT_SCOPE, ME, (1, 9), 1)
-    frame = Frame(Header(b"", HER, ME, 1, 2), (msg.Echo(1), pull, pull, msg.Echo(2), pull))
+    frame = Frame(Header(b"", PEER, ME, 1, 2), (msg.Echo(1), pull, pull, msg.Echo(2), pull))
     parts = list(slices(frame, 128))
     assert [len(part.messages) for part in parts] == [2, 1, 2]
     assert [part.part for part in parts] == [0, 1, 2]
@@ -604,14 +622,14 @@ def test_each_costly_question_is_a_batch_of_its_own() -> None:
 
 def test_frame_of_many_deltas_is_cut_into_batches_by_total_size() -> None:
     """Each delta is small enough alone, but four would be merged in one hold of the lock."""
-    remote = MemberSet(HER)
+    remote = MemberSet(PEER)
     seqs = [remote.join("room", f"c{n}")[1] for n in range(1000)]
     messages = tuple(
-        msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, (seqs[at][0], seqs[at][0] + 250)),))
+        msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, (seqs[at][0], seqs[at][0] + 250)),))
         for at in range(0, 1000, 250)
     )
-    whole = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),), answers=7)
-    frame = Frame(Header(b"", HER, ME, 1, 2), (*messages, msg.Echo(1), whole))
+    whole = msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, remote.seen(PEER)),), answers=7)
+    frame = Frame(Header(b"", PEER, ME, 1, 2), (*messages, msg.Echo(1), whole))
 
     def entries(part: Frame) -> list[str]:
         deltas = [d for m in part.messages if isinstance(m, msg.Deltas) for d in m.deltas]
@@ -629,8 +647,8 @@ def test_frame_of_many_deltas_is_cut_into_batches_by_total_size() -> None:
 
 def test_removals_are_cut_into_batches_too() -> None:
     """Twenty thousand removals in one batch would hold the lock for three seconds."""
-    deltas = tuple(Delta(HER, (seq, seq + 1), {}) for seq in range(1, 40_001, 2))
-    frame = Frame(Header(b"", HER, ME, 1, 2), (msg.Deltas(DEFAULT_SCOPE, deltas, answers=7),))
+    deltas = tuple(Delta(PEER, (seq, seq + 1), {}) for seq in range(1, 40_001, 2))
+    frame = Frame(Header(b"", PEER, ME, 1, 2), (msg.Deltas(DEFAULT_SCOPE, deltas, answers=7),))
     parts = [[m for m in part.messages if isinstance(m, msg.Deltas)] for part in slices(frame, 512)]
     assert tuple(delta for part in parts for m in part for delta in m.deltas) == deltas
     assert max(map(len, parts)) <= 64
@@ -639,27 +657,27 @@ def test_removals_are_cut_into_batches_too() -> None:
 
 def test_one_delta_that_ends_many_memberships_is_cut_into_batches() -> None:
     """A channel of sixty thousand members was deleted: that held the lock for 0.4 s."""
-    remote, mine = MemberSet(HER), MemberSet(ME)
-    mine.hold(HER)
+    remote, mine = MemberSet(PEER), MemberSet(ME)
+    mine.hold(PEER)
     for number in range(10_000):
         remote.join("room", f"c{number}")
-    mine.merge(remote.delta(HER, remote.seen(HER)))
-    remote.remove(HER, (1, 9_999))
-    removal = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),), answers=7)
+    mine.merge(remote.delta(PEER, remote.seen(PEER)))
+    remote.remove(PEER, (1, 9_999))
+    removal = msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, remote.seen(PEER)),), answers=7)
     ended = list[int]()
-    for part in slices(Frame(Header(b"", HER, ME, 1, 2), (removal,)), 512):
+    for part in slices(Frame(Header(b"", PEER, ME, 1, 2), (removal,)), 512):
         (message,) = part.messages
         assert isinstance(message, msg.Deltas)
         ended.append(sum(len(mine.merge(delta).removed) for delta in message.deltas))
     assert sum(ended) == 9_998
     assert max(ended) <= 4 * 512
     assert message.answers == 7
-    assert mine.delta(HER, remote.seen(HER)) == remote.delta(HER, remote.seen(HER))
+    assert mine.delta(PEER, remote.seen(PEER)) == remote.delta(PEER, remote.seen(PEER))
 
 
 def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
     """One batch would hold the lock for seconds."""
-    header = Header(b"", HER, ME, 1, 2)
+    header = Header(b"", PEER, ME, 1, 2)
     frame = Frame(header, (msg.Ask(DEFAULT_SCOPE, 1, ()),) * 60_000)
     parts = list(slices(frame, 512))
     assert max(len(part.messages) for part in parts) == 512
@@ -674,13 +692,13 @@ def test_difference_is_found_after_billions_of_skipped_numbers() -> None:
     node = engine()
     link_both(node)
     lie = Delta(ME, (1, 2**33), {})
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (lie,)), seq=2), 0.2)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.3)
     node.take()
     ((_, _, joined),) = node.members(DEFAULT_SCOPE, "room")
     row = msg.DigestEntry(ME, node.set_of(DEFAULT_SCOPE).seen(ME), 0, 0)  # without alice
     for seq, now in ((3, 0.4), (4, 1.6)):  # indirect information counts once it is repeated
-        node.handle(said(HER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
+        node.handle(frame_from(PEER, msg.Rows(DEFAULT_SCOPE, 1, (row,), reply=True), seq=seq), now)
     (sums,) = sent_of_kind(node, msg.Sums)
     assert isinstance(sums, msg.Sums)
     assert sums.ranges[0] <= joined < sums.ranges[-1]

@@ -12,7 +12,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
-from tests.engine.helpers import HER, ME, engine, linked, said
+from tests.engine.helpers import ME, PEER, engine, frame_from, linked
 from tests.interrupts import interrupted
 
 SPARED = frozenset({"_rebuild"})
@@ -20,7 +20,7 @@ SPARED = frozenset({"_rebuild"})
 
 def peer_set() -> MemberSet:
     """Return the peer's set, with two new members and one known member removed."""
-    members = MemberSet(HER)
+    members = MemberSet(PEER)
     for client in ("old", "new", "newer"):
         members.join("room", client, meta=b"m")
     return members
@@ -30,10 +30,10 @@ def node_with_members() -> Engine:
     """Return a node that has two members and knows one member of the peer."""
     node = engine()
     linked(node)
-    remote = MemberSet(HER)
+    remote = MemberSet(PEER)
     remote.join("room", "old", meta=b"m")
-    delta = remote.delta(HER, remote.seen(HER))
-    node.handle(said(HER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2), 0.2)
+    delta = remote.delta(PEER, remote.seen(PEER))
+    node.handle(frame_from(PEER, msg.Deltas(DEFAULT_SCOPE, (delta,)), seq=2), 0.2)
     for client in ("ann", "bob"):
         node.handle(ev.Join(DEFAULT_SCOPE, "room", client), 0.2)
     node.take()
@@ -42,8 +42,10 @@ def node_with_members() -> Engine:
 
 def _received() -> ev.Event:
     remote = peer_set()
-    remote.remove(HER, (1, 2))
-    return said(HER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),)), seq=3)
+    remote.remove(PEER, (1, 2))
+    return frame_from(
+        PEER, msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, remote.seen(PEER)),)), seq=3
+    )
 
 
 EVENTS: dict[str, Callable[[], ev.Event]] = {
@@ -56,9 +58,9 @@ EVENTS: dict[str, Callable[[], ev.Event]] = {
     ),
     "update": lambda: ev.Join(DEFAULT_SCOPE, "room", "ann", meta=b"m"),
     "leave": lambda: ev.Leave(DEFAULT_SCOPE, "room", ME, "ann", by_client=True),
-    "removal": lambda: ev.Leave(DEFAULT_SCOPE, "room", HER, "old", by_client=False),
+    "removal": lambda: ev.Leave(DEFAULT_SCOPE, "room", PEER, "old", by_client=False),
     "removals at one time": lambda: ev.LeaveMany(
-        DEFAULT_SCOPE, [(ME, "room", "ann"), (HER, "room", "old"), (ME, "room", "bob")], False
+        DEFAULT_SCOPE, [(ME, "room", "ann"), (PEER, "room", "old"), (ME, "room", "bob")], False
     ),
     "end of the channel": lambda: ev.DeleteChannel(DEFAULT_SCOPE, "room"),
     "merge": _received,
@@ -81,7 +83,7 @@ def observable_state(node: Engine) -> list[object]:
     """Return the pushes, the token and the members that result from the writes so far."""
     node.handle(ev.Flush(DEFAULT_SCOPE), 9.0)
     pushed = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
-    return [*pushed, node.knowing.token(DEFAULT_SCOPE), node.members(DEFAULT_SCOPE, "room")]
+    return [*pushed, node.seen_tokens.token(DEFAULT_SCOPE), node.members(DEFAULT_SCOPE, "room")]
 
 
 @pytest.mark.parametrize("what", FAST_WRITES)
@@ -121,9 +123,9 @@ def test_an_interrupt_anywhere_in_a_fast_write(what: str) -> None:
         assert {m[:2] for m in node.members(DEFAULT_SCOPE, "room")} == {
             m[:2] for m in whole.members(DEFAULT_SCOPE, "room")
         }
-        token = node.knowing.token(DEFAULT_SCOPE)
+        token = node.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
-        assert node.knowing.seen(token)
+        assert node.seen_tokens.seen(token)
         if not broken:
             assert at > 10
             return
@@ -149,9 +151,9 @@ def test_an_interrupt_anywhere_in_an_event(what: str) -> None:
         node.handle(EVENTS[what](), 0.4)  # a retry completes the event
         if what == "merge":
             remote = peer_set()
-            remote.remove(HER, (1, 2))
-            repair = msg.Deltas(DEFAULT_SCOPE, (remote.delta(HER, remote.seen(HER)),))
-            node.handle(said(HER, repair, seq=4), 0.5)
+            remote.remove(PEER, (1, 2))
+            repair = msg.Deltas(DEFAULT_SCOPE, (remote.delta(PEER, remote.seen(PEER)),))
+            node.handle(frame_from(PEER, repair, seq=4), 0.5)
         assert {m[:2] for m in node.members(DEFAULT_SCOPE, "room")} == {m[:2] for m in after}
         node.set_of(DEFAULT_SCOPE).check()
         if not broken:

@@ -16,7 +16,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.sim import World
 from crdtpubsub.wire import messages as msg
-from tests.engine.test_bounds import at, engine, meet, node_id, said
+from tests.engine.test_bounds import at, engine, frame_from, meet, node_id
 from tests.internals import replication_of
 
 
@@ -60,7 +60,7 @@ def test_closed_node_is_not_met_again_while_it_is_remembered(kept_s: float) -> N
     """A late frame of the node would bring it back."""
     node = engine(Config(goodbye_kept_s=kept_s))
     assert meet(node, 1, now=0.1)
-    node.handle(said(node_id(1), msg.Goodbye(), seq=2), 1.0)
+    node.handle(frame_from(node_id(1), msg.Goodbye(), seq=2), 1.0)
     assert not meet(node, 1, now=2.0)
     run(node, 2.0, kept_s)
     assert meet(node, 1, now=2.0 + kept_s)

@@ -14,18 +14,18 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header
 from tests.engine.helpers import (
-    HER,
-    HERS,
-    HIM,
     ME,
-    MINE,
+    OTHER,
+    OWN_ENDPOINT,
+    PEER,
+    PEER_ENDPOINT,
     delivered,
     engine,
+    frame_from,
     info_of,
     linked,
     nonce_on,
     publication,
-    said,
 )
 from tests.internals import cluster_of
 
@@ -35,48 +35,50 @@ def test_second_name_of_a_seed_keeps_the_first_link_valid() -> None:
     node = engine()
     linked(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 9), link=2, to=ANYBODY), 0.3)
+    node.handle(
+        frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 9), link=2, to=ANYBODY), 0.3
+    )
     node.take()
-    node.handle(said(HER, publication(1), seq=2), 0.4)
+    node.handle(frame_from(PEER, publication(1), seq=2), 0.4)
     assert delivered(node) == [b"1"]
     assert not node.counters["late_frame"]
 
 
 def test_first_frame_on_a_new_link_ends_the_old_link() -> None:
     inbound = Inbound()
-    assert inbound.place(HER, 1, 0, 0) == (False, False)
-    assert not inbound.greeted(HER, 2, 0)
-    assert not inbound.greeted(HER, 2, 1)
-    assert inbound.place(HER, 1, 1, 0) == (False, False)
-    assert inbound.place(HER, 2, 2, 0) == (False, False)
-    assert inbound.place(HER, 1, 2, 0) == (True, False)
-    assert inbound.greeted(HER, 2, 4), "number 3 was lost"
-    assert inbound.place(HER, 3, 1, 0) == (False, True), "its number 0 was lost"
+    assert inbound.record_frame(PEER, 1, 0, 0) == (False, False)
+    assert not inbound.greeted(PEER, 2, 0)
+    assert not inbound.greeted(PEER, 2, 1)
+    assert inbound.record_frame(PEER, 1, 1, 0) == (False, False)
+    assert inbound.record_frame(PEER, 2, 2, 0) == (False, False)
+    assert inbound.record_frame(PEER, 1, 2, 0) == (True, False)
+    assert inbound.greeted(PEER, 2, 4), "number 3 was lost"
+    assert inbound.record_frame(PEER, 3, 1, 0) == (False, True), "its number 0 was lost"
 
 
 def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     """A publisher without credit sends nothing that would trigger another one."""
     node = engine()
     linked(node)
-    node.handle(ev.LinkDown(HERS), 0.2)
-    big = ev.Received(Frame(Header(b"", HER, ME, 1, 2), (publication(1),)), 1024 * 1024)
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
+    big = ev.Received(Frame(Header(b"", PEER, ME, 1, 2), (publication(1),)), 1024 * 1024)
     node.handle(big, 0.3)
     node.take()
-    node.handle(ev.LinkUp(HERS, 2), 0.4)
-    welcome = msg.Welcome(nonce_on(node, HERS), 8, info_of(HER, HERS), ())
-    node.handle(said(HER, welcome, seq=3), 0.5)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 2), 0.4)
+    welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info_of(PEER, PEER_ENDPOINT), ())
+    node.handle(frame_from(PEER, welcome, seq=3), 0.5)
     messages = [e.message for e in node.take() if isinstance(e, ef.Send)]
     assert msg.Taken(1, 3) in messages or msg.Taken(1, 2) in messages
 
 
 def test_a_welcome_that_comes_after_the_link_broke_makes_no_link() -> None:
     node = engine()
-    info = info_of(HER, HERS)
-    node.handle(said(HER, msg.Hello(info, 7), to=ANYBODY), 0.1)
-    node.handle(ev.LinkUp(HERS, 1), 0.1)
-    nonce = nonce_on(node, HERS)
-    node.handle(ev.LinkDown(HERS), 0.2)
-    node.handle(said(HER, msg.Welcome(nonce, 8, info, ()), seq=1), 0.3)
+    info = info_of(PEER, PEER_ENDPOINT)
+    node.handle(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    nonce = nonce_on(node, PEER_ENDPOINT)
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
+    node.handle(frame_from(PEER, msg.Welcome(nonce, 8, info, ()), seq=1), 0.3)
     assert not any(peer.linked for peer in node.peers())
 
 
@@ -86,31 +88,35 @@ def test_strangers_leave_no_memory() -> None:
     linked(node)
     for number in range(10, 10 + 3 * STRANGERS_MAX):
         node_id = NodeId(f"{number:032x}")
-        node.handle(said(node_id, msg.Goodbye() if number % 2 else publication(1)), 0.2)
-    node.handle(said(HER, publication(1), seq=2), 0.3)
-    for node_id in (HER, HIM):
-        node.handle(said(node_id, msg.Accuse(HIM, 0, msg.Opinion.DOWN), seq=3), 0.3)
+        node.handle(frame_from(node_id, msg.Goodbye() if number % 2 else publication(1)), 0.2)
+    node.handle(frame_from(PEER, publication(1), seq=2), 0.3)
+    for node_id in (PEER, OTHER):
+        node.handle(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 0.3)
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
-    assert cluster_of(node).inbound.taken(HER) == (1, 3), "who is held is not forgotten"
+    assert cluster_of(node).inbound.taken(PEER) == (1, 3), "who is held is not forgotten"
 
 
 def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
     node = engine()
     linked(node)
-    node.handle(said(HER, msg.Facts((info_of(HIM, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Facts((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
     node.take()
-    info = info_of(HIM, "tcp://127.0.0.1:3")
-    node.handle(said(HIM, msg.Hello(info, 7), to=ANYBODY), 0.3)
+    info = info_of(OTHER, "tcp://127.0.0.1:3")
+    node.handle(frame_from(OTHER, msg.Hello(info, 7), to=ANYBODY), 0.3)
     node.handle(ev.LinkUp(info.endpoint, 2), 0.3)
-    node.handle(said(HIM, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 0.4)
+    node.handle(
+        frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 0.4
+    )
     assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
 
 
 def test_seeds_are_dialled_at_once() -> None:
     """The first tick waited 100 ms, and two nodes met no sooner."""
     seed = "tcp://seed:1"
-    node = Engine(ME, name="me", endpoint=MINE, seeds=(seed,), rng=random.Random(1), now=7.0)
+    node = Engine(
+        ME, name="me", endpoint=OWN_ENDPOINT, seeds=(seed,), rng=random.Random(1), now=7.0
+    )
     assert node.next_deadline() <= 7.0
     node.handle(ev.Tick(), 7.0)
     assert seed in [effect.endpoint for effect in node.take() if isinstance(effect, ef.Connect)]
@@ -125,7 +131,7 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
         node = Engine(
             ME,
             name="me",
-            endpoint=MINE,
+            endpoint=OWN_ENDPOINT,
             seeds=(seed,),
             config=patient,
             rng=random.Random(number),
@@ -133,8 +139,8 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
         )
         node.handle(ev.Tick(), 0.1)
         node.handle(ev.LinkUp(seed, 1), 0.1)
-        welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(HER, HERS), ())
-        node.handle(said(HER, welcome, seq=1), 0.1)
+        welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(PEER, PEER_ENDPOINT), ())
+        node.handle(frame_from(PEER, welcome, seq=1), 0.1)
         node.take()
         now = 0.1
         while ef.Connect(seed) not in node.take():
@@ -150,11 +156,13 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
 def test_seed_that_claims_the_address_of_this_node_stays_a_seed() -> None:
     """Its address must not count as another name of this node."""
     seed = "tcp://seed:1"
-    node = Engine(ME, name="me", endpoint=MINE, seeds=(seed,), rng=random.Random(1), now=0.0)
+    node = Engine(
+        ME, name="me", endpoint=OWN_ENDPOINT, seeds=(seed,), rng=random.Random(1), now=0.0
+    )
     node.handle(ev.Tick(), 1.0)
     node.handle(ev.LinkUp(seed, 1), 1.1)
-    welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(HER, MINE), ())
-    node.handle(said(HER, welcome, seq=1), 1.2)
+    welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(PEER, OWN_ENDPOINT), ())
+    node.handle(frame_from(PEER, welcome, seq=1), 1.2)
     assert node.peers() == ()
     assert node.counters["foreign_claim"] == 1
     assert ef.Disconnect(seed) not in node.take()
@@ -167,9 +175,9 @@ def hellos(node: Engine) -> int:
 
 def test_crossing_hellos_are_not_repeated_at_once() -> None:
     node = engine()
-    node.handle(ev.SeedsChanged((HERS,)), 0.0)
-    node.handle(ev.LinkUp(HERS, 1), 0.0)
-    node.handle(said(HER, msg.Hello(info_of(HER, HERS), 7), to=ANYBODY), 0.1)
+    node.handle(ev.SeedsChanged((PEER_ENDPOINT,)), 0.0)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.0)
+    node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
     node.handle(ev.Tick(), 0.2)
     assert hellos(node) == 1
     node.handle(ev.Tick(), 0.8)
@@ -192,6 +200,6 @@ def test_rejected_probe_requests_leave_no_debt() -> None:
     node = engine()
     linked(node)
     for seq in range(2, 2000):
-        node.handle(said(HER, msg.ProbeFor(seq, HIM), seq=seq), 0.2)
-    assert not cluster_of(node).allows(HER, 0.2)
-    assert cluster_of(node).allows(HER, 0.3)
+        node.handle(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=seq), 0.2)
+    assert not cluster_of(node).allows(PEER, 0.2)
+    assert cluster_of(node).allows(PEER, 0.3)

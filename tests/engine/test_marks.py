@@ -12,7 +12,7 @@ from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Marks
 
-HER, HIM = NodeId("0b" * 16), NodeId("0c" * 16)
+PEER, OTHER = NodeId("0b" * 16), NodeId("0c" * 16)
 
 
 @pytest.fixture(autouse=True)
@@ -39,9 +39,9 @@ def marks_of(known: Interests, peer: NodeId, channels: str) -> set[str]:
 )
 def test_marks_at_a_version_are_those_of_their_owner(steps, random) -> None:  # type: ignore[no-untyped-def]
     hers, known = OwnMarks(), Interests(1000, lambda _marks: None)
-    known.meet(HER)
-    known.meet(HIM)
-    known.take(HIM, Marks("s", 0, 2, mark_of("a").to_bytes(4)))
+    known.meet(PEER)
+    known.meet(OTHER)
+    known.take(OTHER, Marks("s", 0, 2, mark_of("a").to_bytes(4)))
     told, version = 1, 1
     states = {1: set[str]()}
     mail: list[Marks] = []
@@ -58,25 +58,25 @@ def test_marks_at_a_version_are_those_of_their_owner(steps, random) -> None:  # 
             send(told)
             told = version
         elif step == "pull":
-            send(known.peers[HER].version)
+            send(known.peers[PEER].version)
         elif step == "restart":
             send(0)
         elif known.busy:
             known.work()
         if mail and random.random() < 0.5:
-            known.take(HER, random.choice(mail))  # again and again, in any order
-        held = known.peers[HER].version
-        assert marks_of(known, HER, "abcdefgh") == states.get(held, set())
-        assert (HER in known.unknown) == (not held)
-    known.take(HER, Marks("s", *since_and_version(hers, 0)))
+            known.take(PEER, random.choice(mail))  # again and again, in any order
+        held = known.peers[PEER].version
+        assert marks_of(known, PEER, "abcdefgh") == states.get(held, set())
+        assert (PEER in known.unknown) == (not held)
+    known.take(PEER, Marks("s", *since_and_version(hers, 0)))
     while known.busy:
         known.work()
-    assert marks_of(known, HER, "abcdefgh") == states[version]
-    now = known.peers[HER]
+    assert marks_of(known, PEER, "abcdefgh") == states[version]
+    now = known.peers[PEER]
     assert (now.version, now.count, now.sum) == (version, len(hers), hers.sum)
-    assert marks_of(known, HIM, "abcdefgh") == {"a"}
+    assert marks_of(known, OTHER, "abcdefgh") == {"a"}
     assert len(known.table) == len(hers) + 1
-    known.forget(HER)
+    known.forget(PEER)
     while known.busy:
         known.work()
     assert len(known.table) == 1
@@ -89,27 +89,27 @@ def since_and_version(marks: OwnMarks, since: int) -> tuple[int, int, bytes, byt
 
 def test_peer_with_too_many_marks_is_sent_everything() -> None:
     known = Interests(2, lambda _marks: None)
-    known.meet(HER)
-    known.take(HER, Marks("s", 0, 2, pack_marks([1, 2])))
-    assert (known.peers[HER].version, known.unknown) == (2, {})
-    known.take(HER, Marks("s", 2, 3, pack_marks([3])))
-    assert (known.peers[HER].too_many, known.unknown) == (True, {HER: None})
-    known.take(HER, Marks("s", 0, 4, pack_marks([1, 2, 3])))
+    known.meet(PEER)
+    known.take(PEER, Marks("s", 0, 2, pack_marks([1, 2])))
+    assert (known.peers[PEER].version, known.unknown) == (2, {})
+    known.take(PEER, Marks("s", 2, 3, pack_marks([3])))
+    assert (known.peers[PEER].too_many, known.unknown) == (True, {PEER: None})
+    known.take(PEER, Marks("s", 0, 4, pack_marks([1, 2, 3])))
     assert known.owners(1) == []
     while known.busy:
         known.work()
     assert len(known.table) == 0
-    known.take(HER, Marks("s", 0, 5, pack_marks([1])))
-    assert (known.owners(1), known.unknown) == ([HER], {})
-    assert not known.peers[HER].too_many
+    known.take(PEER, Marks("s", 0, 5, pack_marks([1])))
+    assert (known.owners(1), known.unknown) == ([PEER], {})
+    assert not known.peers[PEER].too_many
 
 
 def test_list_that_is_refused_cancels_the_one_being_loaded() -> None:
     known = Interests(5, lambda _marks: None)
-    known.meet(HER)
-    known.take(HER, Marks("s", 0, 2, pack_marks(range(5))))
+    known.meet(PEER)
+    known.take(PEER, Marks("s", 0, 2, pack_marks(range(5))))
     known.work()
-    known.take(HER, Marks("s", 0, 3, pack_marks(range(6))))
+    known.take(PEER, Marks("s", 0, 3, pack_marks(range(6))))
     while known.busy:
         known.work()
-    assert (len(known.table), known.unknown, known.peers[HER].version) == (0, {HER: None}, 3)
+    assert (len(known.table), known.unknown, known.peers[PEER].version) == (0, {PEER: None}, 3)

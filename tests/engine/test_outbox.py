@@ -16,7 +16,7 @@ from crdtpubsub.links.outbox import (
 )
 from crdtpubsub.names import NodeId
 
-HER = NodeId("02" * 16)
+PEER = NodeId("02" * 16)
 MIB = 1024 * 1024
 
 
@@ -28,7 +28,7 @@ def cut(number: int, size: int, at: int, data: memoryview) -> bytes:
 def outbox(bytes_max: int = 64 * MIB) -> Outbox:
     box = Outbox(bytes_max, MIB, cut)
     box.connected(1)
-    box.bind(HER)
+    box.bind(PEER)
     return box
 
 
@@ -133,16 +133,16 @@ def test_a_cut_record_that_is_given_up_leaves_no_rest() -> None:
     """Its gossip is dropped while the first half is out: the next record starts afresh."""
     box = outbox(bytes_max=1000)
     box.put(b"a" * 900, publication=False)
-    assert box.draw(300, 0.0) == (HER, [b"0:900:0:" + b"a" * 300], 0)
+    assert box.draw(300, 0.0) == (PEER, [b"0:900:0:" + b"a" * 300], 0)
     assert box.queued_bytes == 600
     box.put(b"c" * 400, publication=True)
     assert not box.put(b"b" * 900, publication=False)  # lagging: gossip goes, publications stay
     assert (box.lagging, box.queued_bytes) == (True, 400)
-    assert box.draw(300, 0.0) == (HER, [b"1:400:0:" + b"c" * 300], 0)
+    assert box.draw(300, 0.0) == (PEER, [b"1:400:0:" + b"c" * 300], 0)
     box.connected(2)
-    box.bind(HER)
+    box.bind(PEER)
     box.put(b"d" * 400, publication=True)
-    assert box.draw(300, 0.0) == (HER, [b"2:400:0:" + b"d" * 300], 0)
+    assert box.draw(300, 0.0) == (PEER, [b"2:400:0:" + b"d" * 300], 0)
 
 
 def test_urgent_records_are_bounded_and_counted() -> None:
@@ -179,9 +179,9 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box.add(record, 30)
     box.add(record, 30)  # an interrupt came after the first time
     assert (box.queued_bytes, box.unacknowledged) == (6 + len(record), 31)
-    assert box.draw(64 * 1024, 0.0) == (HER, [b"before"], 0)
-    assert box.draw(64 * 1024, 0.0) == (HER, [record], 1)
-    assert box.sent.to(HER) == 31
+    assert box.draw(64 * 1024, 0.0) == (PEER, [b"before"], 0)
+    assert box.draw(64 * 1024, 0.0) == (PEER, [record], 1)
+    assert box.sent.to(PEER) == 31
     assert (box.queued_bytes, box.in_flight_publications, box.unacknowledged) == (0, 31, 31)
     box.release(1, 1, 0.0)
     assert (box.sent.acknowledged, box.has_publications) == (31, False)
@@ -195,7 +195,7 @@ def test_batch_is_cut_when_the_link_is_slow() -> None:
     drawn = box.draw(64 * 1024, 0.0)
     assert drawn is not None
     assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
-    assert (box.sent.to(HER), box.unacknowledged) == (0, 30)
+    assert (box.sent.to(PEER), box.unacknowledged) == (0, 30)
     box.clear()
     assert (box.sent.unsent, box.dropped_publications) == (30, 30)
 
@@ -206,9 +206,9 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 
     def age(node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
         acks.append((waited_ms, max_ms))
-        return b"age" if node_id == HER else None
+        return b"age" if node_id == PEER else None
 
-    for node_id, ages in ((HER, [b"age"]), (NodeId("03" * 16), [])):
+    for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
         box = Outbox(MIB, MIB, cut, age=age)
         box.bind(node_id)
         box.put(b"new", publication=True, since=1.0)
@@ -226,12 +226,12 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 
 def test_expired_messages_leave_no_trace() -> None:
     box = Outbox(MIB, MIB, cut)
-    box.bind(HER)
+    box.bind(PEER)
     box.put(b"old", publication=True, since=1.0, max_age_ms=1000)
     box.put_confirmed(b"asked", 1.0, 1000)
     box.put(b"kept", publication=True, since=1.0)
     assert box.unacknowledged == 2
-    assert box.draw(MIB, 2.5) == (HER, [b"kept"], 0)
+    assert box.draw(MIB, 2.5) == (PEER, [b"kept"], 0)
     assert (box.unacknowledged, box.sent.expired, box.settled, box.dropped_publications) == (
         1,
         1,

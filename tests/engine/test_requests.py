@@ -11,8 +11,8 @@ from crdtpubsub.engine.messaging.invitations import INVITE_COST
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import REFUSALS, Frame, Header
-from tests.engine.helpers import HER, ME, engine, linked
-from tests.internals import answering_of
+from tests.engine.helpers import ME, PEER, engine, linked
+from tests.internals import confirmed_receiver_of
 
 NOBODY, FULL = REFUSALS, REFUSALS + 1
 
@@ -21,8 +21,8 @@ def receive_with_terms(
     node: Engine, seq: int, now: float, *records: msg.Message
 ) -> list[ef.Effect]:
     """Receive the messages under valid terms; return the effects, answers included."""
-    table = answering_of(node)._table(HER).id
-    header = Header(b"", HER, ME, 1, seq)
+    table = confirmed_receiver_of(node)._table(PEER).id
+    header = Header(b"", PEER, ME, 1, seq)
     node.handle(ev.Received(Frame(header, (msg.Terms(table, 1), *records)), 100), now)
     node.handle(ev.Tick(), now)
     return node.take()
@@ -45,7 +45,7 @@ def invite(counter: int, client: str = "ann", scope: str = DEFAULT_SCOPE) -> msg
 def node() -> Engine:
     met = engine()
     linked(met)
-    met.inviting.has_client = lambda scope, client: (scope, client) == (DEFAULT_SCOPE, "ann")
+    met.invitations.has_client = lambda scope, client: (scope, client) == (DEFAULT_SCOPE, "ann")
     return met
 
 
@@ -64,7 +64,7 @@ def test_peer_can_invite_only_existing_clients(node: Engine) -> None:
 
 def test_without_terms_nothing_is_done(node: Engine) -> None:
     records = (invite(1), msg.Reply(2, 1, b""), msg.Request(3, DEFAULT_SCOPE, "", "ann", b"", id=1))
-    node.handle(ev.Received(Frame(Header(b"", HER, ME, 1, 2), records), 100), 0.2)
+    node.handle(ev.Received(Frame(Header(b"", PEER, ME, 1, 2), records), 100), 0.2)
     assert not [e for e in node.take() if isinstance(e, ef.Deliver | ef.Replied)]
     assert not node.channels(DEFAULT_SCOPE)
     assert node.counters["confirmed_without_terms"] == 3
@@ -83,9 +83,9 @@ def test_invitations_of_a_peer_are_limited(node: Engine) -> None:
 def test_reply_is_delivered_once_and_acknowledged_by_the_driver(node: Engine) -> None:
     reply = msg.Reply(1, 7, b"data")
     result = receive_with_terms(node, 2, 0.2, reply, reply)
-    assert [e for e in result if isinstance(e, ef.Replied)] == [ef.Replied(HER, reply)]
+    assert [e for e in result if isinstance(e, ef.Replied)] == [ef.Replied(PEER, reply)]
     assert answers(result) == []  # not known yet
-    node.answered(HER, 1, took=0, full=0)
+    node.answered(PEER, 1, took=0, full=0)
     assert answers(receive_with_terms(node, 3, 0.3, reply)) == [(1, 1, NOBODY)]
 
 
@@ -96,4 +96,4 @@ def test_a_request_to_nobody_is_refused(node: Engine) -> None:
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "ann"), 0.3)
     request = msg.Request(2, DEFAULT_SCOPE, "room", "ann", b"", id=2, within_ms=1)
     result = receive_with_terms(node, 3, 0.4, request)
-    assert [e for e in result if isinstance(e, ef.Deliver)] == [ef.Deliver(HER, request, ("ann",))]
+    assert [e for e in result if isinstance(e, ef.Deliver)] == [ef.Deliver(PEER, request, ("ann",))]

@@ -15,14 +15,14 @@ from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.message import Message, Run
 from crdtpubsub.wire.messages import Addressed, Echo, Frame, Header, Publication, Publications
 from crdtpubsub.wire.messages import Message as Record
-from tests.engine.helpers import HER, HIM, ME, engine, linked, said
+from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked
 
 publications = st.builds(
     Publication,
     st.sampled_from(["default", "other"]),
     st.sampled_from(["a", "b"]),
     st.binary(max_size=3),
-    exclude=st.sampled_from([None, None, None, (HER, "c")]),
+    exclude=st.sampled_from([None, None, None, (PEER, "c")]),
 )
 together = st.builds(
     Publications,
@@ -61,16 +61,16 @@ def test_messages_in_one_record_are_counted_one_by_one() -> None:
     linked(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     three = Publications(DEFAULT_SCOPE, "room", (b"1", b"2", b"3"))
-    node.handle(said(HER, three, seq=2, published=2), 0.3)  # two before it were lost
-    node.handle(said(HER, three, seq=2, published=2), 0.4)  # late: a duplicate
+    node.handle(frame_from(PEER, three, seq=2, published=2), 0.3)  # two before it were lost
+    node.handle(frame_from(PEER, three, seq=2, published=2), 0.4)  # late: a duplicate
     elsewhere = Publications(DEFAULT_SCOPE, "hall", (b"4", b"5"))
-    node.handle(said(HER, elsewhere, seq=3, published=5), 0.5)
-    node.handle(said(HIM, three), 0.6)
+    node.handle(frame_from(PEER, elsewhere, seq=3, published=5), 0.5)
+    node.handle(frame_from(OTHER, three), 0.6)
     effects = node.take()
     runs_taken = [effect for effect in effects if isinstance(effect, ef.DeliverRun)]
-    assert runs_taken == [ef.DeliverRun(HER, "room", (b"1", b"2", b"3"), ("alice",))]
+    assert runs_taken == [ef.DeliverRun(PEER, "room", (b"1", b"2", b"3"), ("alice",))]
     gaps = [effect for effect in effects if isinstance(effect, ef.Gap)]
-    assert gaps == [ef.Gap(HER, 2), ef.Gap(HIM, 3)]
+    assert gaps == [ef.Gap(PEER, 2), ef.Gap(OTHER, 3)]
     assert node.counters["publications_received"] == 5
     assert node.counters["publications_late"] == 3
     assert node.counters["publications_nobody"] == 2
@@ -94,9 +94,9 @@ def test_batch_fits_into_a_queue_if_all_its_messages_fit(
     )
     for box in (one, run):
         for payload in first:
-            box.put(Message("a", payload, HER, {}))
-    several = Run("a", HER, then)
-    took = sum([one.put(Message("a", payload, HER, {})) for payload in then])
+            box.put(Message("a", payload, PEER, {}))
+    several = Run("a", PEER, then)
+    took = sum([one.put(Message("a", payload, PEER, {})) for payload in then])
     if run.put_run(several):
         assert took == len(then)
     else:
@@ -106,7 +106,7 @@ def test_batch_fits_into_a_queue_if_all_its_messages_fit(
     for left, right in zip(run.take_many(100), one.take_many(100), strict=True):
         assert isinstance(left, Message)
         assert isinstance(right, Message)
-        assert (left.payload, left.sender, left.channel) == (right.payload, HER, "a")
+        assert (left.payload, left.sender, left.channel) == (right.payload, PEER, "a")
         assert (left.headers, left.size_bytes) == ({}, right.size_bytes)
 
 
@@ -116,11 +116,11 @@ def as_text(effects: list[ef.Effect]) -> str:
 
 
 steps = st.tuples(
-    st.sampled_from([HER, HER, HER, HER, HIM]),
+    st.sampled_from([PEER, PEER, PEER, PEER, OTHER]),
     together | others,
     st.sampled_from([0, 0, 0, 0, 1, -1]),  # offset from the expected frame number
     st.sampled_from([0, 0, 0, 0, 1, -1]),  # offset from the expected publication count
-    st.sampled_from([ME, ME, ME, ME, HIM]),
+    st.sampled_from([ME, ME, ME, ME, OTHER]),
     st.sampled_from([100, 100, 9000]),  # bytes; every 16 KiB are acknowledged
     st.sampled_from([0.001, 0.001, 0.06, 30.0]),  # seconds; 30 counts as a pause of the node
 )
@@ -145,7 +145,7 @@ def test_fast_path_receives_the_same_as_the_normal_path(
             short.handle(received, now)
         long.handle(received, now)
         assert as_text([*([] if run is None else [run]), *short.take()]) == as_text(long.take())
-        if sender == HER and to == ME:
+        if sender == PEER and to == ME:
             seq, published = header.seq + 1, header.published + unconfirmed([message])
         for node in (short, long):
             node.handle(ev.Tick(), now)
@@ -159,8 +159,8 @@ def test_publications_in_order_take_the_fast_path() -> None:
     linked(node)
     node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
     for number in range(3):
-        said_now = said(
-            HER, Publications(DEFAULT_SCOPE, "room", (b"1",)), seq=2 + number, published=number
+        said_now = frame_from(
+            PEER, Publications(DEFAULT_SCOPE, "room", (b"1",)), seq=2 + number, published=number
         )
         run = node.receive_in_order(said_now.frame, 100, 0.3)
-        assert run == ef.DeliverRun(HER, "room", (b"1",), ("alice",))
+        assert run == ef.DeliverRun(PEER, "room", (b"1",), ("alice",))

@@ -14,7 +14,7 @@ from crdtpubsub.engine.sharding.state import ShardedState, marks_scope
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, NodeInfo
-from tests.engine.helpers import HER, HERS, ME, engine, nonce_on, said, sent
+from tests.engine.helpers import ME, PEER, PEER_ENDPOINT, engine, frame_from, nonce_on, sent
 from tests.interrupts import interrupted
 
 CHAT = "chat"
@@ -31,19 +31,21 @@ def acquainted() -> Engine:
     """This node, with a client in two channels, and a peer that has some, too."""
     node = engine()
     node.handle(ev.OpenScope(CHAT, sharded=True), 0.0)
-    her = NodeInfo(HER, "peer", HERS, 0, tuple(sorted((DEFAULT_SCOPE, CHAT, SECOND))))
-    node.handle(said(HER, msg.Hello(her, 7), to=ANYBODY), 0.1)
-    node.handle(ev.LinkUp(HERS, 1), 0.1)
-    node.handle(said(HER, msg.Welcome(nonce_on(node, HERS), 8, her, ()), seq=1), 0.1)
+    her = NodeInfo(PEER, "peer", PEER_ENDPOINT, 0, tuple(sorted((DEFAULT_SCOPE, CHAT, SECOND))))
+    node.handle(frame_from(PEER, msg.Hello(her, 7), to=ANYBODY), 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    node.handle(
+        frame_from(PEER, msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, her, ()), seq=1), 0.1
+    )
     for channel in ("room", "hall"):
         node.handle(ev.Join(CHAT, channel, "ann"), 0.1)
     marks = pack_marks(map(mark_of, ("room", "attic")))
-    node.handle(said(HER, msg.Marks(SECOND, 0, 3, marks), seq=2), 0.2)
+    node.handle(frame_from(PEER, msg.Marks(SECOND, 0, 3, marks), seq=2), 0.2)
     node.handle(ev.FollowChannel(CHAT, "room"), 0.2)
-    listed = Delta(HER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
-    node.handle(said(HER, msg.Members(SECOND, "room", listed, 3), seq=3), 0.2)
+    listed = Delta(PEER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
+    node.handle(frame_from(PEER, msg.Members(SECOND, "room", listed, 3), seq=3), 0.2)
     asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
-    node.handle(said(HER, asked, seq=4), 0.2)
+    node.handle(frame_from(PEER, asked, seq=4), 0.2)
     node.handle(ev.Tick(), 0.3)
     node.take()
     assert node.followed(CHAT, "room")
@@ -51,24 +53,24 @@ def acquainted() -> Engine:
 
 
 def _members() -> ev.Event:
-    news = Delta(HER, (1, 5), {"room": {"him": 3}})
-    return said(HER, msg.Members(SECOND, "room", news), seq=5)
+    news = Delta(PEER, (1, 5), {"room": {"him": 3}})
+    return frame_from(PEER, msg.Members(SECOND, "room", news), seq=5)
 
 
 EVENTS: dict[str, Callable[[], ev.Event]] = {
     "join": lambda: ev.Join(CHAT, "cellar", "bob", meta=b"m"),
     "leave": lambda: ev.Leave(CHAT, "hall", ME, "ann", by_client=True),
-    "removal": lambda: said(HER, msg.Deltas(CHAT, (Delta(ME, (1, 2), {}),)), seq=5),
-    "changed marks": lambda: said(
-        HER,
+    "removal": lambda: frame_from(PEER, msg.Deltas(CHAT, (Delta(ME, (1, 2), {}),)), seq=5),
+    "changed marks": lambda: frame_from(
+        PEER,
         msg.Marks(SECOND, 3, 4, pack_marks([mark_of("hall")]), pack_marks([mark_of("attic")])),
         seq=5,
     ),
-    "all marks": lambda: said(
-        HER, msg.Marks(SECOND, 0, 4, pack_marks(map(mark_of, ("room", "hall")))), seq=5
+    "all marks": lambda: frame_from(
+        PEER, msg.Marks(SECOND, 0, 4, pack_marks(map(mark_of, ("room", "hall")))), seq=5
     ),
     "members": _members,
-    "goodbye": lambda: said(HER, msg.Goodbye(), seq=5),
+    "goodbye": lambda: frame_from(PEER, msg.Goodbye(), seq=5),
 }
 
 
@@ -105,16 +107,16 @@ def test_an_interrupt_anywhere_in_a_sharded_scope(what: str) -> None:
             assert chat.interests.peers.keys() == {peer.node for peer in node.peers()}, at
         else:  # she tells hers again, if she is asked
             marks = pack_marks(map(mark_of, ("room", "hall")))
-            node.handle(said(HER, msg.Marks(SECOND, 0, 9, marks), seq=6), 6.0)
-            listed = Delta(HER, (1, 7), {"room": {"him": 3}})
-            node.handle(said(HER, msg.Members(SECOND, "room", listed, 7), seq=7), 6.0)
+            node.handle(frame_from(PEER, msg.Marks(SECOND, 0, 9, marks), seq=6), 6.0)
+            listed = Delta(PEER, (1, 7), {"room": {"him": 3}})
+            node.handle(frame_from(PEER, msg.Members(SECOND, "room", listed, 7), seq=7), 6.0)
             while chat.busy:
                 node.handle(ev.Tick(), 6.1)
             known = {c for c in ("room", "hall", "attic") if chat.interests.owners(mark_of(c))}
             assert known == {"room", "hall"}, at
             assert len(chat.interests.table) == 2
-            assert mine.clients(HER, "room") == {"him": 3}
-            assert [owner for owner, _ in node.route(CHAT, "hall").links] == [HER]
+            assert mine.clients(PEER, "room") == {"him": 3}
+            assert [owner for owner, _ in node.route(CHAT, "hall").links] == [PEER]
             assert not node.route(CHAT, "attic").links
         mine.check()
         if not broken:
@@ -130,32 +132,32 @@ def test_peer_is_told_what_changed_and_asked_for_what_is_missing() -> None:
     assert (told.present, told.absent) == (pack_marks([mark_of("attic")]), b"")
     node.handle(ev.Join(CHAT, "attic", "cid"), 1.1)
     assert not [m for m in sent(node) if isinstance(m, msg.Marks)]
-    node.handle(said(HER, msg.Pull(SECOND, ME, (1, 2), 1), seq=5), 1.2)
+    node.handle(frame_from(PEER, msg.Pull(SECOND, ME, (1, 2), 1), seq=5), 1.2)
     (whole,) = [m for m in sent(node) if isinstance(m, msg.Marks)]
     assert (whole.since, whole.present) == (0, pack_marks(map(mark_of, ("room", "hall", "attic"))))
     later = msg.Marks(SECOND, 7, 8, pack_marks([mark_of("hall")]))
-    node.handle(said(HER, later, seq=6), 1.3)
-    assert msg.Pull(SECOND, HER, (4, 5), 1) in sent(node)
+    node.handle(frame_from(PEER, later, seq=6), 1.3)
+    assert msg.Pull(SECOND, PEER, (4, 5), 1) in sent(node)
 
 
 def test_lies_about_marks_change_nothing_of_others() -> None:
     node = acquainted()
-    peer = state(node).interests.peers[HER]
+    peer = state(node).interests.peers[PEER]
     before = len(state(node).interests.table)
     wrong = (
         msg.Marks(CHAT, 0, 9, b""),
         msg.Follow(CHAT, "room", msg.DigestEntry(ME, (), 0, 0)),
-        msg.Members(CHAT, "room", Delta(HER, (1, 9), {})),
+        msg.Members(CHAT, "room", Delta(PEER, (1, 9), {})),
         msg.Members(SECOND, "room", Delta(ME, (1, 9), {})),
-        msg.Members(SECOND, "unknown", Delta(HER, (1, 9), {"unknown": {"x": 1}})),
-        msg.Sums(SECOND, HER, (1, 9), ()),
+        msg.Members(SECOND, "unknown", Delta(PEER, (1, 9), {"unknown": {"x": 1}})),
+        msg.Sums(SECOND, PEER, (1, 9), ()),
         msg.Marks(SECOND, 0, 2, b""),
         msg.Marks(marks_scope("other"), 0, 9, b""),
     )
     for seq, message in enumerate(wrong, 5):
-        node.handle(said(HER, message, seq=seq), 1.0)
+        node.handle(frame_from(PEER, message, seq=seq), 1.0)
     assert (peer.version, len(state(node).interests.table)) == (3, before)
     assert set(node.set_of(CHAT).clients(ME, "room")) == {"ann"}
-    assert set(node.set_of(CHAT).clients(HER, "room")) == {"her"}
-    assert node.set_of(CHAT).clients(HER, "unknown") == {}
+    assert set(node.set_of(CHAT).clients(PEER, "room")) == {"her"}
+    assert node.set_of(CHAT).clients(PEER, "unknown") == {}
     node.set_of(CHAT).check()

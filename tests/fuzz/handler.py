@@ -239,7 +239,12 @@ class Victim:
         everybody = {*cluster.peers, ME}
         for state in replication_of(self.engine).scopes.values():
             gossip = state.gossip
-            for table in (gossip._pending, gossip._pulls, gossip._differences, gossip._stubborn):
+            for table in (
+                gossip._pending,
+                gossip._pulls,
+                gossip._differences,
+                gossip._unequal_rounds,
+            ):
                 assert everybody.issuperset(table), "a table remembers somebody forgotten"
             assert everybody.issuperset(state.equal_stamp)
 

@@ -9,7 +9,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import CutMode, World
-from tests.internals import answering_of
+from tests.internals import confirmed_receiver_of
 from tests.sim.confirmed import Confirmed, storm
 
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
@@ -206,6 +206,6 @@ def test_acknowledgements_are_forgotten_once_received() -> None:
         confirmed.ask(0, confirm_s=5.0)
         world.run_for(0.002)
     world.run_for(1.0)
-    (table,) = answering_of(world.slots[1].engine)._tables.values()
+    (table,) = confirmed_receiver_of(world.slots[1].engine)._tables.values()
     assert len(table.answers) < 20
     assert confirmed.verdict().acknowledged == 501

@@ -81,21 +81,21 @@ class Script:
         process = self.world.slots[i]
         members = process.engine.set_of(DEFAULT_SCOPE)
         seqs = members.live(process.node, members.seen(process.node))[1]
-        token = process.engine.knowing.token(DEFAULT_SCOPE)
+        token = process.engine.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
         number = process.feed(AskSeen(Token.parse(str(token))))
         removed = list(self.removed.get(process.node, ()))
         return Question(process, token, number, seqs, removed)
 
     def answered(self, question: Question) -> bool:
-        _, missing = question.process.engine.knowing.answers(question.token, question.number)
+        _, missing = question.process.engine.seen_tokens.answers(question.token, question.number)
         return not missing
 
     def wait(self, question: Question, *, busy: bool = False) -> None:
         """Until every live peer has seen it; asked anew each 100 ms, as `synced` does."""
         until = self.world.now + WAIT_S
         while not self.answered(question):
-            assert self.world.now < until, question.process.engine.knowing.answers(
+            assert self.world.now < until, question.process.engine.seen_tokens.answers(
                 question.token, question.number
             )
             for _ in range(10):
@@ -180,7 +180,7 @@ def test_missing_peers_are_named_with_a_reason() -> None:
     world.slots[1].paused = True
     world.join(0, "room", "ann")
     question = script.ask(0)
-    _, missing = world.slots[0].engine.knowing.answers(question.token, question.number)
+    _, missing = world.slots[0].engine.seen_tokens.answers(question.token, question.number)
     assert missing[world.slots[2].node] == NO_LINK
     assert "not confirmed" in missing[world.slots[1].node]
     assert world.slots[3].node not in missing
@@ -198,7 +198,7 @@ def test_token_omits_changes_that_all_peers_have() -> None:
         for _ in range(20):
             script.step(0)
         world.run_for(20.0)
-        token = world.slots[0].engine.knowing.token(DEFAULT_SCOPE)
+        token = world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
         sizes.append(tokens.numbers(token.writes))
     assert sizes[-1] == 0
@@ -234,11 +234,11 @@ def test_too_many_changes_give_no_token_until_all_have_them(
         world.join(0, f"c{n % 150}", f"ann{n}")
         if n % 2:
             world.leave(0, f"c{n % 150}", f"ann{n}")
-    assert world.slots[0].engine.knowing.token(DEFAULT_SCOPE) is None
+    assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is None
     world.heal()
     world.run_until_quiet()
     world.run_for(20.0)
-    token = world.slots[0].engine.knowing.token(DEFAULT_SCOPE)
+    token = world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE)
     assert token is not None
     assert tokens.numbers(token.writes) == 0
 
@@ -254,7 +254,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     world.run_until(lambda: world.members(1, "ears") == {"bob@2"}, within=30.0)
     world.partition({0}, {2})
     script = Script(world, seed)
-    ears = world.slots[1].engine.knowing
+    ears = world.slots[1].engine.seen_tokens
     known: list[tuple[set[str], set[str]]] = []  # what 2 must list, and must not, by then
     delivered = 0
 
@@ -274,14 +274,14 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
         world.join(0, "news", f"c{n}", meta=b"x")
         if n % 3 == 2:
             world.leave(0, "news", f"c{n - 1}")
-        token = world.slots[0].engine.knowing.token(DEFAULT_SCOPE)
+        token = world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
         process = world.slots[1]
         world.run_until(partial(ears.seen, token), within=60.0, what="seen there")
         own = set(world.slots[0].engine.set_of(DEFAULT_SCOPE).clients(world.slots[0].node, "news"))
         known.append((own, {f"c{m}" for m in range(n)} - own))
         process.feed(Flush(DEFAULT_SCOPE))
-        ahead = process.engine.knowing.deltas(token)
+        ahead = process.engine.seen_tokens.deltas(token)
         route = process.engine.route(DEFAULT_SCOPE, "ears")
         payload = len(known).to_bytes(2)
         process.publish(route, Publication(DEFAULT_SCOPE, "ears", payload, after=ahead))

@@ -109,13 +109,13 @@ def live_without_exit(patch: pytest.MonkeyPatch) -> None:
 
 
 def version_ignored(patch: pytest.MonkeyPatch) -> None:
-    plain = MemberSet._reversion
+    plain = MemberSet._set_version
 
-    def reversion(self: MemberSet, held: Owner, *args: Any) -> None:
+    def set_version(self: MemberSet, held: Owner, *args: Any) -> None:
         if held.node == self.me:
             plain(self, held, *args)
 
-    patch.setattr(MemberSet, "_reversion", reversion)
+    patch.setattr(MemberSet, "_set_version", set_version)
 
 
 def hidden_owner_still_listed(patch: pytest.MonkeyPatch) -> None:
@@ -150,12 +150,12 @@ def birth_reused(patch: pytest.MonkeyPatch) -> None:
 
 
 def digest_without_the_sum(patch: pytest.MonkeyPatch) -> None:
-    plain = AntiEntropy.row
+    plain = AntiEntropy.entry
 
     def row(self: AntiEntropy, owner: NodeId) -> DigestEntry:
         return replace(plain(self, owner), count=0, sum=0)
 
-    patch.setattr(AntiEntropy, "row", row)
+    patch.setattr(AntiEntropy, "entry", row)
 
 
 def pull_mark_never_cleared(patch: pytest.MonkeyPatch) -> None:
@@ -251,11 +251,11 @@ def round_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
 
 
 def rows_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, "say_rows")
+    _without_flush(patch, "send_digest")
 
 
 def reply_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
-    _without_flush(patch, "_rows_in")
+    _without_flush(patch, "_on_digest")
 
 
 def gap_blocks_repair(patch: pytest.MonkeyPatch) -> None:

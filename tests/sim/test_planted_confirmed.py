@@ -44,7 +44,7 @@ def duplicates_not_recognised(patch: pytest.MonkeyPatch) -> None:
     plain = ConfirmedReceiver.take
 
     def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        table = self._under
+        table = self._current
         if table is not None and table.answers.pop(question.counter, None) is not None:
             table.order.remove(question.counter)
         return plain(self, question, sender)
@@ -56,8 +56,8 @@ def done_ones_delivered(patch: pytest.MonkeyPatch) -> None:
     plain = ConfirmedReceiver.take
 
     def take(self: ConfirmedReceiver, question: Addressed, sender: NodeId) -> bool:
-        if self._under is not None:
-            self._under.lowest = 0
+        if self._current is not None:
+            self._current.lowest = 0
         return plain(self, question, sender)
 
     patch.setattr(ConfirmedReceiver, "take", take)

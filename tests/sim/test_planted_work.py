@@ -66,13 +66,13 @@ def a_suspect_is_as_good_as_any(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_has_come_is_not_asked(patch: pytest.MonkeyPatch) -> None:
-    plain = Router.everybody
+    plain = Router.all_members
     first: dict[tuple[int, str], tuple[InGroup, ...]] = {}
 
     def everybody(self: Router, channel: str) -> tuple[InGroup, ...]:
         return first.setdefault((id(self), channel), plain(self, channel))
 
-    patch.setattr(Router, "everybody", everybody)
+    patch.setattr(Router, "all_members", everybody)
 
 
 def a_full_queue_is_called_delivered(patch: pytest.MonkeyPatch) -> None:

@@ -111,9 +111,9 @@ def test_invitations_through_loss_are_joins() -> None:
     world = World(seed=5, nodes=3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
     world.run_until_quiet()
     here, there = world.slots[0], world.slots[1]
-    inviting = there.engine.inviting
-    inviting.has_client = lambda _scope, client: client == "ann"
-    accept = inviting.accept
+    invitations = there.engine.invitations
+    invitations.has_client = lambda _scope, client: client == "ann"
+    accept = invitations.accept
 
     def journalled(invite: Invite, sender: NodeId, now: float) -> tuple[int, int]:
         if invite.client != "ann":
@@ -121,7 +121,7 @@ def test_invitations_through_loss_are_joins() -> None:
         with world.checks.joining(there, invite.scope, invite.channel, invite.client):
             return accept(invite, sender, now)
 
-    inviting.accept = journalled  # type: ignore[method-assign]
+    invitations.accept = journalled  # type: ignore[method-assign]
     sent = {}
     for n in range(40):
         invite = Invite(0, DEFAULT_SCOPE, f"room-{n}", "ann" if n % 4 else "bob")

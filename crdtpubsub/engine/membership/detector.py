@@ -171,7 +171,7 @@ class Detector:
         old_s = self._rtt_s.get(target, rtt_s)
         self._rtt_s[target] = 0.8 * old_s + 0.2 * rtt_s
 
-    def unwell(self) -> None:
+    def degrade_health(self) -> None:
         """Lengthen the timeouts, because this node ran late or was wrongly suspected."""
         self.health = min(HEALTH_MAX, self.health + 1)
 

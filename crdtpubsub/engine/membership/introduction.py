@@ -150,7 +150,7 @@ class Introduction:
         link.guest, link.returned, link.met = node_id, nonce, cluster.met
         cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
-    def take_leave(self) -> None:
+    def send_goodbyes(self) -> None:
         """Send a goodbye to nodes in mid-handshake, which may have admitted this node already."""
         for _, link in sorted(self._cluster.links.items()):
             if link.handshaken and not link.up and link.guest is not None:

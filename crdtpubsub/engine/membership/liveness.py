@@ -223,7 +223,7 @@ class Liveness:
             if accuse.incarnation >= cluster.me.incarnation and now - cluster.refuted_at >= 1.0:
                 cluster.refuted_at = now
                 cluster.counters["refuted"] += 1
-                self._detector.unwell()
+                self._detector.degrade_health()
                 cluster.raise_incarnation()
             return
         peer = cluster.peers.get(accuse.target)
@@ -345,7 +345,7 @@ class Liveness:
         if now >= self._probe_at:
             late_s = now - self._probe_at
             if late_s > cluster.config.probe_interval_s:
-                self._detector.unwell()  # this node runs late, so be slower to suspect others
+                self._detector.degrade_health()  # this node runs late, so suspect others later
             self._probe_at = now + cluster.config.probe_interval_s
             target = self._detector.next_target(cluster.up())
             suspects = [p.node for p in cluster.peers.values() if p.state is PeerState.SUSPECT]

@@ -81,7 +81,7 @@ class Inbound:
         """
         current, _, _ = self._last.get(sender, (-1, 0, False))
         if link <= current:
-            return self.place(sender, link, seq, 0)[1]
+            return self.record_frame(sender, link, seq, 0)[1]
         if link >= self._greeted.get(sender, (-1, 0))[0]:
             self._greeted[sender] = (link, seq + 1)
         return False
@@ -116,7 +116,7 @@ class Inbound:
             return True
         return False
 
-    def must_tell(self, sender: NodeId, size_bytes: int, *, at_once: bool = False) -> bool:
+    def should_ack(self, sender: NodeId, size_bytes: int, *, at_once: bool = False) -> bool:
         """Count received bytes; return whether to acknowledge now.
 
         `at_once` forces that, for example after a gap: lost frames hold credit until acknowledged.
@@ -154,8 +154,10 @@ class Inbound:
             self._owed[sender] = now + ACK_LATEST_S
             self._due.append((now + ACK_LATEST_S, sender))
 
-    def passes(self, header: Header, publications: int, size_bytes: int, now: float) -> bool:
-        """Do `place`, `account`, `must_tell` and `owe` in one step for an in-order frame.
+    def record_in_order(
+        self, header: Header, publications: int, size_bytes: int, now: float
+    ) -> bool:
+        """Do `record_frame`, `account`, `should_ack` and `owe` in one step for an in-order frame.
 
         Return False, changing nothing, if the frame is out of order or must be acknowledged now.
         """
@@ -187,7 +189,7 @@ class Inbound:
             self._due.popleft()
         return self._due[0][0] if self._due else float("inf")
 
-    def place(self, sender: NodeId, link: int, seq: int, part: int) -> tuple[bool, bool]:
+    def record_frame(self, sender: NodeId, link: int, seq: int, part: int) -> tuple[bool, bool]:
         """Record a frame; return `(late, gap)`: whether it is outdated, or follows a loss."""
         current, expected, was_late = self._last.get(sender, (-1, 0, False))
         if part:

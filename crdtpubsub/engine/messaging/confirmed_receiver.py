@@ -48,11 +48,11 @@ class ConfirmedReceiver:
         self._rng = rng
         self._tables: dict[NodeId, _Table] = {}
         self._due: dict[NodeId, None] = {}
-        self._under: _Table | None = None  # the table that the current frame refers to
+        self._current: _Table | None = None  # the table that the current frame refers to
 
     def frame(self) -> None:
         """Reset the terms at the start of a frame."""
-        self._under = None
+        self._current = None
 
     def _table(self, sender: NodeId) -> _Table:
         table = self._tables.get(sender)
@@ -69,7 +69,7 @@ class ConfirmedReceiver:
             self._cluster.count("terms_of_no_table")
             self._due[sender] = None
             return
-        self._under = table
+        self._current = table
         if terms.lowest > table.lowest:
             table.lowest = terms.lowest
             order, answers = table.order, table.answers
@@ -83,7 +83,7 @@ class ConfirmedReceiver:
 
     def take(self, message: Counted, sender: NodeId) -> bool:
         """Return whether to deliver the message; if so, the caller must call `answered`."""
-        table, counter = self._under, message.counter
+        table, counter = self._current, message.counter
         if table is None:
             self._cluster.count("confirmed_without_terms")
             return False

@@ -15,7 +15,7 @@ from typing import Final
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 
-__all__ = ["NO_GROUP", "Grade", "InGroup", "Turns", "in_turn"]
+__all__ = ["NO_GROUP", "Grade", "InGroup", "Turns", "rotated"]
 
 InGroup = tuple[str, NodeId]
 """`(client id, owner)` of a group member. Sorting by client id first interleaves the nodes."""
@@ -93,7 +93,7 @@ class Turns:
         self._last[channel, group] = member
 
 
-def in_turn(local: tuple[str, ...], client: str) -> tuple[str, ...]:
+def rotated(local: tuple[str, ...], client: str) -> tuple[str, ...]:
     """Rotate the sorted local members of a group to start at `client` or its successor."""
     at = bisect_left(local, client)
     return (*local[at:], *local[:at])

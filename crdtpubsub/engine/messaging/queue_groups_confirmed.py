@@ -60,9 +60,9 @@ class ConfirmedGroups:
         """Return the round-robin positions of `scope`."""
         return self._scopes[scope].router.turns
 
-    def everybody(self, scope: str, channel: str) -> tuple[InGroup, ...]:
+    def all_members(self, scope: str, channel: str) -> tuple[InGroup, ...]:
         """Return the members of `NO_GROUP`, from which a request picks one."""
-        return self._scopes[scope].router.everybody(channel)
+        return self._scopes[scope].router.all_members(channel)
 
     def ask(self, message: Addressed, deadline: float, now: float) -> int:
         """Send to one member of `message.group`; return the number that `Settled` will carry.

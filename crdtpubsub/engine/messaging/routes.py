@@ -58,7 +58,7 @@ class Router:
         self._link_of = link_of
         self.turns = turns
         self._routes: dict[str, Route] = {}
-        self._everybody: dict[str, tuple[Route, tuple[InGroup, ...]]] = {}
+        self._all_members: dict[str, tuple[Route, tuple[InGroup, ...]]] = {}
         members.patterns.changed = self._routes.clear  # a pattern may affect any route
 
     @property
@@ -82,14 +82,14 @@ class Router:
             return clients
         return tuple(client for client in clients if client != exclude)
 
-    def everybody(self, channel: str) -> tuple[InGroup, ...]:
+    def all_members(self, channel: str) -> tuple[InGroup, ...]:
         """Return all visible members, grouped or not, sorted. Cached as long as the route."""
         route = self.route(channel)
-        known = self._everybody.get(channel)
+        known = self._all_members.get(channel)
         if known is not None and known[0] is route:
             return known[1]
-        if known is None and len(self._everybody) >= self.EVERYBODY_MAX:
-            self._everybody.clear()
+        if known is None and len(self._all_members) >= self.EVERYBODY_MAX:
+            self._all_members.clear()
         found = [
             (client, owner)
             for owner, clients in self._members.by_owner(channel).items()
@@ -98,9 +98,9 @@ class Router:
             for client in clients
             if client != DECLARATION and client not in hidden
         ]
-        everybody = tuple(sorted(found))
-        self._everybody[channel] = route, everybody
-        return everybody
+        all_members = tuple(sorted(found))
+        self._all_members[channel] = route, all_members
+        return all_members
 
     def forget(self, channel: str) -> None:
         """Invalidate the route of `channel`."""

@@ -118,8 +118,8 @@ class AntiEntropy:
         self._next_pull = 1
         # owner -> (difference, time first seen): indirect information must be seen twice
         self._differences: dict[NodeId, tuple[object, float]] = {}
-        self._stubborn: dict[NodeId, int] = {}
-        self._rows: dict[NodeId, DigestEntry] = {}  # cache for `row`
+        self._unequal_rounds: dict[NodeId, int] = {}
+        self._entries: dict[NodeId, DigestEntry] = {}  # cache for `entry`
         self._root_cache: tuple[list[DigestEntry], int] = (
             [],
             int.from_bytes(blake2b(digest_size=8).digest()),
@@ -177,7 +177,7 @@ class AntiEntropy:
         """Discard the pending ranges, because no peer can receive them."""
         self._pending.clear()
 
-    def mine(self) -> list[Message]:
+    def own_deltas(self) -> list[Message]:
         """Return deltas with the whole state of this node's own members."""
         me = self.members.me
         return [Deltas(self.scope, (d,)) for d in self._deltas(me, self.members.seen(me))]
@@ -193,17 +193,17 @@ class AntiEntropy:
 
     # ---------------------------------------------------------------- digests
 
-    def row(self, owner: NodeId) -> DigestEntry:
+    def entry(self, owner: NodeId) -> DigestEntry:
         """Return the digest entry of an owner."""
         ranges, count, total = self.members.tally(owner)
-        row = self._rows.get(owner)
-        if row is None or row.ranges != ranges or row.count != count or row.sum != total:
-            row = self._rows[owner] = DigestEntry(owner, ranges, count, total)
-        return row
+        entry = self._entries.get(owner)
+        if entry is None or entry.ranges != ranges or entry.count != count or entry.sum != total:
+            entry = self._entries[owner] = DigestEntry(owner, ranges, count, total)
+        return entry
 
     def root(self, covered: Sequence[NodeId]) -> int:
         """Return the root hash over the digest entries of `covered`, which must be sorted."""
-        rows = list(map(self.row, covered))
+        rows = list(map(self.entry, covered))
         if rows != self._root_cache[0]:
             text = "".join([f"{r.owner} {r.ranges} {r.count} {r.sum};" for r in rows])
             root = int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
@@ -219,22 +219,22 @@ class AntiEntropy:
         """Return this round's message: the root hash, or a whole digest if an owner is dirty."""
         dirty = self.dirty_for(peer)
         if dirty:
-            return self.say(covered, also=dirty, reply=False)
+            return self.digest(covered, also=dirty, reply=False)
         return Rows(self.scope, self.root(covered), None, reply=False)
 
     def reply(self, covered: Sequence[NodeId], rows: Rows, peer: NodeId) -> Rows:
         """Return this node's digest in reply to the peer's."""
         del peer
-        named = [row.owner for row in rows.rows or ()]
-        return self.say(covered, also=named, reply=True, stamp=rows.stamp)
+        named = [entry.owner for entry in rows.rows or ()]
+        return self.digest(covered, also=named, reply=True, stamp=rows.stamp)
 
-    def say(
+    def digest(
         self, covered: Sequence[NodeId], *, also: Iterable[NodeId] = (), reply: bool, stamp: int = 0
     ) -> Rows:
         """Return a digest of the `covered` owners and of the known owners in `also`."""
         more = [o for o in also if self.members.holds(o)]
         owners = sorted({*covered, *more})
-        rows = tuple(map(self.row, owners))
+        rows = tuple(map(self.entry, owners))
         return Rows(self.scope, self.root(covered), rows, reply, stamp)
 
     def compare(
@@ -246,43 +246,43 @@ class AntiEntropy:
         equal = True
         claimed = 1
         up = set(covered)
-        named = {row.owner for row in rows.rows or ()}
+        named = {entry.owner for entry in rows.rows or ()}
         for owner in self.dirty_for(sender):
             if owner not in named and rows.reply:
                 self._agree(owner, sender)  # the sender does not know this owner
-        for row in rows.rows or ():
-            if row.owner not in named:
+        for entry in rows.rows or ():
+            if entry.owner not in named:
                 continue  # duplicate entry
-            named.discard(row.owner)
-            if row.owner not in up:
-                strangers.append(row.owner)  # unknown or down here
-            if not self.members.holds(row.owner):
+            named.discard(entry.owner)
+            if entry.owner not in up:
+                strangers.append(entry.owner)  # unknown or down here
+            if not self.members.holds(entry.owner):
                 continue
-            mine = self.row(row.owner)
-            if mine == row:
-                self._agree(row.owner, sender)
-                if row.owner == sender:
+            mine = self.entry(entry.owner)
+            if mine == entry:
+                self._agree(entry.owner, sender)
+                if entry.owner == sender:
                     # Only the owner's own digest clears a difference. Otherwise equally stale peers
                     # would keep cancelling the report of a peer that is ahead.
-                    self._differences.pop(row.owner, None)
-                    self._stubborn.pop(row.owner, None)
+                    self._differences.pop(entry.owner, None)
+                    self._unequal_rounds.pop(entry.owner, None)
                 continue
-            if row.owner in up:
+            if entry.owner in up:
                 equal = False
-            if row.owner == self.members.me:
-                claimed = top(row.ranges)
-            first_hand = row.owner == sender and gap_free
-            messages += self._difference(mine, row, sender, now, first_hand=first_hand)
+            if entry.owner == self.members.me:
+                claimed = top(entry.ranges)
+            first_hand = entry.owner == sender and gap_free
+            messages += self._difference(mine, entry, sender, now, first_hand=first_hand)
         return Compared(tuple(messages), tuple(strangers), equal, claimed)
 
     def _difference(
-        self, mine: DigestEntry, row: DigestEntry, sender: NodeId, now: float, *, first_hand: bool
+        self, mine: DigestEntry, entry: DigestEntry, sender: NodeId, now: float, *, first_hand: bool
     ) -> list[Message]:
-        owner = row.owner
-        missing = EMPTY if owner == self.members.me else difference(row.ranges, mine.ranges)
-        common = intersection(mine.ranges, row.ranges)
+        owner = entry.owner
+        missing = EMPTY if owner == self.members.me else difference(entry.ranges, mine.ranges)
+        common = intersection(mine.ranges, entry.ranges)
         fingerprint: object = missing[0] if missing else (common, mine.sum)
-        unequal_rounds = self._stubborn[owner] = self._stubborn.get(owner, 0) + 1
+        unequal_rounds = self._unequal_rounds[owner] = self._unequal_rounds.get(owner, 0) + 1
         if not first_hand:
             known, since = self._differences.get(owner, (None, now))
             if known != fingerprint:
@@ -293,7 +293,7 @@ class AntiEntropy:
         if missing:
             pull = self._pull(owner, missing, sender, now)
             return pull + self._compare_common(owner, common, unequal_rounds)
-        if mine.ranges == row.ranges:
+        if mine.ranges == entry.ranges:
             return self._compare(owner, common)
         return self._compare_common(owner, common, unequal_rounds)
 
@@ -311,7 +311,7 @@ class AntiEntropy:
                 # A differing member is live on one side, so each side starts at a member that it
                 # holds. Uniform sampling would be too slow after 2**32 skipped numbers.
                 width = SEGMENTS_MAX * SEGMENT_SEQS
-                seq = self.members.hold(owner).seqs.some(self._rng.random()) or ranges[0]
+                seq = self.members.hold(owner).seqs.sample(self._rng.random()) or ranges[0]
                 start = seq - seq % SEGMENT_SEQS
                 ranges = intersection(ranges, (max(start, 1), start + width)) or intersection(
                     ranges, (ranges[0], ranges[0] + width - SEGMENT_SEQS)
@@ -465,7 +465,7 @@ class AntiEntropy:
         self.lost(owner)
         self._pending.pop(owner, None)
         self._pulls.pop(owner, None)
-        self._rows.pop(owner, None)
+        self._entries.pop(owner, None)
         self._differences.pop(owner, None)
-        self._stubborn.pop(owner, None)
+        self._unequal_rounds.pop(owner, None)
         self._dirty.pop(owner, None)

@@ -8,9 +8,9 @@ from typing import Final
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.names import NodeId
 
-__all__ = ["GAP_ROWS_S", "Gaps"]
+__all__ = ["GAP_DIGEST_S", "Gaps"]
 
-GAP_ROWS_S: Final = 0.25
+GAP_DIGEST_S: Final = 0.25
 """The minimum interval between digests to a peer whose frames were lost.
 
 A digest of many frames may lose a frame too, which triggers a digest in return. Without a pause
@@ -19,13 +19,13 @@ that never ends (sim seed 172: 11 million frames in a second).
 
 
 class Gaps:
-    """Schedules a call of `say_rows` for each peer whose frames were lost."""
+    """Schedules a call of `send_digest` for each peer whose frames were lost."""
 
     def __init__(
-        self, peer_of: Callable[[NodeId], Peer | None], say_rows: Callable[[Peer], None]
+        self, peer_of: Callable[[NodeId], Peer | None], send_digest: Callable[[Peer], None]
     ) -> None:
         self._peer_of = peer_of
-        self.say_rows = say_rows
+        self.send_digest = send_digest
         self._waiting: set[NodeId] = set()
 
     def seen(self, peer: Peer, now: float) -> None:
@@ -39,15 +39,15 @@ class Gaps:
             peer = self._peer_of(node_id)
             if peer is None or not peer.linked:
                 self._waiting.discard(node_id)  # its next link is compared anyway
-            elif now >= peer.gap_rows_at + GAP_ROWS_S:
+            elif now >= peer.gap_rows_at + GAP_DIGEST_S:
                 self._waiting.discard(node_id)
                 peer.gap_rows_at = now
-                self.say_rows(peer)
+                self.send_digest(peer)
 
     def next_deadline(self) -> float:
         """Return when `tick` is next due."""
         due = float("inf")
         for node_id in self._waiting:
             peer = self._peer_of(node_id)
-            due = min(due, 0.0 if peer is None else peer.gap_rows_at + GAP_ROWS_S)
+            due = min(due, 0.0 if peer is None else peer.gap_rows_at + GAP_DIGEST_S)
         return due

@@ -69,7 +69,7 @@ class Replication:
         self._next_seqs: dict[str, int] = {}  # of closed scopes: a number is never reused
         self._sweeping: list[tuple[MemberSet, Owner]] = []
         self._now = now
-        self.told: Container[str] | None = None
+        self.watched: Container[str] | None = None
         self.list_whole_owners = True
         self.wanted: Callable[[str, str], bool] = lambda _scope, _channel: False
         """Whether a local caller still reads the members of a scope's channel."""
@@ -134,7 +134,7 @@ class Replication:
         else:
             members = MemberSet(self.me, first_seq=first)
             state = ScopeState(scope, members, self.cluster, self._rng)
-        state.members.told = self.told
+        state.members.watched = self.watched
         self.scopes[scope] = state
         return state
 
@@ -142,11 +142,11 @@ class Replication:
         """Return the scope names for the node info."""
         return tuple(sorted([*self.scopes, *self.sharded]))
 
-    def tell(self, channels: Container[str], *, whole: bool) -> None:
+    def watch(self, channels: Container[str], *, whole: bool) -> None:
         """List members of `channels` in `Changed`; with `whole`, also of peers going up or down."""
-        self.told, self.list_whole_owners = channels, whole
+        self.watched, self.list_whole_owners = channels, whole
         for state in self.scopes.values():
-            state.members.told = channels
+            state.members.watched = channels
 
     def open_scope(self, scope: str, *, sharded: bool | None = None) -> None:
         """Open a scope. `sharded=None` keeps the mode of an open scope, and defaults to full.
@@ -170,7 +170,7 @@ class Replication:
         self.cluster.raise_incarnation(scopes=self._names())
         for peer in self.cluster.reachable():
             if state.shares(peer):
-                self.say_rows(state, peer)
+                self.send_digest(state, peer)
         if isinstance(state, ShardedState):
             for _, peer in sorted(self.cluster.peers.items()):
                 state.meet(peer, self._now)
@@ -251,14 +251,14 @@ class Replication:
             state.gossip.skip()
         state.pushed(now)
 
-    def say_rows(self, state: ScopeState, peer: Peer) -> None:
+    def send_digest(self, state: ScopeState, peer: Peer) -> None:
         """Send the peer a digest, after the pending deltas that the digest counts."""
         if not state.shares(peer):
             state.send_digest(peer.node)
             return
         self.flush(state, self._now)
         also = state.gossip.dirty_for(peer.node)
-        rows = state.gossip.say(self.covered(state), also=also, reply=False)
+        rows = state.gossip.digest(self.covered(state), also=also, reply=False)
         peer.allowance.spend(cost([rows]))
         self.cluster.send([peer.node], rows)
 
@@ -268,7 +268,7 @@ class Replication:
     def _gossip_round(self, now: float) -> None:
         self._gossip_at = now + self._gossip_pause_s()
         for _, state in sorted(self.scopes.items()):
-            state.weigh()
+            state.report_if_large()
             view = [x for x in self.view(state) if not self.cluster.peers[x].lagging]
             if view:
                 self.flush(state, now)
@@ -290,7 +290,7 @@ class Replication:
                 state.gossip.dirty(owner, self.view(state))
             for peer in map(self.cluster.peers.__getitem__, self.view(state)):
                 if not peer.lagging:
-                    self.say_rows(state, peer)
+                    self.send_digest(state, peer)
         for _, sharded in sorted(self.sharded.items()):
             sharded.recover()
 
@@ -318,7 +318,7 @@ class Replication:
         match message:
             case msg.Deltas():
                 for delta in message.deltas:
-                    if state.beyond(delta, self.config.owner_members_max):
+                    if state.exceeds_limit(delta, self.config.owner_members_max):
                         about = (
                             f"node {delta.owner} has more members in scope {state.scope!r} than "
                             "Config.owner_members_max; the rest is missing here"
@@ -328,17 +328,17 @@ class Replication:
                     try:
                         change = state.members.merge(delta)
                     except Claimed as claim:
-                        state.told_lies(claim.beyond, sender, now)
+                        state.skip_claimed(claim.beyond, sender, now)
                         continue
-                    if change.seqs_met:
-                        self.cluster.counters["births_met"] += change.seqs_met
+                    if change.superseded:
+                        self.cluster.counters["births_met"] += change.superseded
                     self._apply(state, change)
                     if self.replacing:
                         self._resolve_replacements(state, change, now)
                 if message.answers:
                     self._answer(sender, gossip.answered(message, sender, now))
             case msg.Rows():
-                self._rows_in(state, message, sender, now, gap_free=gap_free)
+                self._on_digest(state, message, sender, now, gap_free=gap_free)
             case msg.Pull():
                 self.flush(state, now)
                 self._answer(sender, gossip.answer(message))
@@ -353,7 +353,7 @@ class Replication:
             case _:
                 assert_never(message)
 
-    def _rows_in(
+    def _on_digest(
         self, state: ScopeState, rows: msg.Rows, sender: NodeId, now: float, *, gap_free: bool
     ) -> None:
         gossip, covered = state.gossip, self.covered(state)
@@ -362,11 +362,11 @@ class Replication:
             state.agreed(sender, self.cluster.peers.values(), covered)
         if rows.rows is None:
             if not agrees or gossip.is_dirty_for(sender):
-                self.say_rows(state, self.cluster.peers[sender])
+                self.send_digest(state, self.cluster.peers[sender])
             return
         compared = gossip.compare(rows, sender, covered, now, gap_free=gap_free)
         if compared.claimed > state.members.next_seq:
-            state.told_lies(compared.claimed, sender, now)
+            state.skip_claimed(compared.claimed, sender, now)
         for node_id in compared.strangers:
             self.cluster.learn_indirectly(None, node_id, sender, now)
         if rows.reply and rows.stamp and compared.equal:
@@ -413,7 +413,7 @@ class Replication:
     def _send_all_digests(self, peer: Peer) -> None:
         for _, state in sorted(self.scopes.items()):
             if state.scope in peer.info.scopes:
-                self.say_rows(state, peer)
+                self.send_digest(state, peer)
 
     def lagging(self, endpoint: str, *, lagging: bool) -> None:
         """Pause pushes to a lagging peer, and send a digest once the peer has caught up."""
@@ -465,7 +465,7 @@ class Replication:
                 if peer.new:
                     self._introduce(state, peer)
                 else:
-                    self.say_rows(state, peer)
+                    self.send_digest(state, peer)
         for _, sharded in sorted(self.sharded.items()):
             sharded.link_changed(peer, now)
         if peer.linked:
@@ -479,9 +479,9 @@ class Replication:
         fit into one frame, send a digest after all, so that the peer pulls them.
         """
         if state.members.size(self.me) > self.config.transfer_births:
-            self.say_rows(state, peer)
+            self.send_digest(state, peer)
             return
-        for message in state.gossip.mine():
+        for message in state.gossip.own_deltas():
             self.cluster.send([peer.node], message)
 
     def info_changed(self, peer: Peer, old: NodeInfo, now: float) -> None:
@@ -492,7 +492,7 @@ class Replication:
             if is_open and not state.members.holds(peer.node):
                 state.members.hold(peer.node)
                 if peer.linked:
-                    self.say_rows(state, peer)
+                    self.send_digest(state, peer)
             elif not is_open and state.members.holds(peer.node):
                 self._purge(state, peer.node, Cause.SCOPE_CLOSED, listed=peer.up)
         for _, sharded in sorted(self.sharded.items()):

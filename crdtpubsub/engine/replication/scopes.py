@@ -15,7 +15,7 @@ from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Deliver, DeliverRun
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer, PeerState
-from crdtpubsub.engine.messaging.queue_groups import Grade, Turns, in_turn
+from crdtpubsub.engine.messaging.queue_groups import Grade, Turns, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.ledger import Ledger
@@ -91,7 +91,7 @@ class ScopeState:
     def send_digest(self, peer: NodeId) -> None:
         """Send a digest to a peer in `others`."""
 
-    def ask_rows(self, stamp: int, since: int, now: float) -> None:
+    def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the peers in `others` that have not agreed since stamp `since`."""
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
@@ -149,7 +149,7 @@ class ScopeState:
             for owner, clients in sorted(self.members.by_owner(channel).items())
         ]
 
-    def beyond(self, delta: Delta, members_max: int) -> bool:
+    def exceeds_limit(self, delta: Delta, members_max: int) -> bool:
         """Return whether `delta` would add members to an owner that has reached the limit."""
         members, owner = self.members, delta.owner
         if not delta.entries or not members.holds(owner) or members.size(owner) < members_max:
@@ -160,7 +160,7 @@ class ScopeState:
         """Return the local receivers; for a queue group, the candidates in the order to try."""
         me, channel = self.members.me, publication.channel
         if isinstance(publication, Addressed) and publication.group:
-            mine = in_turn(
+            mine = rotated(
                 dict(self.router.route(channel).mine).get(publication.group, ()), publication.client
             )
             owner, excluded = publication.exclude or ("", None)
@@ -189,10 +189,10 @@ class ScopeState:
         rows = self.departed.of(publication.channel)
         found = [member for _, member, _, extra in rows if extra[1] == group or member == client]
         if group:
-            return in_turn(tuple(found), client)
+            return rotated(tuple(found), client)
         return (client,) if client in found else () if client else tuple(found)
 
-    def weigh(self) -> None:
+    def report_if_large(self) -> None:
         """Report, once, that this scope has become too large for full replication."""
         if not self._is_large and self.members.total() > LARGE:
             self._is_large = True
@@ -202,7 +202,7 @@ class ScopeState:
             )
             self._cluster.noted("scope_large", about, whom=self.scope)
 
-    def told_lies(self, beyond: int, sender: NodeId, now: float) -> None:
+    def skip_claimed(self, beyond: int, sender: NodeId, now: float) -> None:
         """Skip the local sequence numbers that a peer claims but this node never issued.
 
         Otherwise the peer would treat the next joins as removed. Skip at most once a second, so

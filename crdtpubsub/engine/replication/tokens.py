@@ -42,18 +42,18 @@ class SeenTokens:
 
     # ---------------------------------------------------------------- equal digests
 
-    def ask_rows(self, scope: str, since: int, now: float) -> int:
+    def request_digests(self, scope: str, since: int, now: float) -> int:
         """Request digests from peers that have not agreed since `since`; return the new stamp."""
         replication = self._replication
         state = replication.scopes[scope]
         self._last_stamp += 1
         replication.flush(state, now)
-        rows = state.gossip.say(replication.covered(state), reply=False, stamp=self._last_stamp)
+        rows = state.gossip.digest(replication.covered(state), reply=False, stamp=self._last_stamp)
         targets = replication.view(state)
         if since:
             targets = [node_id for node_id in targets if state.equal_stamp.get(node_id, -1) < since]
         replication.cluster.send(targets, rows)
-        state.ask_rows(self._last_stamp, since, now)
+        state.request_digests(self._last_stamp, since, now)
         return self._last_stamp
 
     def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
@@ -164,4 +164,4 @@ class SeenTokens:
             if ranges and part.owner != state.members.me:
                 delta = state.members.delta(part.owner, ranges)
                 self._replication.cluster.send([sender], Deltas(answer.scope, (delta,)))
-        self._replication.say_rows(state, self._replication.cluster.peers[sender])
+        self._replication.send_digest(state, self._replication.cluster.peers[sender])

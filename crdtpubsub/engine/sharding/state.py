@@ -239,7 +239,7 @@ class ShardedState(ScopeState):
             self._sync_at = max(self.flush_at, now)
             return
         for peer in self.unsynced:
-            self._cluster.send([peer], self.gossip.say([self.members.me, peer], reply=False))
+            self._cluster.send([peer], self.gossip.digest([self.members.me, peer], reply=False))
         again = self.unsynced and self._sync_pause_s <= ANSWER_S
         self._sync_at = now + self._sync_pause_s if again else _NEVER
         self._sync_pause_s *= 2
@@ -265,8 +265,8 @@ class ShardedState(ScopeState):
         if rows := self.members.followed.listing(node_id):
             self._cluster.out.append(Changed(self.scope, node_id, (), rows, (), cause, whole=True))
 
-    def weigh(self) -> None:
-        """Skip the size notice of `ScopeState.weigh`: this scope is already sharded."""
+    def report_if_large(self) -> None:
+        """Skip the size notice of `ScopeState.report_if_large`: this scope is already sharded."""
 
     # ---------------------------------------------------------------- local marks
 
@@ -457,7 +457,7 @@ class ShardedState(ScopeState):
         rows = tuple(self._digest_pair(peer))
         self._cluster.send([peer], Rows(self.second, self._root(peer), rows, reply, stamp))
 
-    def ask_rows(self, stamp: int, since: int, now: float) -> None:
+    def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the peers that have not shown equal marks since stamp `since`."""
         self.announce(now)
         for peer in self.others():
@@ -475,7 +475,7 @@ class ShardedState(ScopeState):
                 if not self.interests.take(sender, message):
                     self._ask(sender, now)
             case Rows() if self._cluster.allows(sender, now):
-                self._rows_in(message, sender, now)
+                self._on_digest(message, sender, now)
             case Pull() if self._cluster.allows(sender, now):
                 self.update(now)
                 since = message.ranges[0] - 1 if message.ranges else 0
@@ -494,7 +494,7 @@ class ShardedState(ScopeState):
             case _:
                 self._cluster.count("marks_misfit")
 
-    def _rows_in(self, rows: Rows, sender: NodeId, now: float) -> None:
+    def _on_digest(self, rows: Rows, sender: NodeId, now: float) -> None:
         self.pushed(now)
         for entry in rows.rows or ():
             if entry.owner == sender:
