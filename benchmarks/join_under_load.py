@@ -1,6 +1,6 @@
 """How long does a caller's `join` take while a million memberships arrive from a peer?
 
-Sketch    The I/O thread merges slices of 256 births (1.3 ms at 5 us) and hands the lock over
+Sketch    The I/O thread merges slices of 256 members (1.3 ms at 5 us) and hands the lock over
           after each: a caller waits for at most one slice, and for the GIL (5 ms if the slice is
           not over): p50 0.7 ms, p99 4 ms. Bootstrap: 1 M x (decode 1 us + merge 5 us) = 6 s.
 Setup     A holds 1,000,000 memberships (1,000 clients in each of 1,000 channels) before B starts

@@ -14,7 +14,7 @@ from tests.net.cluster import ROOT
 
 pytestmark = pytest.mark.net
 
-SOME = ["joins", "messages", "groups", "watch", "rosters"]
+SOME = ["joins", "messages", "groups", "watch", "member_cache"]
 
 
 @pytest.mark.skipif(not fast.enabled, reason="they are off already")

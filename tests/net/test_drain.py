@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from tests.net.cluster import free_port
-from tests.net.test_life import ended, script
+from tests.net.test_lifecycle import ended, script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 from tests.net.cluster import ROOT, Cluster, Process, equals, story, without_slowness
-from tests.net.test_life import WAIT_S, ended, script, without_interrupt
+from tests.net.test_lifecycle import WAIT_S, ended, script, without_interrupt
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 

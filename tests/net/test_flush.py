@@ -16,7 +16,7 @@ import pytest
 from crdtpubsub import SyncNode
 from tests.api.helpers import wait_until
 from tests.net.cluster import ROOT, free_port
-from tests.net.test_life import script
+from tests.net.test_lifecycle import script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 
