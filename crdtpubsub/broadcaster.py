@@ -8,7 +8,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 
-from crdtpubsub import Client, DrainError, Exit, Node, Scope
+from crdtpubsub import Client, ConfigError, DrainError, Exit, Node, Scope
+from crdtpubsub.errors import shown
 from crdtpubsub.names import quote
 
 try:
@@ -29,20 +30,30 @@ class Backend(BroadcastBackend):
     Messages are str, or other data that `Node.publish` accepts.
 
     Args:
+        node: the node, or the scope to use instead of the scope `broadcaster`. The backend never
+            closes either. None: `Node.shared(**options)`.
         options: arguments of `Node`, as for `Node.shared`: `seeds`, `bind`, `secret` and others.
+
+    Raises:
+        ConfigError: `node` is not valid, or is combined with `options`.
     """
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, node: Node | Scope | None = None, **options: Any) -> None:
         """Start nothing; `Broadcast.connect` does."""
+        if node is not None and not isinstance(node, Node | Scope):
+            raise ConfigError(f"node must be a Node or a Scope, got {shown(node)}")
+        if node is not None and options:
+            raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
+        self._given = node
         self._options = options
         self._channels: dict[str, str] = {}  # the name on the node -> the name here
         self._scope: Scope
         self._client: Client
 
     async def connect(self) -> None:
-        """Start the node of this process, and meet the others."""
-        node = await Node.shared(**self._options)
-        self._scope = node.scope("broadcaster")
+        """Start the node of this process unless one was given, and meet the others."""
+        node = await Node.shared(**self._options) if self._given is None else self._given
+        self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
         self._client = self._scope.client()
         with suppress(TimeoutError):  # a peer hangs
             await node.met(0, timeout=_WAIT_S)

@@ -18,7 +18,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import suppress
 from json import JSONEncoder
-from typing import Any, Final, NoReturn
+from typing import Any, ClassVar, Final, NoReturn
 from uuid import uuid4
 
 from crdtpubsub import (
@@ -31,6 +31,7 @@ from crdtpubsub import (
     Node,
     NoMembersError,
     QueueFullError,
+    Scope,
     SyncClient,
     SyncNode,
     SyncScope,
@@ -50,6 +51,8 @@ except ImportError as error:
     ) from error
 
 __all__ = ["AsyncManager", "Manager"]
+
+_NodeOrScope = Node | Scope | SyncNode | SyncScope
 
 _EMITS: Final = "emits"
 """The channel in which all servers listen."""
@@ -102,9 +105,10 @@ def _refuse_eventlet() -> NoReturn:
 class _NodeState:
     """The state of a manager that belongs to one node. A forked process has another node."""
 
-    def __init__(self, node: Node | SyncNode, channel: str, *, listens: bool) -> None:
-        self.node: Any = node
-        self.emits: Any = node.scope(quote(f"socketio.{channel}"))
+    def __init__(self, node: _NodeOrScope, channel: str, *, listens: bool) -> None:
+        self.node: Any = node.node
+        name = quote(f"socketio.{channel}")
+        self.emits: Any = node if isinstance(node, Scope | SyncScope) else node.scope(name)
         self.inbox: Any = self.emits.client() if listens else None
         self.has_met = False
         self.knows_sessions = False
@@ -198,6 +202,7 @@ class _Base(BaseManager):
     """The non-blocking part of both managers."""
 
     name = "crdtpubsub"
+    _node_types: ClassVar[tuple[type, type]]
 
     def __init__(
         self,
@@ -205,15 +210,23 @@ class _Base(BaseManager):
         write_only: bool = False,
         logger: Any = None,
         json: Any = None,
+        *,
+        node: Node | Scope | SyncNode | SyncScope | None = None,
         **options: Any,
     ) -> None:
         _check_channel(options.pop("url", channel))
+        if node is not None and not isinstance(node, self._node_types):
+            expected = " or a ".join([kind.__name__ for kind in self._node_types])
+            raise ConfigError(f"node must be a {expected}, got {shown(node)}")
+        if node is not None and options:
+            raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
         patcher = sys.modules.get("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             _refuse_eventlet()
         checked: dict[str, Any] = {**options, "secret": None, "insecure": True}
         Node(**checked)  # opens nothing; the secret may be in the environment
         super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
+        self._given: _NodeOrScope | None = node
         self._options = options
         self._listens = False
         self._state: _NodeState | None = None
@@ -236,16 +249,21 @@ class _Base(BaseManager):
             _refuse_eventlet()
         super().set_server(server)
 
-    def _state_on(self, node: Node | SyncNode) -> _NodeState:
+    def _state_on(self, node: _NodeOrScope) -> _NodeState:
         with _lock:
-            if self._state is None or self._state.node.id != node.id:
+            if self._state is None or self._state.node.id != node.node.id:
                 self._state = _NodeState(node, self.channel, listens=self._listens)
             return self._state
 
     def _open_sessions(self) -> SyncScope:
-        """Open the lists of sessions, on the node that this process shares."""
-        name = quote(f"socketio-sessions.{self.channel}")
-        scope = SyncNode.shared(**self._options).scope(name)
+        """Open the lists of sessions, on the node of this manager."""
+        node = (self._given or SyncNode.shared(**self._options)).node
+        if isinstance(node, Node):  # python-socketio changes rooms in methods that cannot await
+            node = SyncNode.__new__(SyncNode)._twin_of(node)  # noqa: SLF001
+        if isinstance(self._given, Scope | SyncScope):
+            scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
+        else:
+            scope = node.scope(quote(f"socketio-sessions.{self.channel}"))
         self._sessions.open(scope)
         return scope
 
@@ -312,12 +330,17 @@ class AsyncManager(_Base, AsyncPubSubManager):
         write_only: only emit, and have no clients.
         logger: a logger to use instead of that of the server.
         json: a module like `json`, for `write_only`; a server has its own.
+        node: a `Node` or a `Scope`, which the manager never closes. Servers in one scope are not
+            separated by `channel`. None: `Node.shared(**options)`.
         options: arguments of `Node`, as for `Node.shared`: `seeds`, `bind`, `secret` and others.
 
     Raises:
-        ConfigError: an argument is not valid, or this process uses eventlet.
+        ConfigError: an argument is not valid, `node` is combined with `options`, or this process
+            uses eventlet.
         TypeError: `Node` has no such argument.
     """
+
+    _node_types = (Node, Scope)
 
     async def participants(self, namespace: str = "/", room: Any = None) -> list[str]:
         """Return the session ids of the clients in a room, on all servers.
@@ -341,7 +364,7 @@ class AsyncManager(_Base, AsyncPubSubManager):
 
     async def _join(self) -> _NodeState:
         """Start the node, and listen on it."""
-        state = self._state_on(await Node.shared(**self._options))
+        state = self._state_on(self._given or await Node.shared(**self._options))
         if state.inbox is not None:
             await state.inbox.join(_EMITS)
         return state
@@ -383,7 +406,9 @@ class AsyncManager(_Base, AsyncPubSubManager):
                         yield item.data
                         await asyncio.sleep(0)  # reading a backlog never suspends
             except ClosedError:  # the node closed during a join
-                pass
+                if self._given is not None:  # its owner may yet start the node or reopen the scope
+                    await asyncio.sleep(_POLL_S)
+                    continue
             except CrdtPubSubError as error:
                 self._log("listening", error)
                 await asyncio.sleep(_RETRY_S)
@@ -427,8 +452,10 @@ class Manager(_Base, PubSubManager):
     `Manager(write_only=True)` emits from a process without a server, such as a cron script or a
     Celery worker. Its `emit` returns when all servers have the event, or after 2 s.
 
-    The arguments and errors are those of `AsyncManager`.
+    The arguments and errors are those of `AsyncManager`, but `node` is a `SyncNode` or `SyncScope`.
     """
+
+    _node_types = (SyncNode, SyncScope)
 
     def initialize(self) -> None:
         """See python-socketio."""
@@ -455,7 +482,7 @@ class Manager(_Base, PubSubManager):
 
     def _join(self) -> _NodeState:
         """Start the node, and listen on it."""
-        state = self._state_on(SyncNode.shared(**self._options))
+        state = self._state_on(self._given or SyncNode.shared(**self._options))
         if state.inbox is not None:
             state.inbox.join(_EMITS)
         return state
@@ -497,7 +524,9 @@ class Manager(_Base, PubSubManager):
                         yield item.data
                         self.server.sleep(0)  # reading a backlog never suspends
             except ClosedError:  # the node closed during a join
-                pass
+                if self._given is not None:  # its owner may yet start the node or reopen the scope
+                    self.server.sleep(_POLL_S)
+                    continue
             except CrdtPubSubError as error:
                 self._log("listening", error)
                 self.server.sleep(_RETRY_S)

@@ -16,7 +16,8 @@ from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTo
 from channels.layers import BaseChannelLayer
 from django.utils.crypto import salted_hmac
 
-from crdtpubsub import ClosedError, ForkedError, PayloadTooLargeError
+from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLargeError, Scope
+from crdtpubsub.api.sharded import ShardedScope
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.local import (
     START_S,
@@ -27,6 +28,7 @@ from crdtpubsub.django.local import (
     log,
     shared_node,
 )
+from crdtpubsub.errors import shown
 from crdtpubsub.names import quote
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import pack, unpack
@@ -70,6 +72,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         group_expiry: float = 86400,
         capacity: int = 100,
         channel_capacity: Mapping[str | re.Pattern[str], int] | None = None,
+        node: Node | Scope | None = None,
         **node_options: Any,
     ) -> None:
         """Configure the layer with `CONFIG` of the setting `CHANNEL_LAYERS`. Nothing is started.
@@ -81,19 +84,28 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             capacity: the number of messages that wait for one consumer; further ones are refused.
             channel_capacity: a dict of capacities for channel names that match a glob or a compiled
                 regular expression. The first match counts.
+            node: the node, or a scope that is not sharded. The layer never closes either. Layers in
+                one scope are not separated by `prefix` or `SECRET_KEY`. None: `Node.shared`.
             node_options: `seeds`, `bind`, `advertise`, `secret`, `insecure` and `cluster`, as for
                 `crdtpubsub.Node`. Environment variables `CRDTPUBSUB_*` do the same.
 
         Raises:
-            InvalidChannelLayerError: an argument is unknown or not valid.
+            ConfigError: `node` is not valid, or is combined with `node_options`.
+            InvalidChannelLayerError: another argument is unknown or not valid.
         """
         for name in node_options:
             if name not in _NODE_OPTIONS:
-                known = f"known are prefix, expiry, capacity, channel_capacity, {_KNOWN}"
+                known = f"known are prefix, expiry, capacity, channel_capacity, node, {_KNOWN}"
                 raise InvalidChannelLayerError(
                     f"CONFIG of crdtpubsub.django.ChannelLayer must not contain {name!r}: "
                     f"{_HINTS.get(name, known)}"
                 )
+        if node is not None and not isinstance(node, Node | Scope):
+            raise ConfigError(f"node must be a Node or a Scope, got {shown(node)}")
+        if isinstance(node, ShardedScope):  # the layer reads the members of groups from memory
+            raise ConfigError(f"node must not be a sharded scope, got {node!r}")
+        if node is not None and node_options:
+            raise ConfigError(f"node cannot be combined with node options, got {[*node_options]}")
         _check_expiry(expiry)
         _check_capacity("capacity", capacity)
         for pattern, value in (channel_capacity or {}).items():
@@ -102,6 +114,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.prefix = prefix
         self.group_expiry = group_expiry
+        self._given = node
         self._node_options = node_options
         self._suffix = secrets.token_hex(SUFFIX_DIGITS // 2)
         self._local: LocalLayer | None = None
@@ -129,11 +142,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             await asyncio.sleep(0)
             return local
         await close_dropped()
-        node = await shared_node(self._node_options)
+        node = await shared_node(self._node_options) if self._given is None else self._given.node
         if local is not None and local.node is node:
-            return local  # the node runs; only its I/O thread is late
-        key = salted_hmac("crdtpubsub.django", self.prefix, algorithm="sha256").hexdigest()
-        scope = node.scope(quote(f"django.{self.prefix}.{key[:16]}"))
+            return local  # the I/O thread is late, or a given node has ended and its calls raise
+        if isinstance(self._given, Scope):
+            scope = self._given
+        else:
+            key = salted_hmac("crdtpubsub.django", self.prefix, algorithm="sha256").hexdigest()
+            scope = node.scope(quote(f"django.{self.prefix}.{key[:16]}"))
         try:
             await scope.met(0, timeout=START_S)
         except TimeoutError:

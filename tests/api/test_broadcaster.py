@@ -12,7 +12,7 @@ pytest.importorskip("broadcaster", reason="broadcaster is not installed: pip ins
 
 from broadcaster import Broadcast
 
-from crdtpubsub import Node
+from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
 from tests.api.helpers import WAIT_S, story
 
@@ -65,3 +65,21 @@ async def test_removed_subscriber_joins_again() -> None:
         await scope.wait_for("room", timeout=WAIT_S)
         await a.publish("room", "still here")
         assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "still here"
+
+
+@story
+async def test_given_node_or_scope_is_used_and_stays_open() -> None:
+    async with Node() as node:
+        mine = node.scope("mine")
+        for backend, scope in (
+            (Backend(node=node), node.scope("broadcaster")),
+            (Backend(node=mine), mine),
+        ):
+            async with Broadcast(backend=backend) as one, one.subscribe("room") as messages:
+                await scope.publish("room", "hello")
+                assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "hello"
+            assert scope.count("room") == 0
+        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
+            Backend(node=node, cluster="shop")
+        with pytest.raises(ConfigError, match="a Node or a Scope, got 7"):
+            Backend(node=7)  # type: ignore[arg-type]

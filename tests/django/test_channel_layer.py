@@ -18,7 +18,7 @@ from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTooLarge
 from django.test import override_settings
 
-from crdtpubsub import Node, SyncNode
+from crdtpubsub import ClosedError, ConfigError, Node, SyncNode
 from crdtpubsub.django import ChannelLayer
 from tests.api.helpers import WAIT_S, forked, story, until
 from tests.django.helpers import HELLO, got, joined, nobody_in, nothing_waits, server
@@ -452,3 +452,25 @@ def test_a_consumer_cannot_change_the_message_of_another(value: Any) -> None:
     if not isinstance(taken, str):
         taken.clear()
     assert layer.deserialize(data) == {"value": value}
+
+
+@story
+async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not() -> None:
+    async with Node() as node:
+        scope = node.scope("mine")
+        for given in (node, scope):
+            a, b = server(node=given, prefix="a"), server(node=given, prefix="b")
+            channel = await joined(a, "room")
+            assert node.id in channel
+            assert await b.group_channels("room") == ([channel] if given is scope else [])
+            await a.group_send("room", HELLO)
+            assert await got(a, channel) == HELLO
+            await a.close()
+            assert scope.channels() == (), "the scope is still open"
+        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
+            server(node=node, cluster="shop")
+        for invalid in (7, node.scope("large", sharded=True)):
+            with pytest.raises(ConfigError, match="node must"):
+                server(node=invalid)
+    with pytest.raises(ClosedError):
+        await a.group_send("room", HELLO)

@@ -165,6 +165,39 @@ async def test_other_channels_and_malformed_messages_are_not_heard() -> None:
         assert c.sent == []
 
 
+@story
+async def test_async_manager_listens_in_a_given_scope_once_it_is_open() -> None:
+    async with Node() as node:
+        scope = node.scope("mine")
+        server = Server("a")
+        server.manager = AsyncManager(node=scope)
+        server.manager.set_server(server)
+        sid = await server.connected("client")
+        await scope.close()
+        await asyncio.sleep(0.01)  # the listener fails to join
+        await node.scope("mine").wait_for("emits", timeout=WAIT_S)
+        script = AsyncManager("other", write_only=True, node=scope)
+        await script.emit("news", 1)
+        await until(lambda: server.sent)
+        assert await script.participants() == [sid]
+        assert await AsyncManager("mine", node=node).participants() == []
+        server.manager.thread.cancel()
+        with pytest.raises(ConfigError, match="must be a SyncNode or a SyncScope"):
+            Manager(node=node)
+
+
+def test_manager_emits_on_a_given_node_or_scope() -> None:
+    with SyncNode() as node:
+        for given, name in ((node, "socketio.shop"), (node.scope("mine"), "mine")):
+            with node.scope(name).subscribe("emits") as emits:
+                manager = Manager("shop", write_only=True, node=given)
+                manager.emit("news", 1)
+                assert json.loads(emits.get(timeout=WAIT_S).data)["event"] == "news"
+                assert manager.participants() == []
+        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
+            Manager(node=node, cluster="shop")
+
+
 def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
     manager = Manager(write_only=True)
     manager.emit("news", 1)
