@@ -1,4 +1,4 @@
-"""The applications of docs/guide/browsers.md, with the users that their sessions name."""
+"""The applications of docs/guide/browsers/, with the users that their sessions name."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.house.test_docs import programs
 
 pytestmark = pytest.mark.net
 
-PAGE: Final = "docs/guide/browsers.md"
+PAGES: Final = [f"docs/guide/browsers/{name}.md" for name in ("fastapi", "django", "quart")]
 SETTINGS: Final = """
 SECRET_KEY = "secret"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
@@ -69,9 +69,10 @@ async def shared_by(port: int, cookie: str, key: str, name: str) -> None:
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory with the programs of the page."""
-    for name, text in programs(PAGE).items():
-        (tmp_path / name).write_text(text, "utf-8")
+    """A directory with the programs of the pages."""
+    for page in PAGES:
+        for name, text in programs(page).items():
+            (tmp_path / name).write_text(text, "utf-8")
     (tmp_path / "settings.py").write_text(SETTINGS, "utf-8")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
