@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from crdtpubsub import InvalidNameError
-from crdtpubsub.names import NAME_BYTES_MAX, _fine, check_channel, quote, unquote
+from crdtpubsub.names import NAME_BYTES_MAX, _is_name_cached, check_channel, quote, unquote
 
 TEXT = st.text(st.characters(codec=None, exclude_categories=()))
 
@@ -69,7 +69,7 @@ def test_only_text_has_a_name() -> None:
 
 
 def test_a_long_text_from_a_stranger_is_not_kept() -> None:
-    before = _fine.cache_info().currsize
+    before = _is_name_cached.cache_info().currsize
     with pytest.raises(InvalidNameError, match="1 to 255 bytes"):
         check_channel("x" * 70_000)
-    assert _fine.cache_info().currsize == before
+    assert _is_name_cached.cache_info().currsize == before
