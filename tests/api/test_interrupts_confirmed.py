@@ -204,6 +204,7 @@ def test_interrupt_while_waking_waiters_forgets_none() -> None:
     """A wake-up for another thread is taken from the list before it is delivered."""
     with SyncNode() as node:
         core, place, broken = core_of(node), 0, True
+        node.close()  # or the I/O thread may deliver the wake-ups first
         while broken:
             told: list[str] = []
             tickets = [Ticket(), Ticket()]

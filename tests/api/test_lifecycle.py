@@ -255,7 +255,7 @@ def test_close_just_before_the_thread_runs_returns(
         closer.start()
         wait_until(lambda: runtime.closed and runtime.bell)
 
-    monkeypatch.setattr(runtime_module, "began", close_meanwhile)
+    monkeypatch.setattr(runtime_module, "register_started", close_meanwhile)
     with pytest.raises(ClosedError):
         node.start()
     closer.join(WAIT_S)

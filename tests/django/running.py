@@ -17,7 +17,7 @@ from urllib.request import Request, urlopen
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidMessage
 
-from tests.net.cluster import ROOT, STRICT
+from tests.net.cluster import ROOT, STRICT, without_slowness
 
 __all__ = ["WAIT_S", "browser", "fetched", "heard", "running"]
 
@@ -43,7 +43,7 @@ async def running(
         if process.returncode is None:
             process.terminate()
         async with asyncio.timeout(WAIT_S):
-            said = (await errors)[1].decode()
+            said = without_slowness((await errors)[1].decode())
         assert not quiet or not said, said
     finally:
         with suppress(ProcessLookupError):

@@ -20,7 +20,7 @@ from tests.api.helpers import story, until
 from tests.asgi.workers import answers
 from tests.django.helpers import HELLO, joined, server
 from tests.django.running import WAIT_S, browser, fetched, heard, running
-from tests.net.cluster import ROOT, free_port
+from tests.net.cluster import ROOT, free_port, suspend
 from tests.socketio.servers import Cluster, visits
 
 pytestmark = pytest.mark.net
@@ -93,7 +93,7 @@ async def test_a_killed_worker_leaves_no_ghosts_and_a_hanging_one_holds_nobody_u
             while len((await fetched(ports[0], "online"))["online"]) != 1:
                 assert time.monotonic() - began_s < WAIT_S
         async with running(*uvicorn(ports[2])) as hanging, browser(ports[2]) as (cat, _):
-            os.kill(hanging.pid, signal.SIGSTOP)
+            suspend(hanging.pid)
             try:
                 took_s = []
                 for number in range(20):
@@ -200,7 +200,7 @@ async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() ->
         await healthy.send("jobs", HELLO)
         await healthy.receive("jobs")
         await sender.send("jobs", HELLO)
-        os.kill(hanging.pid, signal.SIGSTOP)
+        suspend(hanging.pid)
         try:
             await sender.group_send("room", HELLO)
             for full in (channel, "jobs"):

@@ -23,6 +23,7 @@ from tests.asgi.client import Browser  # noqa: E402
 from tests.asgi.client import browser as connected  # noqa: E402
 from tests.asgi.workers import workers  # noqa: E402
 from tests.examples.browser import Tab, browser, installed  # noqa: E402
+from tests.net.cluster import suspend
 
 pytestmark = pytest.mark.net
 
@@ -54,7 +55,7 @@ async def test_workers_of_the_example_share_a_room() -> None:
         assert b"/phoenix/phoenix.mjs" in await asyncio.to_thread(fetch, server.port, "/")
         ann = await visit("Ann")
         worker = ann.people["Ann"][0]["worker"]
-        os.kill(worker, signal.SIGSTOP)  # so that another worker accepts the next browser
+        suspend(worker)  # so that another worker accepts the next browser
         try:
             bob = await visit("Bob")
         finally:

@@ -19,6 +19,7 @@ from tests.api.helpers import story, until
 from tests.asgi.workers import workers
 from tests.examples.browser import browser, installed
 from tests.examples.test_chat import WAIT_S, shows
+from tests.net.cluster import suspend
 
 pytestmark = pytest.mark.net
 
@@ -65,7 +66,7 @@ async def test_pages_of_all_workers_see_and_hear_each_other() -> None:
     async with workers(1, SERVER) as (server,):
         try:
             await pages[0].connect(server.port)
-            os.kill(pages[0].worker, signal.SIGSTOP)  # so that another worker takes the next
+            suspend(pages[0].worker)  # so that another worker takes the next
             try:
                 await pages[1].connect(server.port)
             finally:

@@ -474,3 +474,18 @@ def cpu_s(pid: int) -> float:
     """User and system time of a process so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def suspend(pid: int) -> None:
+    """Send SIGSTOP, and wait for it: on a busy machine some threads run on for a while."""
+
+    def runs(thread: Path) -> bool:
+        with contextlib.suppress(OSError):  # the thread has ended
+            return (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "TZ"
+        return False
+
+    os.kill(pid, signal.SIGSTOP)
+    deadline = time.monotonic() + WAIT_S
+    while any(map(runs, Path(f"/proc/{pid}/task").iterdir())):
+        assert time.monotonic() < deadline, f"process {pid} does not stop"
+        time.sleep(POLL_S)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.net.cluster import free_port
+from tests.net.cluster import free_port, suspend
 from tests.net.test_lifecycle import ended, script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
@@ -85,7 +85,7 @@ def hiccups(process: Script) -> Iterator[None]:
 
     def stop_and_go() -> None:
         while not done.wait(0.03):
-            process.send_signal(signal.SIGSTOP)
+            suspend(process.pid)
             done.wait(0.03)
             process.send_signal(signal.SIGCONT)
 
@@ -140,7 +140,7 @@ def test_drain_after_a_flood_to_a_slow_reader_loses_nothing() -> None:
 
 def test_drain_names_a_reader_that_died_and_what_it_lacks() -> None:
     with stage(1000, 60, wait="await asyncio.to_thread(sys.stdin.readline)") as (reads, floods):
-        reads.send_signal(signal.SIGSTOP)
+        suspend(reads.pid)
         go_on(floods)
         assert read(floods) == {"draining": []}
         reads.kill()

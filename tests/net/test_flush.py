@@ -15,7 +15,7 @@ import pytest
 
 from crdtpubsub import SyncNode
 from tests.api.helpers import wait_until
-from tests.net.cluster import ROOT, free_port
+from tests.net.cluster import ROOT, free_port, suspend
 from tests.net.test_lifecycle import script
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
@@ -125,7 +125,7 @@ def test_stopped_peer_delays_close_for_a_bounded_time(
     with script(HANGS.format(bind=bind)) as hangs:
         node = SyncNode("tcp://127.0.0.1:*", name="closes", seeds=[bind]).start()
         node.wait_for("room", 1, timeout=WAIT_S)
-        hangs.send_signal(signal.SIGSTOP)
+        suspend(hangs.pid)
         for _ in range(10):
             node.publish("room", b"x" * 10_000)
         node.close()  # or this test takes too long

@@ -18,7 +18,7 @@ pytestmark = [
 
 HOARD_S = 3.0
 HOARDER = f"""
-import asyncio, resource, sys
+import asyncio, resource, sys, time
 from crdtpubsub import Node
 
 def fill(hoard, size):
@@ -32,12 +32,13 @@ async def main():
     async with Node("tcp://127.0.0.1:*", seeds=[sys.argv[1]], name="hoarder") as node:
         await node.client("h").join("room")
         await node.wait_for("room", 2, timeout=20)
+        await node.converged(timeout=20)
         used = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (used + 48 * 2**20, resource.RLIM_INFINITY))
         hoard = []
         fill(hoard, 2**20)
         fill(hoard, 4096)
-        await asyncio.sleep({HOARD_S})  # time itself is what is tested: probes go on meanwhile
+        time.sleep({HOARD_S})  # probes go on meanwhile; asyncio itself would need memory
         hoard.clear()
         await node.publish("room", "still here")
         await node.drain()

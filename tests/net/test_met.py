@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from crdtpubsub import ConfigError, SyncNode
-from tests.net.cluster import ROOT, WAIT_S
+from tests.net.cluster import ROOT, WAIT_S, suspend
 
 pytestmark = pytest.mark.net
 
@@ -78,7 +76,7 @@ def test_a_process_that_hangs_is_named(
     result: str,
     subscribers: dict[str, tuple[str, subprocess.Popen[str]]],
 ) -> None:
-    os.kill(subscribers["cat"][1].pid, signal.SIGSTOP)
+    suspend(subscribers["cat"][1].pid)
     seed = subscribers["ann"][0]
     ran = subprocess.run(
         [sys.executable, "-m", "crdtpubsub.cli", *command.split(), "--seed", seed],

@@ -21,7 +21,7 @@ from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
 from tests.api.helpers import story
 from tests.asgi.workers import workers as web_servers
-from tests.net.cluster import ROOT
+from tests.net.cluster import ROOT, suspend
 from tests.socketio.servers import KINDS, WAIT_S, Cluster, Visitor, Worker, cluster, visits
 
 pytestmark = pytest.mark.net
@@ -194,7 +194,7 @@ async def test_hanging_server_holds_up_a_script_for_two_seconds(
         early = AsyncManager(write_only=True, name="early")
         await emit(early, "all are well")
         assert caplog.messages == []
-        workers[0].process.send_signal(signal.SIGSTOP)
+        suspend(workers[0].process.pid)
         try:
             late = AsyncManager(write_only=True, name="late")
             took_s = await emit(early, "one hangs"), await emit(late, "also to a newcomer")
@@ -280,7 +280,7 @@ async def test_workers_of_a_preloaded_flask_application_share_rooms(
     ):
         ann = await visit(server.port)
         pid = await ann.ask("pid")
-        os.kill(pid, signal.SIGSTOP)  # so that the other worker accepts the next client
+        suspend(pid)  # so that the other worker accepts the next client
         try:
             bob = await visit(server.port)
         finally:
