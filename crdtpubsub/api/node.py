@@ -249,8 +249,8 @@ class Node(Overlay):
     async def flush(self, *, timeout: float = 10.0) -> None:
         """Wait until the other nodes have received all messages published before this call.
 
-        They have then put the messages into the queues of their clients. Messages that were refused
-        are not waited for; the `Receipt` reports these.
+        They have then offered the messages to their clients; only `confirm=` reports a full queue
+        there. Messages that were refused are not waited for; the `Receipt` reports these.
 
         Args:
             timeout: seconds to wait.

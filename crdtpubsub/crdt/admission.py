@@ -57,6 +57,7 @@ def dense_keys(seen: Ranges, delta: Delta) -> list[str | None] | None:
     and at least half of its seqs live. Bursts of joins and state transfers look like that.
     """
     ranges = delta.ranges
+    # `seen` has two numbers for each range. Near `RANGES_MAX`, the normal path enforces the limit.
     if len(ranges) != 2 or ranges[0] < top(seen) or len(seen) >= 2 * RANGES_MAX - 4:
         return None
     live = sum(map(len, delta.entries.values()))

@@ -31,7 +31,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.kept import Kept, KeptMessages
-from crdtpubsub.names import is_life
+from crdtpubsub.names import is_node_id
 
 __all__ = [
     "START_S",
@@ -396,7 +396,7 @@ async def close_dropped() -> None:
 def _address(channel: str) -> Address | None:
     """Return where the consumer of that name is; None for a normal channel, or no known name."""
     node = channel.partition("!")[0][-_NODE_DIGITS - SUFFIX_DIGITS :][:_NODE_DIGITS]
-    if "!" not in channel or not is_life(node):
+    if "!" not in channel or not is_node_id(node):
         return None
     return Address(NodeId(node), channel)
 

@@ -1,4 +1,4 @@
-"""Tracks the acknowledgements that `Node.close` and `Node.drain` wait for.
+"""Tracks the acknowledgements that `Node.flush`, `Node.close` and `Node.drain` wait for.
 
 A peer acknowledges publications once they are in the queues of its clients, but may delay the
 acknowledgement by 100 ms. `request_acks` sends a probe after the publications, because a peer
@@ -17,7 +17,7 @@ from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.reports import log
 from crdtpubsub.wire.messages import Probe
 
-__all__ = ["Backlog", "Flush", "owed", "request_acks"]
+__all__ = ["Backlog", "FinalFlush", "owed", "request_acks"]
 
 _PROBE: Final = Probe(0)
 """The failure detector draws odd nonces, so it ignores the answer."""
@@ -92,7 +92,7 @@ class Backlog:
         self._core.backlogs.remove(self)
 
 
-class Flush:
+class FinalFlush:
     """Decides how long a closing node waits for its peers.
 
     The I/O thread uses this class after publishing has stopped. The node waits while any peer makes

@@ -18,7 +18,7 @@ from crdtpubsub.runtime.dialer import Dialer
 from crdtpubsub.runtime.failures import PAUSE_S, Failures
 from crdtpubsub.runtime.fast.memory import collect_new
 from crdtpubsub.runtime.fast.receive import LoopReceiver
-from crdtpubsub.runtime.flush import Flush, request_acks
+from crdtpubsub.runtime.flush import FinalFlush, request_acks
 from crdtpubsub.runtime.limits import LIMITS
 from crdtpubsub.runtime.reports import LOGGED, log
 from crdtpubsub.transport.base import (
@@ -336,14 +336,14 @@ class IOThread:
 
         Every step runs even if an earlier one fails, so that peers still receive the goodbye.
         """
-        attempt, flush = self.failures.attempt, Flush(self.core, monotonic())
+        attempt, flush = self.failures.attempt, FinalFlush(self.core, monotonic())
         attempt("close", self.core.close_clients)
         attempt("close", request_acks, self.core)
         attempt("close", self._wait_for_peers, flush)
         attempt("close", self._say_goodbye)
         attempt("close", flush.give_up)
 
-    def _wait_for_peers(self, flush: Flush) -> None:
+    def _wait_for_peers(self, flush: FinalFlush) -> None:
         """Keep iterating while any peer makes progress on its unacknowledged publications."""
         while flush.should_wait(monotonic()):
             # Acknowledgements must precede a goodbye, and they need fully processed frames.

@@ -151,7 +151,7 @@ class Runtime:
             self.core.transport.wake()
 
     def close(self) -> None:
-        """Stop the node and wait for it: usually milliseconds; see `Flush` for the limits."""
+        """Stop the node and wait for it: usually milliseconds; `FinalFlush` has the limits."""
         self.stop()
         if self._thread is None:
             self.board.close()  # the node never ran

@@ -8,7 +8,7 @@ __all__ = ["Kind"]
 
 
 class Kind(IntEnum):
-    """The first item of a record. Numbers are never reused."""
+    """The first item of a record. A new kind takes the number after the highest."""
 
     HELLO = 1
     WELCOME = 2

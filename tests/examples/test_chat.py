@@ -23,7 +23,7 @@ from tests.asgi.client import Browser  # noqa: E402
 from tests.asgi.client import browser as connected  # noqa: E402
 from tests.asgi.workers import workers  # noqa: E402
 from tests.examples.browser import Tab, browser, installed  # noqa: E402
-from tests.net.cluster import suspend
+from tests.net.cluster import suspend  # noqa: E402
 
 pytestmark = pytest.mark.net
 

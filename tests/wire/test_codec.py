@@ -304,6 +304,12 @@ def test_golden() -> None:
         assert decode(data, CLUSTER) == Frame(HEADER, (message,))
 
 
+def test_each_kind_has_an_example() -> None:
+    variants = {Kind.PICKED, Kind.PUBLICATION_AFTER}  # of other classes, with tests of their own
+    kinds = {msgpack.unpackb(Encoder().message(example))[0] for example in EXAMPLES}
+    assert kinds == set(Kind) - variants
+
+
 def test_marks_of_members_that_are_not_listed() -> None:
     """Nodes that do not know them show plain metadata, and no metadata of a user are equal."""
     for mark, meant in ((HIDDEN, {"visible": False}), (PATTERN, {"pattern": True})):

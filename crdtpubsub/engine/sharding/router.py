@@ -78,6 +78,11 @@ class ShardedRouter(Router):
         self._of_mark.clear()
 
     def _build(self, channel: str) -> Route:
+        """Build a route to three kinds of owners.
+
+        `held` owners have members that this node stores. `marked` owners have announced members or
+        a matching pattern. `unknown` owners have announced nothing yet, and get every message.
+        """
         if len(self._of_mark) >= 2 * self.ROUTES_MAX:
             self.clear()
         route = super()._build(channel)
@@ -94,6 +99,7 @@ class ShardedRouter(Router):
             marked |= subscribed - held
             unknown |= pending
         unknown -= held | marked
+        # Choosing a member of a queue group needs the members, which only a follow brings.
         grouped = {*self.interests.owners(marks[1]), *self.interests.unknown, *self._unsynced}
         more_groups = any(map(self._listed, grouped - self.follows.answered(channel)))
         if not marked and not unknown and not more_groups:
@@ -119,6 +125,6 @@ class ShardedRouter(Router):
             tuple(sorted(counts)),
             route.groups,
             route.mine,
-            frozenset(maybe),
-            more_groups,
+            maybe=frozenset(maybe),
+            more_groups=more_groups,
         )

@@ -1,4 +1,11 @@
-"""Fast path that batches consecutive publications to one channel and encodes them together."""
+"""Fast path that batches consecutive publications to one channel and encodes them together.
+
+A `Stream` is such a batch, with the route for which it was made. Publishers append to it without
+the lock, unless the route has changed or membership changes must leave first (`unpushed`). The I/O
+thread sets `closed` and then takes the payloads. So a publisher that sees `closed` after its append
+checks under the lock whether its payload was taken, and otherwise uses the normal path. If the I/O
+thread waits in its poll (`core.sleeping`), the publisher wakes it.
+"""
 
 from __future__ import annotations
 
