@@ -73,9 +73,11 @@ class Inbox:
 
     def is_abandoned(self, expiry_s: float) -> bool:
         """Return whether the consumer has ended, as far as one can tell."""
-        reader = self._reader()
-        running = (self.follows_creator and _runs(self._creator())) or (
-            _runs(reader) and not _is_receive(reader)
+        reader, creator = self._reader(), self._creator()
+        # A task that creates a channel for each reply, and reads it itself, must not keep them all.
+        follows_reader = reader is not creator or bool(self.client.channels)
+        running = (self.follows_creator and _runs(creator)) or (
+            follows_reader and _runs(reader) and not _is_receive(reader)
         )
         if not (idle_s := self.idle_s()):
             return not running and _is_receive(reader) and not getattr(reader, "_callbacks", True)

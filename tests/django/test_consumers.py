@@ -169,15 +169,18 @@ async def test_a_reader_may_outlive_the_task_that_named_its_channel(
     assert await nobody_in(layer, "room")
 
 
+@pytest.mark.parametrize("in_own_task", [False, True])
 @story
 async def test_channels_for_single_answers_take_no_memory_for_ever(
+    in_own_task: bool,
     later: Callable[[float], None],
 ) -> None:
     layer = server()
     channels = [await layer.new_channel() for _ in range(10)]
     for channel in channels:
         await layer.send(channel, HELLO)
-        assert await got(layer, channel) == HELLO
+        receive = layer.receive(channel)
+        assert await (asyncio.create_task(receive) if in_own_task else receive) == HELLO
     assert layer._local is not None
     later(EXPIRY_S + 1)
     await swept(layer)
