@@ -1,1 +1,1 @@
-"""What this library costs, one question a file. Run from the root: `python -m benchmarks`."""
+"""Benchmarks, one per file. Run them from the repository root: `python -m benchmarks`."""

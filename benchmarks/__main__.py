@@ -1,12 +1,12 @@
 """Run every benchmark, one after the other, and keep the JSON lines: `python -m benchmarks`.
 
-Sketch    Nine questions of 10 to 55 s: five minutes.
-Setup     Each in a process of its own, as when run by hand; nothing runs beside it.
-Measures  What each of them says in its header.
+Sketch    Nine benchmarks of 10 to 55 s each: five minutes.
+Setup     Each benchmark runs alone in its own process, as when run by hand.
+Measures  See the header of each benchmark.
 Excludes  Nothing.
-Compares  Each with its floor, in the same run.
+Compares  Each benchmark with its baseline, in the same run.
 Run       python -m benchmarks --out results.jsonl [NAME ...]
-Prints    The JSON lines, also to the file; to stderr what runs, and what failed.
+Prints    The JSON lines, also to the file. Progress and failures go to stderr.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The floor: the same work on bare pyzmq and msgpack. No names, no repair, no CRDT, no links."""
+"""The baseline: the same work on bare pyzmq and msgpack, without names, repair, CRDT or links."""
 
 from __future__ import annotations
 

@@ -1,15 +1,13 @@
 """What does `crdtpubsub.asgi.Channels` cost beside a bare ASGI web socket?
 
-Sketch    A message there and back is a JSON frame read, a handler called and a reply written: at
-          most twice a bare echo. A delivery in a room of 100 is the same `send`, encoded once: at
-          most 1.3 times. A connection in a topic has a member and a task more: at most 40 kB,
-          where a bare one takes 20.
+Sketch    A round trip reads a JSON frame, calls a handler and writes a reply: at most twice a bare
+          echo. A delivery in a room of 100 is the same `send`, encoded once: at most 1.3 times. A
+          connection in a topic adds a member and a task: at most 40 kB, against 20 kB bare.
 Setup     Two uvicorn processes with one worker each, the bare application and ours, without
           compression. This process plays the browsers, with raw sockets; both take turns.
-Measures  Processor time of the server, all threads: for a message of 100 bytes there and back,
-          100 browsers at a time; for each delivery, when one of 100 browsers sends to all. Memory
-          of one more connection.
-Excludes  The browsers. Handshakes and joins, but for the memory.
+Measures  Server CPU time, all threads: per round trip of 100 bytes with 100 concurrent browsers,
+          and per delivery when one of 100 browsers sends to all. Memory per additional connection.
+Excludes  The browsers. Handshakes and joins, except for their memory.
 Compares  With an application that sends back what it reads, and one that loops over its sockets.
 Run       python -m benchmarks.browsers --repeat 15
 Prints    A JSON line for each question: ours, bare, and their ratio; the best of all runs.

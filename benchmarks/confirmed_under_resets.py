@@ -1,4 +1,4 @@
-"""Are the reports about messages true while links break every two seconds, and at what rate?
+"""Are delivery reports correct while links break every two seconds, and at what message rate?
 
 Sketch    A confirmed message costs a publication (15 us at either end) and its share of an answer;
           with 512 open, 5,000 to 10,000/s between faults. A fault takes the link away for 0.1 s
@@ -7,11 +7,12 @@ Setup     A publisher and two receivers, each a process, each dialled through a 
           `--reset-every-s` seconds one of: the link to a receiver is reset; the link from it; both;
           one direction is silent for a second, then reset (a one-way cut); a receiver refuses
           connections for half a second. Beside them unconfirmed messages, in a stream.
-Measures  Of confirmed messages: reported delivered and never received (`lost`), received twice by
-          one client (`duplicated`), received though refused (`unexpected`): all must be 0;
-          `unknown` apart. Of unconfirmed ones: sent = received + reported, exactly.
+Measures  Confirmed messages that were reported delivered but never received (`lost`), received
+          twice by one client (`duplicated`), or received though refused (`unexpected`): all must be
+          0. `unknown` is counted separately. For unconfirmed messages, sent must equal received +
+          reported.
 Excludes  Restarts of processes: tests/sim/test_confirmed.py has them.
-Compares  nothing: no rival answers the question.
+Compares  Nothing: no alternative gives such reports.
 Run       python -m benchmarks.confirmed_under_resets --messages 200000
 Prints    One JSON line. Exit code 1 if a report was not true.
 """

@@ -1,17 +1,15 @@
-"""How long until the members of a dead node are gone from every view, and of a silent one?
+"""How long until the members of a killed or stopped node disappear from every view?
 
-Sketch    SIGKILL: the kernel resets the connections at once, our own plain dial is refused within
-          a millisecond, a second node that is refused too decides: three hops of 0.3 ms and some
-          Python at each of four nodes that share two cores: p50 5 to 10 ms. SIGSTOP: nothing
-          breaks. A probe in turn (0.5 s a peer, so up to 2 s for four), its failure (1.2 s), a
-          suspicion of 2 s that others confirm: 3 to 5 s; of two nodes nobody else confirms or
-          is asked: the same.
-Setup     `--nodes` processes on loopback, linked; one of them owns 1,000 members. It is killed
-          (or stopped; after which it is continued, comes back, and is stopped again: in four
-          clusters at once, which idle).
-Measures  From just before `os.kill` until a watcher in each survivor, woken by the change, sees
-          none of its members; the slowest survivor counts. Also how often anybody else was held
-          down meanwhile: must be 0.
+Sketch    SIGKILL: the kernel resets the connections at once, a plain TCP dial is refused within a
+          millisecond, and a refusal at a second node confirms the failure. That is three hops of
+          0.3 ms plus Python time at four nodes on two cores: p50 5 to 10 ms. SIGSTOP: connections
+          stay open. Detection needs the next probe (0.5 s per peer, so up to 2 s for four), its
+          timeout (1.2 s) and a confirmed suspicion (2 s): 3 to 5 s. The same holds for two nodes,
+          which have no indirect probes or confirmations.
+Setup     `--nodes` linked processes on loopback. One owns 1,000 members and is killed, or is
+          repeatedly stopped and continued. The stop case runs in four idle clusters at once.
+Measures  From just before `os.kill` until a watcher in the slowest survivor sees none of the
+          victim's members. Also how often any other node was marked down, which must be 0.
 Excludes  Starting, and the return of a stopped node (asserted, not timed).
 Compares  TARGETS: kill p50 <= 12 ms, p99 <= 50 ms at 5 nodes; stop p99 <= 5 s at 5 nodes, 8 s at 2.
 Run       python -m benchmarks.detection --kills 50 --silences 20

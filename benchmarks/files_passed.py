@@ -1,12 +1,12 @@
-"""Through how many files does a join pass, and a publication, from one node to another?
+"""How many source files does a join or a publication pass through between two nodes?
 
 Setup     Two processes, one channel, all speed-ups off (`crdtpubsub/fast.py`).
 Measures  The files of the package in which a function is called: on the near side from the call
           until the far node has it, on the far side until the membership is listed, or the message
           read. Only functions that every one of `--repeat` runs calls count, so probes and gossip
           that happen to come at the same time do not.
-Excludes  What the I/O thread calls each time it wakes up, whatever for; data classes, whose code is
-          not in a file; on the far side of a join, the calls that ask for the members.
+Excludes  Functions that the I/O thread calls on every wake-up; data classes, whose code is not in a
+          file; on the far side of a join, the calls that list the members.
 Run       python -m benchmarks.files_passed --names
 Prints    One JSON line for each walk and side: the number of files, and with `--names` which.
 """

@@ -1,18 +1,19 @@
 """How does cost grow with nodes, channels, memberships, churn and changes during a partition?
 
-Sketch    A join is pushed to each peer once: 60 bytes a link. Idle: a probe and a row a second a
-          node, whatever the number of nodes: CPU a node flat, bytes a link falling. A join's cost
-          must not depend on how many have joined, nor on the number of channels. A heal sends
-          what changed, and two digests.
-Setup     Real processes on loopback, in a full mesh. `nodes`: each with one member of one channel.
-          `channels`, `members`: two nodes, one of which holds so many. `churn`: five nodes, one of
-          them joins and leaves. `heal`: two nodes, of whose memberships 1 % change while one is
-          stopped (SIGSTOP, until it is held down); then it continues. `simulated` and `cut`: the
-          production engine and codec on invented time (`growth_sim.py`).
-Measures  Bytes out as the transports count them, CPU time of all processes, all threads: per idle
-          second and node, per join and per publish (1,000 of each, for all nodes together).
-          `heal`: bytes out of both until their views are equal, and seconds. `cut`: memberships
-          that came again to who knew them.
+Sketch    A join is pushed to each peer once: 60 bytes per link. An idle node sends one probe and
+          one digest entry per second at any cluster size, so CPU per node is flat and bytes per
+          link fall. A join's cost must not depend on the number of members or channels. Healing a
+          partition sends the changes and two digests.
+Setup     Real processes on loopback, in a full mesh. `nodes`: each has one member of one channel.
+          `channels`, `members`: two nodes, one of which holds the given number. `churn`: five
+          nodes, one of which joins and leaves. `heal`: two nodes; 1 % of the memberships change
+          while one is stopped (SIGSTOP, until it is marked down), and then it continues.
+          `simulated` and `cut`: the production engine and codec on simulated time
+          (`growth_sim.py`).
+Measures  Bytes sent, as the transports count them, and CPU time of all processes and threads: per
+          idle second and node, per join and per publish (1,000 of each, for all nodes together).
+          `heal`: bytes sent by both nodes and seconds until their views are equal. `cut`:
+          memberships resent to nodes that already had them.
 Excludes  Starting and meeting; what an idle cluster would have cost meanwhile (subtracted).
 Compares  `heal` with what the same number of changes cost when they are pushed over a live link,
           and with what the whole set cost when it was first sent.

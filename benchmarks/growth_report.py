@@ -1,4 +1,4 @@
-"""The lines of `benchmarks.growth` as a page and as plots."""
+"""Render the JSON lines of `benchmarks.growth` as a page and plots."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What members of other nodes cost a node in a full and in a sharded scope.
+"""The cost of remote members to a node, in a full and in a sharded scope.
 
-`held`: one node takes in what all others tell it, by the engine's own tables. `spread`: whole
-clusters on invented time, whose nodes join channels; the frames and bytes are those of production.
+`held`: one node stores the state of all others in the engine's own tables. `spread`: the nodes of
+a simulated cluster join channels, with the same frames and bytes as in production.
 """
 
 from __future__ import annotations

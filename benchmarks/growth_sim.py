@@ -1,7 +1,7 @@
-"""Growth on simulated time: more nodes than a machine has cores for, and cuts of half an hour.
+"""Growth on simulated time: more nodes than a machine has cores for, and half-hour partitions.
 
-The engines and the codec are those of production, the bytes are those of its frames; time, and
-with it every CPU and latency figure of a network, is not.
+The production engine and codec run, so byte counts are real. Time is simulated, so the results
+say nothing about CPU use or latency on a real network.
 """
 
 from __future__ import annotations

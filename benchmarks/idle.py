@@ -1,4 +1,4 @@
-"""What does a cluster cost that does nothing?
+"""What does an idle cluster cost?
 
 Sketch    Five nodes: 2 probes a second each, answered, a gossip round a second: some 12 frames a
           second in each direction, 150 us of Python a frame: 0.3 % of a core; 60 bytes of header
@@ -7,7 +7,7 @@ Setup     Five processes, each a node that knows the first as its seed; each hol
           so that there is something to agree on.
 Measures  Over `--seconds`: CPU time of each process, all threads, as a share of a core; bytes and
           frames it sent, as the transport counts them (without ZMTP and TCP framing).
-Excludes  Starting, meeting and agreeing: it begins when every node has agreed with all others.
+Excludes  Start-up and discovery: the measurement begins once all nodes have converged.
 Compares  The target: under 1 % of a core a node at five nodes.
 Run       python -m benchmarks.idle --nodes 5 --seconds 15
           python -m benchmarks.idle --nodes 1 --dead 300    # unreachable peers are cheap

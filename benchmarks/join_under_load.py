@@ -7,17 +7,15 @@ Setup     A holds 1,000,000 memberships (1,000 clients in each of 1,000 channels
           with A as its seed; A wrote them straight into its set, since a million calls of `join`
           take a minute and are not the question (`joins_bulk` asks it). B joins a channel of its
           own every 2 ms from its event loop.
-Measures  B: `await join()` from call to return while A's memberships arrive; how much later than
-          planned its event loop woke (stall); how long its I/O thread was busy, or waited for
-          the GIL, in one turn (io_turn; its own work alone: io_turn_cpu);
-          bootstrap from `start()` to the last of A's channels being full there; peak resident
-          memory.
+Measures  On B: the duration of `await join()` while A's memberships arrive; how late the event loop
+          woke (stall); the duration of one iteration of the I/O thread, including waits for the GIL
+          (io_turn) and as CPU time (io_turn_cpu); bootstrap, from `start()` until B has all of A's
+          channels in full; peak resident memory.
 Excludes  Making the memberships on A (printed as made_s); joins before the first of A's
           memberships and after the last is there.
-Compares  The same joins on B afterwards, all quiet (`quiet_*`); and how late a third process
-          wakes meanwhile that does nothing but sleep 2 ms and then work for 0.2 ms
-          (`machine_*`): what the scheduler of a busy machine does to the innocent. The target
-          for p99 is 5 ms.
+Compares  The same joins on an idle B afterwards (`quiet_*`). Scheduler noise (`machine_*`): how
+          late a third process wakes that only sleeps for 2 ms and works for 0.2 ms. The target for
+          p99 is 5 ms.
 Run       python -m benchmarks.join_under_load --memberships 1000000
 Prints    One JSON line: p50, p99, max of join; stalls; bootstrap_s; peak_rss_mb; met.
 """

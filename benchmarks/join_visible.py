@@ -1,16 +1,16 @@
-"""How long from `join` on one node until another process sees the member; and `leave`?
+"""How long until another process sees a `join` or a `leave`?
 
 Sketch    Join: set and engine 15 us, encode 5 us, a thread hop to send 40 us, TCP 30 us, the I/O
           thread there 40 us, decode and merge 25 us, a hop to the waiting coroutine 40 us: ~190
           us. The bare echo saves both hops and the set: ~130 us. A ratio of 1.5.
-Setup     Two processes take turns: A joins, B sees it and joins, A sees that, a pause of
-          `--pace-ms`, then A leaves, and so on. The pause is longer than `push_interval_s`
-          (5 ms): what is asked is one write in a quiet cluster. `--pace-ms 0` shows the interval.
-Measures  From just before the call to the moment a coroutine of the other process, woken by the
-          change, has read the new count. One way; the monotonic clock is one for both.
+Setup     Two processes take turns: A joins, B sees it and joins, A sees that and pauses for
+          `--pace-ms`, then A leaves, and so on. The pause exceeds `push_interval_s` (5 ms), so each
+          write happens in a quiet cluster. `--pace-ms 0` shows the effect of the interval.
+Measures  One way: from just before the call until a coroutine of the other process, woken by the
+          change, has read the new count. Both processes share the monotonic clock.
 Excludes  Processes, links; the first rounds (a tenth, warm-up).
-Compares  The same game on two bare DEALER sockets in the event loop and a dict of sets, in the
-          same run, alternating with ours.
+Compares  The same exchange on two bare DEALER sockets in the event loop and a dict of sets,
+          alternating with crdtpubsub in the same run.
 Run       python -m benchmarks.join_visible --rounds 150 --repeat 3
 Prints    One JSON line for join, one for leave: p50, p99, max, bare p50 and p99, ratios.
 """

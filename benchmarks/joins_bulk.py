@@ -1,9 +1,9 @@
-"""How long until 100,000 joins made here, one by one or by `join_many`, are all visible there?
+"""How long until 100,000 joins, made one by one or by `join_many`, are visible on a peer?
 
-Sketch    The joining node: 15 us of set, engine and lock each, the other: decode 1 us and merge
-          5 us each, side by side: 1.5 to 2 s. Memory there: dict entries 66 + reverse index 25 +
-          names 60: ~150 bytes with distinct ids. `join_many`: half the time, since the set, the
-          push and the merge go table by table; no pause of the event loop above 5 ms.
+Sketch    Each join takes 15 us for set, engine and lock, while the peer decodes (1 us) and merges
+          (5 us) in parallel: 1.5 to 2 s. Memory on the peer: dict entries 66 + reverse index 25 +
+          names 60: ~150 bytes with distinct ids. `join_many` takes half the time, since the set,
+          the push and the merge work on whole tables; no event loop pause above 5 ms.
 Setup     Two processes. Clients are made before. `1 channel`: 100,000 clients in one channel;
           `10,000 x 10`: each of 100,000 clients in one of 10,000 channels; `10,000 x 10 same
           ids`: ten clients in each of them, so that the names are shared.

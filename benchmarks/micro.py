@@ -5,8 +5,8 @@ Sketch    MemberSet.join 5 us; merge 3 us a membership; encode a publication 1.5
           member 4 us; a delivery to a local queue 0.3 us.
 Setup     One process. The set, the codec and the engine by themselves; then a `Node` alone.
 Measures  Each step in a loop, garbage collector on, `--repeat` times: CPU time of the thread for
-          the pure steps and of the process for `Node` (its I/O thread included), and the best of
-          the repeats, since what is above it is other people's work.
+          the pure steps, and of the process (I/O thread included) for `Node`. The best repeat
+          counts, since anything above it is noise from other processes.
 Excludes  Building the arguments.
 Compares  `reference: dict insert` and `reference: msgpack pack`, in the same loop.
 Run       python -m benchmarks.micro --repeat 5

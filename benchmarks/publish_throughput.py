@@ -7,14 +7,14 @@ Setup     One publisher process, 1 or 4 receiver processes with one member each.
           does `await publish()`, the receivers `async for` over a subscription.
           `publish_stall_s` is 10 s: on a busy machine a receiver that was not scheduled for the
           usual 0.1 s would be refused, and nothing shall be lost here.
-Measures  Deliveries a second, from the first publish to the last receipt, over all receivers.
-          Every message is built, numbered and checked at both ends; what is lost, doubled or out
-          of order is counted. The median of the repeats, with the best and the worst. Beside it
-          CPU time per message in each process, which other people's load hardly changes.
+Measures  Deliveries per second over all receivers, from the first publish to the last delivery: the
+          median, best and worst repeat. Every message is built, numbered and checked; lost,
+          duplicated and reordered ones are counted. Also CPU time per message in each process,
+          which hardly depends on machine load.
 Excludes  Processes, links, joins; the first run of each case (warm-up).
-Compares  bare pyzmq + msgpack in the same run: one frame a message (`one`), and frames of up to
-          256 messages or 64 kB (`batched`). `ratio` is ours to the batched;
-          `cpu_ratio` the same by CPU time of the dearer process (trust it on a busy machine).
+Compares  Bare pyzmq + msgpack in the same run: one frame per message (`one`), and frames of up to
+          256 messages or 64 kB (`batched`). `ratio` is crdtpubsub to `batched`. `cpu_ratio` is the
+          same by CPU time of the busier process; prefer it on a loaded machine.
 Run       python -m benchmarks.publish_throughput --repeat 3
 Prints    One JSON line for each number of receivers and size: deliveries_per_s, ratio, lost.
 """

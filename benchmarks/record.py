@@ -1,17 +1,18 @@
 """The recorded run: every figure of docs/performance.md and of the README, by one command.
 
-Sketch    Rivals fifteen minutes, ours alone four, growth three, the release's ratios two.
-Setup     Each part in processes of its own, one after the other; nothing shall run beside them.
-Measures  What `benchmarks.peers`, `.growth`, `.regress` and the parts of `OURS` say.
+Sketch    15 minutes for the alternatives, 4 for crdtpubsub alone, 3 for growth, 2 for the release's
+          ratios.
+Setup     The parts run one after the other in their own processes. Keep the machine otherwise idle.
+Measures  See `benchmarks.peers`, `.growth`, `.regress` and the benchmarks in `OURS`.
 Excludes  Nothing.
-Compares  As they do.
+Compares  See each part.
 Run       python -m benchmarks.record
           python -m benchmarks.record --quick --into /tmp/tried    # minutes: does all of it run?
           python -m benchmarks.record --only growth                # one part again
           python -m benchmarks.record --pages                      # no run: pages from the files
-Prints    What runs and how long it took. Writes peers, ours and growth (.jsonl, .svg) and
-          releases/VERSION.json into `--into` (docs/benchmarks), and, if it is that, the figures
-          between the marks in docs/performance.md and README.md.
+Prints    Each part and its duration. Writes peers, ours and growth (.jsonl, .svg) and
+          releases/VERSION.json into `--into`. With the default, docs/benchmarks, it also updates
+          the figures between the markers in docs/performance.md and README.md.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """Did anything get slower? Ratios to bare ZeroMQ in the same run, in a file for each release.
 
-Sketch    Seven figures, ours and the floor in turn, three times: under two minutes.
-Setup     As `benchmarks.peers`, whose questions these are, in smaller cases.
-Measures  Of each figure the ratio in each repeat: its median, and the ends as noise.
-Excludes  Absolute figures: they are those of the machine.
-Compares  Ours with the floor; with --compare, two files.
+Sketch    Seven figures, alternating crdtpubsub and the baseline, three times: under two minutes.
+Setup     Smaller cases of the benchmarks in `benchmarks.peers`.
+Measures  The ratio for each figure: the median of the repeats, with their range as the noise.
+Excludes  Absolute figures, which depend on the machine.
+Compares  crdtpubsub with the baseline; with --compare, two files.
 Run       python -m benchmarks.regress --out docs/benchmarks/releases/0.1.0.json
           python -m benchmarks.regress --compare OLD.json NEW.json
-Prints    A line a figure; with --compare what got worse beyond noise, and exit code 1 if anything.
+Prints    One line per figure. With --compare: regressions beyond noise, and exit code 1 if any.
 """
 
 from __future__ import annotations

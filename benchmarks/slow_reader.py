@@ -1,19 +1,20 @@
-"""What do peers that stopped reading cost the publisher, and what a healthy peer beside them?
+"""How do peers that stop reading affect the publisher and a healthy peer?
 
 Sketch    A stopped process takes 1 MB messages until its outbox is full (16 MiB) or its publisher
           was refused; five of them share 64 MiB. A healthy peer's messages pass through another
           outbox, so only the CPU of making 1 MB messages is felt: p99 within 10 %.
-Setup     One publisher, one healthy reader, five processes that are stopped (SIGSTOP) with a
-          member each. The publisher says 500 small messages a second to the reader, and in the
-          second half 40 messages of 1 MB a second to the stopped ones in turn, without waiting.
-Measures  One way latency to the reader in both halves; the growth of the publisher's memory and
-          the bytes in its outboxes at the end of the second.
+Setup     One publisher, one healthy reader, and five stopped (SIGSTOP) processes with a member
+          each. The publisher sends 500 small messages per second to the reader. In the loaded phase
+          it also sends 40 messages of 1 MB per second to the stopped peers in turn, without
+          waiting.
+Measures  One-way latency to the reader in each phase; the growth of the publisher's memory and the
+          bytes in its outboxes after the loaded phase.
 Excludes  Processes, links, joins.
-Compares  The second half with a third: as many messages of 1 MB made, for a channel without
-          members. What is left is the stopped peers.
+Compares  The loaded phase with a control that publishes as many 1 MB messages to an empty channel.
+          The difference is the cost of the stopped peers.
 Run       python -m benchmarks.slow_reader --messages 1500
-Prints    One JSON line: p50 and p99 quiet, beside the making alone, beside the stopped; their
-          ratio; memory grown, outbox bytes, refusals, lost.
+Prints    One JSON line: p50 and p99 of the quiet, control and loaded phases; their ratio; memory
+          growth, outbox bytes, refusals, lost.
 """
 
 from __future__ import annotations

@@ -2,15 +2,15 @@
 
 Sketch    Ahead of Redis, NATS, zenoh, pyre and Erlang pg wherever CPython and
           ZeroMQ allow, close to bare batched ZeroMQ.
-Setup     Every node a process of its own; servers are children on free ports; all of it in a
-          network namespace of its own where that can be had (as root, or with user namespaces).
-          Each system as its manual says for speed: pipelines, uvloop, BLOCK, batching.
-Measures  What a user pays for: see `questions.py`. Each message is built anew, numbered, awaited
-          and decoded one by one, payload and all; what is lost is counted exactly. Readers are
-          those for speed, and `plain-loop` has one as most programs do: `async for`. Joins come
-          at several paces, and `arrivals` makes the client of each person within the clock.
+Setup     Each node is a process, and servers are child processes on free ports. Everything runs in
+          a private network namespace where possible (as root, or with user namespaces). Each system
+          is tuned as its manual recommends: pipelines, uvloop, BLOCK, batching.
+Measures  End-to-end costs: see `questions.py`. Each message is built, numbered, awaited and fully
+          decoded on its own; losses are counted exactly. Readers use the fastest API, except in
+          `plain-loop`, which uses `async for` as most programs do. Joins run at several rates, and
+          `arrivals` also times the creation of each client.
 Excludes  Starting; warm-up; in `memberships` making the clients.
-Compares  Everything with everything, in one run: the systems take turns within each repeat.
+Compares  All systems in one run: they take turns within each repeat.
 Run       python -m benchmarks.peers --quick
           python -m benchmarks.peers --only ours,bare,zenoh --questions latency,join
 Prints    JSON lines to `--out`.jsonl, a table to .md, plots to .svg (with matplotlib); to stderr

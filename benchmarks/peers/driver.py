@@ -1,8 +1,8 @@
 """The interface that each system under test implements in one process.
 
-Each system is asked by the same roles (`roles.py`) through a `Driver`, which uses the system as
-its manual says one should for speed. Erlang runs no Python and brings its own roles
-(`pg_peer.erl`), which say the same things over a pipe.
+The same roles (`roles.py`) exercise every system through a `Driver`, which follows the system's
+advice on performance. Erlang has its own roles (`pg_peer.erl`), which exchange the same messages
+over a pipe.
 """
 
 from __future__ import annotations

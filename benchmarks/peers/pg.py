@@ -1,6 +1,6 @@
-"""Erlang's pg: each process an Erlang node of its own, which plays the roles in `pg_peer.erl`.
+"""Erlang's pg: each process is an Erlang node that runs the roles in `pg_peer.erl`.
 
-Orders go down its stdin as Erlang terms, one a line; answers come back as JSON lines.
+Commands go to its stdin as Erlang terms, one per line; answers come back as JSON lines.
 """
 
 from __future__ import annotations

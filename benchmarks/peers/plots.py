@@ -1,4 +1,4 @@
-"""The table as bars, if matplotlib is there (extra `bench`)."""
+"""Plot the results as bar charts, if matplotlib is installed (extra `bench`)."""
 
 from __future__ import annotations
 

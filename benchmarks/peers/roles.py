@@ -1,7 +1,7 @@
-"""What one process does in each question, written once for all systems that speak Python.
+"""The role of each process in each benchmark, shared by all systems with a Python client.
 
-The benchmark and a role say dicts, lists, numbers and strings to each other, so that another
-language can play the same role (`pg_peer.erl`).
+The benchmark and a role exchange only dicts, lists, numbers and strings, so that another
+language can implement the same role (`pg_peer.erl`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The floor: pyzmq and msgpack, a dict, and nothing else; see `benchmarks/bare.py`."""
+"""The baseline: only pyzmq, msgpack and a dict; see `benchmarks/bare.py`."""
 
 from __future__ import annotations
 

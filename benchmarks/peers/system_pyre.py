@@ -1,8 +1,8 @@
-"""pyre (zeromq-pyre): UDP beacons, a group a channel, its own threads.
+"""pyre (zeromq-pyre): UDP beacons, one group per channel, its own threads.
 
-A pyre peer whose queue of 3,000 messages is full is disconnected, so that a publisher without a
-window loses. The readers whisper how far they are; that is ours, and costs one message in 256.
-A member is a process that is in a group; to have named members, the group carries the name.
+pyre disconnects a peer whose queue of 3,000 messages is full, so a publisher without flow control
+loses messages. This driver adds a window: readers report progress by WHISPER, once in 256 messages.
+A pyre member is a process in a group, so the group's name carries the member's name.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Redis through redis-py's asyncio client with hiredis and uvloop, pipelined.
 
-`Redis` is its publish/subscribe alone, which can say how many subscribe to a channel and not who.
-`RedisSet` is what teams build by hand when they need to know who: a set for each channel, and a
-publication for each change, which every process follows to keep a copy.
+`Redis` is plain publish/subscribe, which can count a channel's subscribers but not list them.
+`RedisSet` adds the usual hand-built membership: a set for each channel, and a publication for each
+change, which every process follows to keep a copy.
 """
 
 from __future__ import annotations
