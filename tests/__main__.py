@@ -1,10 +1,9 @@
-"""Everything that must hold before a change lands: `python -m tests [pytest arguments]`.
+"""Run every check that must pass before a change lands: `python -m tests [pytest arguments]`.
 
-`python -m tests --nightly` also runs what takes hours: soaks, fuzzing, thousands of worlds.
+`python -m tests --nightly` adds the tests that take hours: soaks, fuzzing, thousands of worlds.
 
-The linters first, each in one line when well; pytest last, so that its closing line is the
-last line. A failing linter does not spare you the tests: all run, and the exit code is the
-first one that was not 0.
+The linters run first and print one line each on success. pytest runs last, so that its summary is
+the last line. All checks run even if one fails; the exit code is that of the first failure.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ PYTEST: Final = (
 
 
 def main(arguments: list[str]) -> int:
-    """Run all, say what ran and how long it took, and return the first failing exit code."""
+    """Run all checks, print their durations, and return the first failing exit code."""
     pytest_arguments = [argument for argument in arguments if argument != "--nightly"]
     if pytest_arguments != arguments:
         os.environ["HYPOTHESIS_PROFILE"] = "nightly"
@@ -54,7 +53,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _lint(command: tuple[str, ...]) -> int:
-    """Run one linter; its words are shown only when it has something to say."""
+    """Run one linter, and show its output only if it fails."""
     print("$", shlex.join(command), end="  ", flush=True)
     started_s = time.monotonic()
     ran = subprocess.run(
@@ -75,7 +74,7 @@ def _lint(command: tuple[str, ...]) -> int:
 
 
 def _here(command: tuple[str, ...]) -> list[str]:
-    """The command, with the tool that was installed beside this interpreter."""
+    """Resolve the command to the tool that is installed beside this interpreter."""
     tool = SCRIPTS / command[0]
     if not tool.exists():
         sys.exit(

@@ -13,7 +13,7 @@ PLACES_MAX: Final = 1000
 
 
 class Outcome:
-    """How a call ended that was cancelled at some place, or would have been."""
+    """The result of a call under an attempt to cancel it."""
 
     def __init__(self, *, place: int, late: bool) -> None:
         self.place = place
@@ -30,10 +30,10 @@ class Outcome:
 def run_until_suspension(
     call: Coroutine[Any, Any, Any], place: int, *, late: bool
 ) -> Generator[Any, Any, Any]:
-    """Run `call` in the current task and cancel that at its `place`-th suspension.
+    """Run `call` in the current task, and cancel the task at its `place`-th suspension.
 
-    Late: once what it waits for is done, and before the task runs on. What was handed over by
-    then is lost, unless the callee keeps nothing in between.
+    A late cancellation comes after the awaited future is done and before the task resumes. It
+    loses any value that was handed over through that future.
     """
     task = asyncio.current_task()
     assert task is not None
@@ -60,10 +60,10 @@ def run_until_suspension(
 async def cancelled_everywhere(
     attempt: Callable[[Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Outcome]]], Any],
 ) -> int:
-    """Let `attempt` call something with what it is given, until nothing is left to cancel.
+    """Repeat `attempt`, cancelling at each suspension in turn until none is left.
 
     Returns:
-        At how many places it was cancelled.
+        The number of points at which the call was cancelled.
     """
     places = 0
     for late in (False, True):

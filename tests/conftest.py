@@ -1,4 +1,4 @@
-"""What all tests share: how long they try, which of them run, and who may use the cores.
+"""Shared pytest configuration: Hypothesis profiles, test selection and sharing of CPU cores.
 
 Profiles, chosen by HYPOTHESIS_PROFILE (CI=true alone means ci):
 
@@ -60,7 +60,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Let machines that should have every tool say so."""
+    """Add `--require-tools`, for machines that should have every tool."""
     parser.addoption(
         "--require-tools",
         action="store_true",
@@ -72,7 +72,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Fail where a single test was skipped for want of a tool."""
+    """With `--require-tools`, fail a test that was skipped for a missing tool."""
     return _required((yield), item.config)
 
 
@@ -80,7 +80,7 @@ def pytest_runtest_makereport(
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """The same, where a whole file was skipped."""
+    """With `--require-tools`, fail a file that was skipped for a missing tool."""
     return _required((yield), collector.config)
 
 
@@ -111,14 +111,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """What was collected lives until the end: the garbage collector need not look at it again."""
+    """Exempt the collected tests from garbage collection: they live until the end."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def _world_of_its_own(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """`Node()` finds every other one of its user on this host: those of other tests, too."""
+    """Isolate local discovery, or `Node()` would find the nodes of other tests."""
     with tempfile.TemporaryDirectory(prefix="rt-") as directory:  # short: ipc paths are limited
         monkeypatch.setenv("XDG_RUNTIME_DIR", directory)
         monkeypatch.delenv("CRDTPUBSUB_RUNTIME_DIR", raising=False)  # it would win

@@ -27,12 +27,12 @@ def node_of(node: Node | SyncNode) -> Node:
 
 
 def runtime_of(node: Node | SyncNode) -> Runtime:
-    """Return what starts, runs and stops a node."""
+    """Return the runtime, which starts, runs and stops a node."""
     return node_of(node)._runtime
 
 
 def core_of(node: Node | SyncNode) -> Core:
-    """Return what the threads of a node share, with the lock over it."""
+    """Return the state that the threads of a node share, including its lock."""
     return runtime_of(node).core
 
 
@@ -42,12 +42,12 @@ def engine_of(node: Node | SyncNode) -> Engine:
 
 
 def views_of(node: Node | SyncNode) -> Views:
-    """Return what answers questions about members, peers and counters."""
+    """Return the views of members, peers and counters."""
     return node_of(node)._views
 
 
 def mailbox_of(client: Client | SyncClient) -> Mailbox:
-    """Return the queue of what a client has not read."""
+    """Return a client's queue of unread items."""
     inner: Client = getattr(client, "_client", client)
     return inner._mailbox
 
@@ -69,12 +69,12 @@ def cluster_of(engine: Engine) -> Cluster:
 
 
 def replication_of(engine: Engine) -> Replication:
-    """Return what keeps the members of all nodes equal."""
+    """Return the component that replicates members."""
     return engine._replication
 
 
 def liveness_of(engine: Engine) -> Liveness:
-    """Return what probes peers."""
+    """Return the failure detector."""
     return engine._liveness
 
 

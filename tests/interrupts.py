@@ -1,9 +1,9 @@
-"""A KeyboardInterrupt wherever CPython may raise one, one place after the other.
+"""Inject a KeyboardInterrupt at each point where CPython may raise one.
 
-CPython looks for signals when a Python function begins, when a call into C comes back, and when a
-loop jumps back. `sys.setprofile` is called at the first two, and what it raises comes out of the
-very call. (A line tracer would also raise between the body of a `with` and its exit, where no
-signal is ever looked for.) How to see the third depends on the version: `_jumps_back`.
+CPython checks for signals when a Python function starts, when a C call returns, and when a loop
+jumps back. A `sys.setprofile` hook runs at the first two, and its exception propagates from that
+call. (A line tracer would also raise between the body of a `with` and its exit, where CPython
+never checks.) Detecting the third depends on the Python version: see `_jumps_back`.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ TOOL: Final = 3
 def interrupted(
     at: int, act: Callable[[], object], *, spared: frozenset[str] = frozenset()
 ) -> bool:
-    """Run `act` and break into it at its `at`-th place; whether it came to that.
+    """Interrupt `act` at its `at`-th point, and return whether that point was reached.
 
-    Within functions named in `spared`, nothing happens: who repairs is not broken into as well.
-    Only nightly each place has its turn; else some are passed over after the first.
+    Functions named in `spared` (recovery code) are never interrupted. Only nightly runs try every
+    point; other runs skip some after the first ones.
     """
     left, within, broken = at, 0, False
     if not NIGHTLY and at > DENSE:
@@ -60,7 +60,7 @@ def interrupted(
 
     here = sys._getframe().f_code
     collecting = gc.isenabled()
-    gc.disable()  # or somebody else's `__del__` would be broken into
+    gc.disable()  # or an unrelated `__del__` could be interrupted
     try:
         with _jumps_back(strike):
             sys.setprofile(on_call)
@@ -83,7 +83,7 @@ if sys.version_info >= (3, 13):
     def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
         """Call `strike` where a loop of this thread jumps back.
 
-        At the instruction: what is raised from the event of the jump misses the handlers there.
+        Use the instruction event: an exception from the jump event misses the handlers there.
         """
         thread = threading.get_ident()
 
@@ -106,7 +106,7 @@ if sys.version_info >= (3, 13):
 
     @cache
     def _loop_ends(code: CodeType) -> frozenset[int]:
-        """Where it jumps back, and looks for signals."""
+        """Find the backward jumps at which CPython checks for signals."""
         return frozenset(
             step.offset for step in dis.Bytecode(code) if step.opname == "JUMP_BACKWARD"
         )
@@ -115,7 +115,7 @@ elif sys.version_info >= (3, 12):
 
     @contextmanager
     def _jumps_back(_strike: Callable[[], None]) -> Iterator[None]:
-        """Never: 3.12 raises after the jump, where no tracer can."""
+        """Do nothing: 3.12 raises after the jump, where no tracer can."""
         yield
 
 else:

@@ -1,4 +1,4 @@
-"""What a call costs in steps of the interpreter, which a busy machine does not change."""
+"""Measure the cost of a call in interpreter steps, which do not depend on machine load."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TOOL: Final = 4
 if sys.version_info >= (3, 12):
 
     def steps(act: Callable[[], object], counts: Callable[[], bool] = lambda: True) -> int:
-        """How many steps `act` takes in this thread while `counts`, all that it calls included."""
+        """Count the steps of `act` and its callees in this thread while `counts` holds."""
         taken, thread = 0, threading.get_ident()
 
         def on_step(_code: CodeType, _offset: int) -> None:
@@ -38,7 +38,7 @@ if sys.version_info >= (3, 12):
 else:
 
     def steps(act: Callable[[], object], counts: Callable[[], bool] = lambda: True) -> int:
-        """How many steps `act` takes in this thread while `counts`, all that it calls included."""
+        """Count the steps of `act` and its callees in this thread while `counts` holds."""
         taken = 0
 
         def on_step(frame: FrameType, event: str, _arg: object) -> Any:

@@ -24,7 +24,7 @@ PACKAGES: Final = {
 
 
 def missing(*tools: str) -> str | None:
-    """Why a test that needs these programs is skipped; None if all are there."""
+    """Return a reason to skip if any of these programs is missing, otherwise None."""
     for tool in tools:
         if shutil.which(tool) is None:
             return f"{tool} is not installed: {PACKAGES[tool]}"

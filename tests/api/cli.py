@@ -1,4 +1,4 @@
-"""What the tests of the command line share: verbs as real processes, in a world of their own."""
+"""Helpers for CLI tests: run commands as real processes in an isolated cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _environment(world: str, env: dict[str, str]) -> dict[str, str]:
 def run(
     world: str, *arguments: str, stdin: bytes = b"", **env: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run a verb to its end: in this process, unless it reads stdin, which spares a start."""
+    """Run a command to completion: in this process for speed, unless it reads stdin."""
     if stdin:
         return run_process(world, *arguments, stdin=stdin, **env)
     out, err = StringIO(), StringIO()
@@ -48,7 +48,7 @@ def run(
 def run_process(
     world: str, *arguments: str, stdin: bytes = b"", **env: str
 ) -> subprocess.CompletedProcess[str]:
-    """The same as a process of its own."""
+    """Run a command to completion in a child process."""
     done = subprocess.run(
         [*COMMAND, *arguments],
         cwd=ROOT, env=_environment(world, env), input=stdin, capture_output=True,
@@ -60,33 +60,33 @@ def run_process(
 
 
 def records(done: subprocess.CompletedProcess[str]) -> list[dict[str, Any]]:
-    """What it printed with --json."""
+    """Parse the output of a command that ran with --json."""
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
 class Running:
-    """A verb that goes on until it is told to end."""
+    """A command that runs until it is stopped."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
 
     def line(self) -> str:
-        """The next line of its results."""
+        """Return the next line of stdout."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
     def record(self) -> dict[str, Any]:
-        """The same, of --json."""
+        """Return the next line of stdout, parsed as JSON."""
         found: dict[str, Any] = json.loads(self.line())
         return found
 
     def word(self) -> str:
-        """The next line on stderr."""
+        """Return the next line of stderr."""
         assert self.process.stderr is not None
         return self.process.stderr.readline().rstrip("\n")
 
     def end(self, how: signal.Signals = signal.SIGINT) -> tuple[int, str, str]:
-        """Exit code, and what it still said on stdout and stderr."""
+        """Return the exit code and the remaining stdout and stderr."""
         self.process.send_signal(how)
         out, err = self.process.communicate(timeout=WITHIN_S)
         return self.process.returncode, out, err
@@ -94,7 +94,7 @@ class Running:
 
 @contextmanager
 def running(world: str, *arguments: str, **env: str) -> Iterator[Running]:
-    """Start a verb; it is killed at the end, if it still runs."""
+    """Start a command, and kill it on exit if it is still running."""
     with subprocess.Popen(
         [*COMMAND, *arguments],
         cwd=ROOT, env=_environment(world, env), text=True,

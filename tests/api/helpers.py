@@ -1,4 +1,4 @@
-"""What the tests of the doors share: running a coroutine, waiting, forks, counting what leaks."""
+"""Helpers for API tests: running coroutines, waiting, forking and counting leaks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WAIT_S: Final = 10.0
 
 
 def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """A coroutine as a test."""
+    """Turn a coroutine function into a synchronous test."""
 
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -45,7 +45,7 @@ async def until(holds: Callable[[], object], *, timeout: float = WAIT_S) -> None
 def wait_until(
     holds: Callable[[], object], *, timeout: float = WAIT_S, why: Callable[[], str] | None = None
 ) -> None:
-    """The same in blocking code; `why` says what is missing."""
+    """Block until the condition holds; `why` describes a failure."""
     deadline_s = time.monotonic() + timeout
     while not holds():
         assert time.monotonic() < deadline_s, why() if why else "not so in time"
@@ -54,7 +54,7 @@ def wait_until(
 
 @asynccontextmanager
 async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
-    """So many nodes in this process, each linked with every other."""
+    """Start a full mesh of nodes in this process."""
     made: list[Node] = []
     try:
         for n in range(count):
@@ -69,7 +69,7 @@ async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
 
 
 def hide(here: Node, there: Node) -> None:
-    """`here` holds `there` down, as after a cut, until it answers."""
+    """Make `here` mark `there` as down, as in a partition, until `there` answers."""
     core = core_of(here)
     with core.lock:
         peer = cluster_of(core.engine).peers[there.id]
@@ -79,13 +79,13 @@ def hide(here: Node, there: Node) -> None:
 
 
 def expecting(node: Node) -> int:
-    """How many wait for members of a channel, in `wait_for`."""
+    """Count the pending `wait_for` calls."""
     tables = [*runtime_of(node).member_caches.expected._bells.values()]
     return sum([len(bell) for bells in tables for bell in [*bells]])
 
 
 async def message(client: Client) -> Message:
-    """The next item, which must be a message."""
+    """Return the next item, which must be a message."""
     item = await client.get(timeout=WAIT_S)
     assert isinstance(item, Message)
     return item
@@ -106,7 +106,7 @@ async def nothing_before(client: Client, node: Node) -> None:
 
 
 async def exits(client: Client) -> Exit:
-    """The next item, which must be an exit."""
+    """Return the next item, which must be an exit."""
     item = await client.get(timeout=WAIT_S)
     assert isinstance(item, Exit)
     return item
@@ -127,7 +127,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[objec
 
 @asynccontextmanager
 async def serving(handler: Handler) -> AsyncIterator[int]:
-    """The port where `handler` is called for each connection; at the end none is left open."""
+    """Serve connections with `handler` and yield the port. Close all connections on exit."""
     tasks: set[asyncio.Task[object]] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -145,11 +145,11 @@ async def serving(handler: Handler) -> AsyncIterator[int]:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    await asyncio.sleep(0)  # what was aborted is closed in the next turn
+    await asyncio.sleep(0)  # aborted connections close in the next loop iteration
 
 
 def forked(act: Callable[[], object]) -> int:
-    """A child that does that and ends, with 0 if it raised nothing. Its pid."""
+    """Run a function in a forked child and return the pid. The child exits with 0 on success."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # of fork beside threads, from 3.12
         pid = os.fork()
@@ -157,7 +157,7 @@ def forked(act: Callable[[], object]) -> int:
         return pid
     code = 1
     try:
-        # One that hangs would be waited for by its parent, and by who reads what that prints.
+        # A hung child would block its parent, and any reader of the parent's output.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(int(3 * WAIT_S))
         act()
@@ -167,7 +167,7 @@ def forked(act: Callable[[], object]) -> int:
 
 
 def in_a_child(calls: list[Callable[[], object]]) -> list[str]:
-    """What each call raised in a forked child."""
+    """Make the calls in a forked child, and return what each one raised."""
     read, write = os.pipe()
     pid = forked(lambda: os.write(write, "\n".join(map(_raised_by, calls)).encode()))
     os.close(write)
@@ -186,7 +186,7 @@ def _raised_by(call: Callable[[], object]) -> str:
 
 
 def held() -> tuple[list[str], int, int]:
-    """Threads of ours, all threads but those of asyncio's executor, open files."""
+    """Count the library's threads, all threads outside asyncio's executor, and open files."""
     ours = [t.name for t in threading.enumerate() if t.name.startswith("crdtpubsub")]
     tasks, files = Path("/proc/self/task"), Path("/proc/self/fd")
     executors = sum(thread.name.startswith("asyncio_") for thread in threading.enumerate())

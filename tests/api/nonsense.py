@@ -1,4 +1,4 @@
-"""Two nodes that are asked everything, with one argument or several that are nonsense."""
+"""A harness of two nodes that makes every public call with invalid arguments."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ SOON_S: Final = 0.005
 
 
 class Text(str):
-    """A `str`, and not quite."""
+    """A subclass of `str`."""
 
     __slots__ = ()
 
 
 class Unspeakable:
-    """Whoever wants to say in an error what this is gets another error."""
+    """An object that raises when it is formatted for an error message."""
 
     def __repr__(self) -> str:
         raise ZeroDivisionError
@@ -168,7 +168,7 @@ def _asked() -> Iterator[Called]:
 
 
 def parameters(called: Called) -> dict[str, inspect.Parameter]:
-    """What can be given; of `**overrides`, what they override."""
+    """Return the parameters of a call, with `**overrides` expanded."""
     found = inspect.signature(called.function).parameters
     if "overrides" in found:
         assert called.cls is not None
@@ -181,7 +181,7 @@ ASKED: Final = tuple(_asked())
 
 
 class World:
-    """Two linked nodes with a scope each: one is asked by coroutines, one by blocking calls."""
+    """Two linked nodes with a scope each: one uses the asyncio API, one the blocking API."""
 
     def __init__(self, here: Node, there: SyncNode) -> None:
         self.homes: Final[list[Any]] = [here, here.scope("side"), there, there.scope("side")]
@@ -202,11 +202,11 @@ class World:
         self._tasks: list[asyncio.Task[Any]] = []
 
     async def begin(self) -> None:
-        """Everybody is where he is expected."""
+        """Set up the members that the calls expect."""
         await self.closed.close()
         for home, mate in zip(self.homes, self.mates, strict=True):
             await _done(home.join("room", mate))
-        for home in self.homes[:2]:  # who answers to both nodes
+        for home in self.homes[:2]:  # responders for both nodes
             desk = await home.subscribe("desk")
             self._tasks.append(asyncio.create_task(desk.handle(_answer)))
         for ear in self.ears:
@@ -215,13 +215,13 @@ class World:
             await node.converged(timeout=WAIT_S)
 
     async def end_all(self) -> None:
-        """No task is left."""
+        """End all remaining tasks."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def end(self) -> None:
-        """Of the subscription or client that is read."""
+        """Close the subscription or client that is being read."""
         client = getattr(self.reader, "client", self.reader)
         getattr(client, "_client", client)._shut()
 
@@ -230,7 +230,7 @@ class World:
     async def ask(
         self, called: Called, wrong: Mapping[str, str], *, full: bool = False
     ) -> str | None:
-        """Call it with that nonsense; what was not as promised. `full`: with all that it takes."""
+        """Call with invalid values and report violations. `full` passes optional arguments too."""
         whom = await self._whom(called)
         given: dict[str, Any] = {}
         for name, parameter in parameters(called).items():
@@ -262,7 +262,7 @@ class World:
         return None
 
     async def _whom(self, called: Called) -> Any:
-        """Who has that method: open, and with something to read."""
+        """Return an open object that has the method and something to read."""
         cls = called.cls
         assert cls is not None
         at = 2 * cls.__name__.startswith("Sync") + cls.__name__.endswith("Scope")
@@ -281,7 +281,7 @@ class World:
             return self.home
         if issubclass(cls, Client | SyncClient):
             reader = self.mate
-            if called.name == "handle":  # what is right ends it
+            if called.name == "handle":  # a valid call ends the reader
                 reader = self.reader = self.home.client()
             await self.nodes[at // 2].send(reader.address, 1)
             return reader
@@ -302,7 +302,7 @@ class World:
         return Config()
 
     async def _use(self, made: Any) -> None:
-        """What was made of nonsense has to work."""
+        """Check that the result of an accepted call is usable."""
         if isinstance(made, Config):
             async with Node("tcp://127.0.0.1:*", config=made) as node:
                 assert await node.join_many([("room", node.client())]) == 1
@@ -317,14 +317,14 @@ class World:
     # ---------------------------------------------------------------- what must hold
 
     def _state(self) -> object:
-        """All that a call could have changed."""
+        """Return all state that a call could have changed."""
         stats = self.home.stats()
         members = {channel: self.home.members(channel) for channel in self.home.channels()}
         counters = [stats.counters.get(name, 0) for name in CAUSED]
         return members, self.home.local_channels(), stats.clients, counters, self.mate.pending
 
     async def well(self) -> None:
-        """Each node hears of a join at the other, and what that publishes then."""
+        """Check that each node still receives the other's joins and publications."""
         for node, other, ear in zip(self.nodes, self.nodes[::-1], self.ears[::-1], strict=True):
             self._said += 1
             newcomer = node.client()
@@ -360,7 +360,7 @@ def _answer(requests: list[Message]) -> None:
 
 
 def _names_one(error: Exception, wrong: Mapping[str, object]) -> bool:
-    """Whether it names one of these arguments, or shows what was given."""
+    """Return whether the error names one of these arguments or shows its value."""
     if not isinstance(error, ConfigError | InvalidNameError):
         return True
     said = str(error)
@@ -371,7 +371,7 @@ def _names_one(error: Exception, wrong: Mapping[str, object]) -> bool:
 
 
 class _Errors(logging.Handler):
-    """Who logs an error."""
+    """A log handler that collects errors."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -383,7 +383,7 @@ class _Errors(logging.Handler):
 
 @asynccontextmanager
 async def world() -> AsyncIterator[World]:
-    """With everybody in place."""
+    """Provide a `World` with its members in place."""
     async with Node("tcp://127.0.0.1:*", name="here") as here:
         with SyncNode("tcp://127.0.0.1:*", name="there", seeds=[here.endpoint]) as there:
             await until(lambda: all(any(p.linked for p in n.peers()) for n in (here, there)))

@@ -1,4 +1,4 @@
-"""How old messages are, and that old ones are dropped: by their reader's limit or their own."""
+"""Message age, and expiry by the reader's limit or by the message's own limit."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def met(*made: Node) -> None:
 
 
 def hold(node: Node, to: Node, *, held: bool) -> None:
-    """What `node` publishes for `to` waits in its outbox, or leaves."""
+    """Hold or release the publications in the outbox from `node` to `to`."""
     core = core_of(node)
     with core.lock:
         endpoint = core.engine.link_of(to.id) or ""

@@ -1,4 +1,4 @@
-"""What can be refused before anything happens: names, endpoints, knobs, nodes that do not run."""
+"""Early validation: names, endpoints, settings, and calls on a node that is not running."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CHECKS = [check_channel, check_client, check_group, check_label]
 
 
 def fine(text: str) -> bool:
-    """The rule for names, said another way."""
+    """Check a name with an independent implementation of the rule."""
     try:
         size = len(text.encode("utf-8"))
     except UnicodeEncodeError:

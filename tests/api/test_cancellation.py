@@ -1,4 +1,4 @@
-"""Cancelled at every await point of the public API: nothing lost, nobody forgotten, no hang."""
+"""Cancellation at every await point of the public API loses no message and no wake-up."""
 
 from __future__ import annotations
 
@@ -315,7 +315,7 @@ async def test_cancelled_waits_for_peers_leave_no_open_question() -> None:
                 waiting = asyncio.create_task(cancelling(call))
                 await until(lambda: len(runtime_of(node).bell) or waiting.done())
             await waiting
-            await node.synced(timeout=WAIT_S)  # it was done, whoever waited for it
+            await node.synced(timeout=WAIT_S)  # the write took effect despite the cancellation
             assert other.count("room") == 1
             await client.leave("room")
 

@@ -1,4 +1,4 @@
-"""How the command line is asked, and what it shows on the way: help, exit codes, bars."""
+"""The command line's options, help texts, exit codes and progress bars."""
 
 from __future__ import annotations
 
@@ -296,7 +296,7 @@ def test_empty_results_are_explained_to_people_only(world: str) -> None:
 
 @net
 def test_cli_pub_from_a_terminal_says_how_to_end(world: str) -> None:
-    """Without a word it would look as if it hung."""
+    """Without a hint the command would seem to hang."""
     with running(world, "sub", "room", "--count", "1", "--json") as sub:
         assert " is in room" in sub.word()
         terminal, keyboard = os.openpty()

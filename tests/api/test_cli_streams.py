@@ -1,4 +1,4 @@
-"""Where the results of the command line go: closed, full, read no more, or of another alphabet."""
+"""CLI output to streams that are closed, full, no longer read, or in another encoding."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ net = pytest.mark.net
 
 @pytest.fixture
 def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Somebody in room, whose name not every terminal can show."""
+    """Provide a member of "room" whose name not every terminal can show."""
     with tempfile.TemporaryDirectory(prefix="cli-") as path:
         monkeypatch.setenv("XDG_RUNTIME_DIR", path)
         with SyncNode(name="one") as node, node.subscribe("room", id="Ann 🐍"):

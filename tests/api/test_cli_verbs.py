@@ -1,4 +1,4 @@
-"""The verbs that join, as a user runs them: real processes that find each other."""
+"""The CLI commands that join a cluster, run as real processes."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_everything_as_objects(world: str) -> None:
         got = sub.record()
         assert len(got.pop("sender")) == 32
         assert got == {"channel": "room", "data": {"a": [1, None]}, "headers": {"k": "v"}}
-        run(world, "pub", "hall", stdin=b"\xff\x00")  # what is no text travels as bytes
+        run(world, "pub", "hall", stdin=b"\xff\x00")  # non-text input is sent as bytes
         assert sub.record()["data"] == {"base64": "/wA="}
 
 

@@ -1,4 +1,4 @@
-"""What the end of a client costs: as much as the channels it is in, whatever others there are."""
+"""The cost of closing a client depends only on the number of its own channels."""
 
 from __future__ import annotations
 

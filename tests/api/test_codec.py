@@ -1,4 +1,4 @@
-"""`Node(codec=...)`: types of the user's own travel as plain data, and come back where they can."""
+"""`Node(codec=...)`: custom types are sent as plain data, and restored where possible."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`publish(confirm=)` and `send`: what the receipt says is what became of it."""
+"""`publish(confirm=)` and `send`: the receipt reports what happened to the message."""
 
 from __future__ import annotations
 

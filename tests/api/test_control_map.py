@@ -33,7 +33,7 @@ pytestmark = pytest.mark.net
 
 
 def fresh(node: Node, channel: str) -> tuple[Member, ...]:
-    """What is kept must be what would be built at the same moment."""
+    """Check that cached results equal freshly built ones."""
     core, views = core_of(node), views_of(node)
     while True:
         node.members(channel)

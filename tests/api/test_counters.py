@@ -1,4 +1,4 @@
-"""What `Node.stats` counts from the start of the node never falls."""
+"""The cumulative counters of `Node.stats` never decrease."""
 
 from __future__ import annotations
 

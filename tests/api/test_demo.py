@@ -1,4 +1,4 @@
-"""`crdtpubsub demo` as a user runs it: real processes, and a story that can fail."""
+"""`crdtpubsub demo` with real processes, including runs that fail."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def run_demo(command: tuple[str, ...], **env: str) -> tuple[int, list[dict[str, 
 
 @contextmanager
 def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
-    """A demo that has just told of this step, and the ids of its node processes."""
+    """Run a demo until it reports this step; provide it and the pids of its nodes."""
     with subprocess.Popen(
         [*STRICT, "--json"], cwd=ROOT, text=True, start_new_session=True,
         stdout=subprocess.PIPE, stderr=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""`drain`: what was published arrives, or is counted; and then the node is closed."""
+"""`drain` delivers or counts every published message, and then closes the node."""
 
 from __future__ import annotations
 

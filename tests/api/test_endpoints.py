@@ -1,4 +1,4 @@
-"""Endpoints as people type them: read as meant, or refused by the rule that they break."""
+"""Endpoint parsing: common spellings are accepted, and errors name the broken rule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `Node.events` tells, in which order, how often, and what it costs who does not read it."""
+"""`Node.events`: the content, order and frequency of events, and the cost of unread ones."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ WORK: Final[dict[str, Callable[[Any], tuple[Any, str]]]] = {
 
 
 def loop_of(node: Node) -> Any:
-    """What runs in the node's I/O thread."""
+    """Return the loop that runs in the node's I/O thread."""
     return runtime_of(node).loop_receiver._take.__self__  # type: ignore[attr-defined]
 
 

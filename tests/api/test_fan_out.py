@@ -1,4 +1,4 @@
-"""What is published to clients here goes into their queues many at a time; nobody can tell."""
+"""Local fan-out fills the clients' queues in batches, with no visible difference."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LOOKS: list[Callable[[Client], object]] = [
 
 
 def numbers(client: Client) -> list[object]:
-    """What is in its queue: numbers published, and the channels of exits."""
+    """Return the queued items: published numbers, and the channels of exits."""
     items = mailbox_of(client).take_many(1024)
     return [item.data if isinstance(item, Message) else item.channel for item in items]
 

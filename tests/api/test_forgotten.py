@@ -1,4 +1,4 @@
-"""Subscriptions that nobody closed: collected means closed, and one in use is not collected."""
+"""Garbage collection closes an abandoned subscription, but never one that is in use."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ pytestmark = pytest.mark.net
 
 
 class _JobError(Exception):
-    """What ends a task or a thread of the application."""
+    """An error that ends a task or a thread of the application."""
 
 
 @contextmanager
 def forgetting(to: str = "") -> Iterator[None]:
-    """What is done here leaves an unclosed subscription, which says so when it is collected."""
+    """Expect the block to leave an unclosed subscription, which warns when collected."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         yield
@@ -154,7 +154,7 @@ async def test_jobs_go_to_those_that_are_left() -> None:
         assert [job.data for job in await jobs.get_many()] == list(range(10))
 
 
-# ---------------------------------------------------------------- what is in use
+# ---------------------------------------------------------------- subscriptions in use
 
 
 @story

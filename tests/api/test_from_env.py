@@ -1,4 +1,4 @@
-"""A node from its environment; what is wrong there is named."""
+"""Configuration from environment variables, and the errors for invalid values."""
 
 from __future__ import annotations
 

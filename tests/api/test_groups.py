@@ -1,4 +1,4 @@
-"""Queue groups on real sockets: one of each group gets it, wherever it lives."""
+"""Queue groups on real sockets: one member of each group, on any node, gets the message."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def workers(*homes: Node, each: int = 1, group: str = "workers") -> list[C
 
 
 def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:
-    """What each of them has, without waiting."""
+    """Return the jobs that each worker has queued, without waiting."""
     found: dict[tuple[NodeId, str], list[object]] = {}
     for client in clients:
         mine = found[client.node.id, client.id] = []

@@ -1,4 +1,4 @@
-"""A lock that is handed over: who waits goes before whoever works in slices."""
+"""Lock handover: a waiting thread gets the lock before a thread that works in slices."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Code that runs in the middle of a call of its own thread: signal handlers, finalizers, logging.
+"""Re-entrant calls from signal handlers, finalizers and logging.
 
 A handler is called at each place at which CPython may run one, while another thread competes for
 the lock of the node.
@@ -87,7 +87,7 @@ def pair() -> Iterator[tuple[SyncNode, SyncNode]]:
 
 
 def writes(node: SyncNode, client: SyncClient) -> dict[str, Callable[[], object]]:
-    """One of each kind, as somebody writes them."""
+    """Provide one write operation of each kind."""
     others = [node.client() for _ in range(3)]
     return {
         "join": lambda: node.join("hall", client, meta={"n": 1}),
@@ -192,7 +192,7 @@ def test_handler_in_the_middle_of_a_read_does_not_block() -> None:
         with mailbox_of(client)._reader_lock:  # as in the middle of `get`
             for other in others:
                 other.start()
-            node.publish_nowait("room", 5)  # what a handler may do
+            node.publish_nowait("room", 5)  # allowed in a handler
             wait_until(lambda: node.channels() == ("room",) and client.dropped == 4)
         for other in others:
             other.join()

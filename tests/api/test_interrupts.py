@@ -1,4 +1,4 @@
-"""A KeyboardInterrupt at every place of a write: the node goes on, and nobody is told half."""
+"""A KeyboardInterrupt at any point of a write leaves a working node and no partial change."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def breaks(place: int, call: Coroutine[Any, Any, object]) -> bool:
 
 
 async def exits(client: Client) -> int:
-    """How many exits it was told of; takes everything."""
+    """Empty the queue and count the exits in it."""
     found = 0
     while client.pending:
         found += isinstance(await client.get(), Exit)
@@ -429,7 +429,7 @@ async def test_second_interrupt_during_recovery_does_no_harm(
 
         async def at(place: int) -> bool:
             broken = False
-            assert isinstance(await anext(watch), Snapshot)  # who was told half begins again
+            assert isinstance(await anext(watch), Snapshot)  # an interrupted watch restarts
 
             def strike() -> bool:
                 monkeypatch.setattr(core, "send_queued", send_queued)
@@ -507,7 +507,7 @@ def test_interrupts_by_signals_at_random_moments() -> None:
     node = asyncio.run(Node().start())
     striker = threading.Thread(target=strike)
     striker.start()
-    gc.disable()  # or the callback of somebody else would be broken into, that of hypothesis, say
+    gc.disable()  # or an unrelated callback, such as Hypothesis's, could be interrupted
     try:
         client = node.client("mine")
         broken = 0

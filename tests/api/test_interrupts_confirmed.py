@@ -1,7 +1,6 @@
-"""A KeyboardInterrupt at every place of a confirmed message to clients of another node.
+"""A KeyboardInterrupt at every point of a confirmed publication to another node.
 
-Nobody hangs, nothing comes twice, and nothing stays open: neither here, where it was asked, nor
-there, where its answer is kept.
+No call hangs, no message arrives twice, and neither sender nor receiver keeps pending state.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ class Afar:
         self.core, self.core_there = (core_of(n) for n in (here, there))
 
     def asks(self) -> dict[str, tuple[Ask, tuple[SyncClient, ...]]]:
-        """Every way to confirm, and who gets it."""
+        """Provide each kind of confirmed call, with its recipients."""
         node, one = self.node, self.one.address
         member = next(m for m in node.members("room") if m.id == "one")
         return {
@@ -113,7 +112,7 @@ class Afar:
         wait_until(lambda: not left_open(self.core))
         transport = self.core.transport
         assert isinstance(transport, ZmqTransport)
-        wait_until(lambda: not transport._sleep._awake)  # the I/O thread hears who wakes it
+        wait_until(lambda: not transport._sleep._awake)  # the I/O thread can now be woken
         for client in who:
             got = [self.data(client) for _ in range(client.pending)]
             assert got.count("next") == 1, (place, got)

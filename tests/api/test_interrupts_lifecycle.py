@@ -1,4 +1,4 @@
-"""A KeyboardInterrupt at every place of a node's begin and end: it is closed, and nobody hangs."""
+"""A KeyboardInterrupt at any point of start or close: the node closes, and no call hangs."""
 
 from __future__ import annotations
 

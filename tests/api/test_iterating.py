@@ -79,7 +79,7 @@ def test_threads_share_an_iterator_and_each_message_goes_to_one() -> None:
 
 
 class _AlarmError(Exception):
-    """What a job runner raises in the middle of a job that takes too long."""
+    """The error that a job runner raises inside a job that takes too long."""
 
 
 def test_an_iterator_goes_on_after_a_signal_handler_that_raised() -> None:

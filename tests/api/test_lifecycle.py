@@ -1,4 +1,4 @@
-"""Start, close, fork, leaks: the life of a node in one process, on real sockets."""
+"""The lifecycle of a node in one process, on real sockets: start, close, fork and leaks."""
 
 from __future__ import annotations
 
@@ -288,7 +288,7 @@ async def test_changes_made_before_close_reach_a_slow_peer() -> None:
     patient = Config(suspicion_mult=100, forget_after_s=1e6)
     async with nodes(2, config=patient) as (node, slow):
         clients = [slow.client(f"c{number}") for number in range(10_000)]
-        for client in clients:  # in two, so that the ended ones are no single run of births
+        for client in clients:  # two channels, so the removed sequence numbers are not one range
             await client.join("stays")
             await client.join("ends")
         await node.wait_for("ends", len(clients), timeout=WAIT_S)

@@ -1,4 +1,4 @@
-"""Each bound that others can reach, reached: its counter rises, and `LimitReached` tells of it."""
+"""Each limit that a peer can reach increments a counter and emits `LimitReached`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def happens(node: Node, *events: ev.Event) -> None:
 
 
 def says(node: Node, *frames: bytes) -> None:
-    """Bytes come in over a connection of a stranger."""
+    """Feed bytes to the node as if from an unknown connection."""
     context = zmq.Context()
     with context, context.socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.LINGER, int(WAIT_S * 1000))

@@ -1,4 +1,4 @@
-"""What the logger `crdtpubsub` says: nothing while all is well, little when much goes wrong."""
+"""The `crdtpubsub` logger is silent in normal operation, and logs little under many failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where messages come one at a time the event loop receives; whatever it does, none is lost."""
+"""The fast path in which the event loop receives single messages never loses one."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def come_to_lead(here: Node, messages: Subscription, lead: LoopReceiver) -
 
 @story
 async def test_a_loop_that_is_blocked_does_not_hold_up_its_node() -> None:
-    """What comes is taken, and peers are answered, while the application computes."""
+    """The node receives messages and answers peers while the application computes."""
     async with led() as (here, messages, lead):
         began_at = monotonic()
         here.publish_nowait("room", "meanwhile")
@@ -203,7 +203,7 @@ async def test_unused_loop_stops_receiving_for_the_node() -> None:
 
 
 def _received(lead: LoopReceiver, loop: asyncio.AbstractEventLoop, eye: _LoopReader) -> None:
-    """What the loop calls, one after the other."""
+    """Run the event loop's receive callbacks in order."""
     lead._readable(loop, eye)
     lead._settle()
 

@@ -1,4 +1,4 @@
-"""The queue of a client against a naive model, and the bell that wakes its readers."""
+"""A client's queue, checked against a naive model, and the wake-up of its readers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def said(number: int) -> Message:
 
 @dataclass
 class Model:
-    """What a bounded queue means, with nothing clever in it."""
+    """A naive reference model of a bounded queue."""
 
     max_pending: int
     max_pending_bytes: int

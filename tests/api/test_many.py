@@ -1,4 +1,4 @@
-"""Joins and leaves by the thousand: all of them or a word, in bites between which others go on."""
+"""Bulk joins and leaves complete or raise, and let other tasks run between batches."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ async def test_invalid_pair_in_join_many_changes_nothing(what: str) -> None:
 
 
 async def begun(node: Node, channel: str) -> None:
-    """As soon as somebody is there: each turn of the loop is one bite."""
+    """Wait for the first member. Each loop iteration handles one batch."""
     async with asyncio.timeout(WAIT_S):
         while not node.count(channel):  # noqa: ASYNC110
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Lists of members that were read are mended where something changes, and never wrong."""
+"""Cached member lists are updated incrementally and stay correct."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_a_list_that_was_read_is_mended(
                     await client.leave("room")
                 else:
                     await client.join("room", meta=rng.choice((None, turn)))
-            for node in (one, other):  # what the other wrote may come between the two reads
+            for node in (one, other):  # a remote write may arrive between the two reads
                 await until(partial(as_built, node))
         await one.converged(timeout=WAIT_S)
         await until(lambda: one.members("room") == other.members("room"))

@@ -1,4 +1,4 @@
-"""What is freed is kept, and what is new is looked at."""
+"""Memory tuning: freed memory is kept for reuse, and garbage is collected in batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Publishing and receiving in one process: receipts, order, overflow, who reads what."""
+"""Publishing and receiving in one process: receipts, order, overflow and recipients."""
 
 from __future__ import annotations
 
@@ -327,7 +327,7 @@ async def test_many_threads_write_at_the_same_time() -> None:
         def run(n: int) -> None:
             try:
                 asyncio.run(work(n))
-            except BaseException as error:  # noqa: BLE001 - told to the test's own thread
+            except BaseException as error:  # noqa: BLE001 - passed to the test's own thread
                 failed.append(error)
 
         threads = [threading.Thread(target=run, args=(n,)) for n in range(6)]

@@ -1,4 +1,4 @@
-"""Any text has a channel name, and short ones are read back from it."""
+"""Any text can be encoded as a channel name, and short texts can be decoded again."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Nonsense, as any argument of any public call, is refused at the door and changes nothing.
+"""Every public call rejects invalid arguments before it changes anything.
 
-`watch(prefix=b"room")` passed the door once, and closed the node at the next join. Each call raises
-a public error and nothing else, says which argument it was, changes nothing, and leaves two nodes
-that hear each other. A new public call is asked too (`tests/api/nonsense.py`, where a new
-name of an argument may have to learn what is right).
+An unchecked argument such as `watch(prefix=b"room")` could close the node at a later join. Each
+call must raise a public error that names the argument, and leave both nodes able to communicate.
+New public calls are covered too; a new argument name may need a valid value in
+`tests/api/nonsense.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
 
 
 def nonsense(called: Called, name: str) -> list[str]:
-    """What that argument shall be: nightly all of it, else a quarter, for each call another."""
+    """Choose invalid values for an argument: all nightly, else a quarter that varies by call."""
     some = NONSENSE if NIGHTLY else list(NONSENSE)[len(str(called) + name) % 4 :: 4]
     return [label for label in some if (name, label) not in SPARED]
 

@@ -21,7 +21,7 @@ SUBSCRIBE = "messages = await node.subscribe('room', id='ann')"
 
 @pytest.fixture
 def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """A kernel's, without the history of whoever runs this."""
+    """Provide an IPython shell like a kernel's, without the user's history."""
     shells = pytest.importorskip("IPython.core.interactiveshell", reason=MISSING)
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])  # IPython replaces it
@@ -52,7 +52,7 @@ async def run(shell: Any, cell: str) -> None:
     ],
 )
 def test_a_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) -> None:
-    """What a cell displayed is kept: each run left one more node, with its members."""
+    """IPython keeps displayed values, so each run could leak a node and its members."""
     cluster = f"notebook-{id(shell)}"
 
     @story

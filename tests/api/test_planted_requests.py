@@ -1,7 +1,7 @@
-"""Bugs of requests and queue groups, put into a node on purpose: each has a story that notices.
+"""Mutation tests for requests and queue groups in a real node.
 
-Those that the engine decides are in `tests/sim/test_planted_work.py`; these are what the node does
-with it. A story holds; with its bug in it, it fails.
+Each scenario passes on the real code and must fail with its planted bug. Bugs in the engine are
+covered by `tests/sim/test_planted_work.py`.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ async def nothing_is_left_of_a_request() -> None:
         await asyncio.wait([asking])
         assert not table._open
         question = await message(ann)
-        while question.data != 2:  # the first may have been too late to be said at all
+        while question.data != 2:  # the first request may have expired before it was sent
             question = await message(ann)
         question.reply("late")
         await until(lambda: not core_of(there).tickets)

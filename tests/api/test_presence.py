@@ -1,8 +1,8 @@
-"""Whatever is read or told of who is where, against a model made of the documentation alone.
+"""Membership queries and events, checked against a model based only on the documentation.
 
-Three nodes join, leave, update, declare, delete, hold each other down, restart and open a scope
-anew, beside watchers that come and go. When all is quiet, each of them lists what the clients know
-that they are in: what they joined, less what they left and what an `Exit` told them of.
+Three nodes join, leave, update, declare, delete, mark each other down, restart and reopen a scope,
+while watchers open and close. Once the cluster settles, every node must list each client in the
+channels that the client joined, except those it left or received an `Exit` for.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def listed(*members: Member) -> dict[Key, Said]:
 
 
 class Mirror:
-    """A watcher and what it makes of what it is told: nobody comes twice, or leaves unseen."""
+    """A view built from watch events, which rejects duplicate joins and unmatched leaves."""
 
     def __init__(
         self, home: Overlay, channel: str | None, prefix: str | None, interval_s: float
@@ -201,7 +201,7 @@ async def test_members_and_watches_equal_what_the_clients_did(
                 rng.choice(homes).home.members(rng.choice(CHANNELS))
                 rng.choice(mirrors).read()
             await compare(homes, mirrors)
-            if turn % 5 == 0:  # another life of the last one
+            if turn % 5 == 0:  # restart the last node
                 mirrors = [mirror for mirror in mirrors if mirror.home.node is not made[2]]
                 await made[2].close()
                 seeds = [made[0].endpoint]

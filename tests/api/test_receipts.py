@@ -1,4 +1,4 @@
-"""`Receipt.complete` and `check`: did everybody get it, and who did not?"""
+"""`Receipt.complete` and `check` report whether any member missed a message, and which."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests and replies: one member answers, or an error says at once or in time why not."""
+"""Requests and replies: one member answers, or a timely error gives the reason."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ pytestmark = pytest.mark.net
 
 
 async def answering(client: Client) -> None:
-    """Says to each request what it was asked, and who says so."""
+    """Reply to each request with its data and the responder's identity."""
     async for item in client:
         if isinstance(item, Message) and item.wants_reply:
             await item.reply([item.data, client.id], headers={"by": client.id})
@@ -294,7 +294,7 @@ async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None
         question = await message(ann)
         asking.cancel()
         await asyncio.wait([asking])
-        assert question.reply(2)  # nobody has told this node
+        assert question.reply(2)  # this node has not been notified
         await until(lambda: here.stats().counters.get("replies_late") == 1)
         assert not runtime_of(here).confirmations.requests._open
 
@@ -518,7 +518,7 @@ async def test_requests_and_replies_raise_in_a_forked_child() -> None:
 
 
 async def interrupted_replies(step: int) -> None:
-    """A reply that was broken into may be said a second later, when its owner asks for it."""
+    """An interrupted reply may be sent a second later, when its owner asks for it."""
     async with nodes(2) as (here, there):
         ann = there.client("ann")
         await ann.join("work")

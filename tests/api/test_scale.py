@@ -1,4 +1,4 @@
-"""What one call costs where there is much: steps of the interpreter are counted, and no time."""
+"""The cost of single calls at scale, measured in interpreter steps instead of time."""
 
 from __future__ import annotations
 

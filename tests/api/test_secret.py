@@ -1,4 +1,4 @@
-"""`Node(secret=...)`: what it takes, whom it lets in, what it says, and what it never shows."""
+"""`Node(secret=...)`: valid values, authentication, diagnostics, and hiding the secret."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.internals import core_of, runtime_of
 SECRET: Final = "tr0ub4dor&3 is not a good one"
 OTHER: Final = "correct horse battery staple"
 
-# ---------------------------------------------------------------- what it takes
+# ---------------------------------------------------------------- accepted values
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_keygen_prints_what_a_node_takes(capsys: pytest.CaptureFixture[str]) -> 
     assert CurveSecurity([first, second]).keys == 2
 
 
-# ---------------------------------------------------------------- whom it lets in
+# ---------------------------------------------------------------- authentication
 
 
 @pytest.mark.net
@@ -155,7 +155,7 @@ def test_node_without_the_secret_is_refused_and_both_log_why(
         scene()
 
 
-# ---------------------------------------------------------------- what it never shows
+# ---------------------------------------------------------------- hiding the secret
 
 
 def strings_of(root: object) -> set[str | bytes]:

@@ -1,4 +1,4 @@
-"""Secrets as people save them: read as meant, or refused by name; a running cluster stays whole."""
+"""Reading secrets: common formats work, errors are specific, and a running cluster stays intact."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def saved(tmp_path: Path, text: str | bytes) -> Path:
     return path
 
 
-# ---------------------------------------------------------------- what is read
+# ---------------------------------------------------------------- parsing
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_a_variable_with_two_readings(text: str, meant: tuple[str, ...]) -> None
     assert KEY[:8] not in words[0]
 
 
-# ---------------------------------------------------------------- whom a node meets with it
+# ---------------------------------------------------------------- meeting peers
 
 
 def test_readings_of_a_secret_are_keys_of_one_node() -> None:

@@ -1,4 +1,4 @@
-"""Scopes opened with `sharded=True`: what users call, on real nodes."""
+"""The public API of scopes opened with `sharded=True`, on real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One node for a whole process: started when first asked for, by whatever asks."""
+"""The process-wide shared node, which starts on first use."""
 
 from __future__ import annotations
 

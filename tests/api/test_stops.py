@@ -1,4 +1,4 @@
-"""Started and stopped at random moments, read from many short loops, and users who raise."""
+"""Starts and stops at random moments, short-lived event loops, and user code that raises."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def _forgotten(seed: str, after_s: float) -> None:
 
 
 async def _loop_closed(seed: str, after_s: float) -> None:
-    """Its loop ends beneath it; whoever made it closes it from another one."""
+    """End the node's event loop, then close the node from another loop."""
     made: list[Node] = []
 
     async def begin() -> None:
@@ -149,7 +149,7 @@ async def test_stopping_a_node_at_a_thousand_moments_leaves_nothing() -> None:
 
 @story
 async def test_each_call_may_run_in_an_event_loop_of_its_own() -> None:
-    """What `async_to_sync` does: a new event loop for each call, from several threads."""
+    """Use a new event loop for each call, from several threads, as `async_to_sync` does."""
     async with nodes(2) as (node, other):
         client = node.client("c")
 
@@ -193,16 +193,16 @@ async def test_closing_a_loop_with_waiting_tasks_harms_nobody() -> None:
         for wait in waits:
             await asyncio.to_thread(wait_and_go, wait)
         client = node.client("c")
-        await client.join("room")  # rings for those who are gone
+        await client.join("room")  # wakes waiters that no longer exist
         await node.publish("room", 1)
         assert (await message(client)).data == 1
 
 
-# ---------------------------------------------------------------- users who raise
+# ---------------------------------------------------------------- user code that raises
 
 
 class Unpackable:
-    """What is not packed, and does not say why."""
+    """A value whose packing fails without a useful reason."""
 
     def __repr__(self) -> str:
         raise LookupError("no repr either")

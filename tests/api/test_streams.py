@@ -1,4 +1,4 @@
-"""Publications in a row are gathered: the same messages, in the same order, each of them once."""
+"""Batching of consecutive publications delivers each message once and in order."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SPARED = frozenset({"recover", "wake_all", "_rebuild"})
 
 @asynccontextmanager
 async def stage(*channels: str, config: Config | None = None) -> AsyncIterator[tuple[Node, Client]]:
-    """A publisher, and a client on another node who is in all of these channels."""
+    """Set up a publisher, and a client on another node that is in all of these channels."""
     async with nodes(2, config=config or Config()) as (node, other):
         client = other.client("reader")
         for channel in channels:
@@ -40,14 +40,14 @@ async def stage(*channels: str, config: Config | None = None) -> AsyncIterator[t
 
 @contextmanager
 def nothing_drawn() -> Iterator[None]:
-    """What is gathered here stays so until something closes it: the I/O threads draw nothing."""
+    """Stop the I/O threads from taking publish batches, so that the batches stay open."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sender, "drain", lambda _: [])
         yield
 
 
 async def data(client: Client, count: int) -> list[object]:
-    """What the next so many messages say."""
+    """Return the data of the next messages."""
     said = []
     for _ in range(count):
         item = await client.get(timeout=WAIT_S)
@@ -220,7 +220,7 @@ async def test_interrupt_in_the_fast_path_queues_all_or_nothing() -> None:
 
 
 class ClosesOnce(list[bytes]):
-    """What is gathered, in a stream that the I/O thread closes right before one is added."""
+    """A publish batch that the I/O thread closes just before a message is added."""
 
     def __init__(self, payloads: list[bytes], core: Core) -> None:
         super().__init__(payloads)

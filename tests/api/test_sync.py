@@ -1,4 +1,4 @@
-"""The blocking door, from scripts, threads, executors, running loops, forks and interrupts."""
+"""The blocking API with scripts, threads, executors, running loops, forks and interrupts."""
 
 from __future__ import annotations
 
@@ -627,7 +627,7 @@ def python(script: str) -> subprocess.CompletedProcess[str]:
 
 
 def of(script: str) -> list[str]:
-    """What it prints; it must end well and say nothing else."""
+    """Run the program and return its output; it must succeed with nothing on stderr."""
     ran = python(script)
     assert (ran.returncode, ran.stderr) == (0, "")
     return ran.stdout.splitlines()

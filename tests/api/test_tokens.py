@@ -1,4 +1,4 @@
-"""Tokens, and knowing that others know, on real nodes."""
+"""Tokens and waiting for replication, on real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a waiting task is woken: it awaits a future of ours, and the loop calls back once for all."""
+"""Task wake-ups: tasks await the library's own futures, and one loop callback wakes them all."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.api.helpers import WAIT_S, story, until
 
 
 class Sleepers:
-    """Tasks that wait for a bell each."""
+    """Tasks that each wait for their own wake-up."""
 
     def __init__(self, count: int) -> None:
         self.bells = [Bell() for _ in range(count)]

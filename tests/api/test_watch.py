@@ -1,4 +1,4 @@
-"""What `Node.watch` tells: all of it, once, in whole steps, to whoever reads, slow or not."""
+"""`Node.watch` reports every change once and atomically, to fast and slow readers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def key(member: Member) -> tuple[str, str, str]:
 
 
 def replay(mirror: Mirror, item: Snapshot | Change) -> None:
-    """What a watcher would do, strict: nobody comes twice or leaves who was not there."""
+    """Apply watch events, and fail on a duplicate join or an unmatched leave."""
     if isinstance(item, Snapshot):
         mirror.clear()
         mirror.update({key(m): m.meta for m in item.members})
@@ -149,7 +149,7 @@ async def test_slow_watch_restarts_with_a_snapshot_and_is_reported() -> None:
             await ann.join("room")
             await ann.leave("room")
         await ann.join("room")
-        # Nobody is fed who is behind: a reader whose loop was closed costs nothing more.
+        # A lagging reader gets no more events, so one whose loop was closed costs nothing.
         assert len(core_of(node).watchers) == 0
         assert not core_of(node).watchers.any
         fresh = await read(watch)

@@ -1,7 +1,7 @@
-"""A node in a process of its own, driven by JSON lines: see `tests.net.cluster`.
+"""A node in a child process, driven by JSON lines: see `tests.net.cluster`.
 
-Says who it is and waits for `start`; ends when told to `close`, or when its stdin ends, so that
-no child survives its parent.
+The child reports its identity and waits for `start`. It exits on `close` or at the end of stdin,
+so that no child outlives its parent.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Child:
         await self.client(client).join(channel, meta=meta, queue=queue)
 
     async def join_deaf(self, channel: str, client: str) -> None:
-        """A member that never reads."""
+        """Add a member that never reads."""
         self.clients[client] = self.node.client(client)
         await self.clients[client].join(channel)
 
@@ -71,7 +71,7 @@ class Child:
         return await self.client(client).leave(channel)
 
     async def end(self, client: str) -> None:
-        """The client dies, and with it all its memberships: Erlang's exit of a process."""
+        """Close the client and end its memberships, like a process exit in Erlang."""
         await self.clients.pop(client).close()
 
     async def add_channel(self, channel: str) -> None:
@@ -95,7 +95,7 @@ class Child:
             else:
                 self.messages.setdefault(client.id, []).append(item.data)
 
-    # ---------------------------------------------------------------- what is seen
+    # ---------------------------------------------------------------- queries
 
     async def view(self, channel: str) -> list[list[object]]:
         return [[m.node, m.id, m.meta] for m in self.node.members(channel)]
@@ -140,7 +140,7 @@ class Child:
     async def confirm_many(
         self, channel: str, first: int, count: int, confirm: float
     ) -> dict[str, list[int]]:
-        """Publish so many numbers, confirmed, many at a time; what the receipts say of each."""
+        """Publish numbers concurrently with confirmation, and return the outcome of each."""
         told: dict[str, list[int]] = {}
         numbers = iter(range(first, first + count))
 
@@ -158,7 +158,7 @@ class Child:
         return self.node.publish_nowait(channel, data)
 
     async def flood(self, channel: str, size_bytes: int, count: int) -> dict[str, object]:
-        """Publish one after the other; the outcomes seen, and the longest wait."""
+        """Publish sequentially; return the outcomes and the longest wait."""
         outcomes: dict[str, int] = {}
         longest_s = 0.0
         for _ in range(count):
@@ -172,7 +172,7 @@ class Child:
     # ---------------------------------------------------------------- asking
 
     async def work(self, channel: str, client: str) -> None:
-        """A member that answers each request with what it was asked, and its own id."""
+        """Add a member that replies to each request with its data and the member's id."""
         self.clients[client] = worker = self.node.client(client)
 
         async def answer() -> None:
@@ -191,7 +191,7 @@ class Child:
         await self.node.join(channel, Member(channel, client, NodeId(owner)))
 
     async def calls_back(self, channel: str, client: str) -> None:
-        """A member that sends to each address that is published."""
+        """Add a member that sends to each address that it receives."""
         self.clients[client] = caller = self.node.client(client)
 
         async def call() -> None:
@@ -212,7 +212,7 @@ class Child:
             time.sleep(0.01)  # noqa: ASYNC251
 
     async def stall(self, seconds: float, burn: bool) -> int:
-        """Block this event loop; with `burn` by computing in Python. How often it went round."""
+        """Block the event loop, with a busy loop if `burn`; return the iteration count."""
         if not burn:
             time.sleep(seconds)  # noqa: ASYNC251 - that is what is asked for
             return 0
@@ -222,7 +222,7 @@ class Child:
         return rounds
 
     async def downs(self) -> int:
-        """How often this node held another down."""
+        """Return how often this node marked a peer as down."""
         counters = self.node.stats().counters
         held = sum(peer.state == "down" for peer in self.node.peers())
         return held + counters.get("returned", 0) + counters.get("slept", 0)
@@ -253,7 +253,7 @@ class Child:
             async for item in watch:
                 note(item)
 
-        note(await anext(watch))  # what is there now, and not when that task has its turn
+        note(await anext(watch))  # take the snapshot now, before the task first runs
         self.readers.append(asyncio.create_task(look()))
 
     async def told(self) -> list[list[object]]:
@@ -296,7 +296,7 @@ class Child:
             assert await client.leave(step.channel)
 
     async def stop_churning(self) -> int:
-        """How many steps of its script it took."""
+        """Stop the churn script and return the number of steps taken."""
         assert self.churning is not None
         self.churning.cancel()
         return await self.churning
@@ -304,18 +304,18 @@ class Child:
     # ---------------------------------------------------------------- greed
 
     async def hoard(self) -> int:
-        """Open files until there are none left; how many that were."""
+        """Open files until the descriptors run out, and return the count."""
         with contextlib.suppress(OSError):
             while True:
                 self.hoarded.append(os.open(os.devnull, os.O_RDONLY))
         return len(self.hoarded)
 
     async def release(self) -> None:
-        """Close them again."""
+        """Close the files that `hoard` opened."""
         while self.hoarded:
             os.close(self.hoarded.pop())
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     async def close(self) -> None:
         await self.node.close()

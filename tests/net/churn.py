@@ -20,7 +20,7 @@ class Step:
 
 
 def steps(seed: int, clients: int, channels: int) -> Iterator[Step]:
-    """For ever: a random client joins a random channel, or leaves it if it is in it."""
+    """Yield endless steps in which a random client joins or leaves a random channel."""
     rng = random.Random(seed)
     present: set[tuple[int, int]] = set()
     while True:

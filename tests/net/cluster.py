@@ -1,12 +1,12 @@
-"""A cluster of real processes, and proxies between them, for tests to be cruel to.
+"""A cluster of real processes, with proxies between them for fault injection.
 
     async with Cluster() as cluster:
         a, b = await cluster.start("a"), await cluster.start("b")
         await a.join("room", "ada")
         await until(a_sees, ...)
 
-Every node is dialled through a TCP proxy of its own, in this process. It learns from the first
-frame of a connection which life dials, and can so cut the link between any two nodes. Nothing
+Every node is dialled through its own TCP proxy in the test process. The proxy reads the caller's
+node id from the first frame of a connection, so it can cut the link between any two nodes. Nothing
 here sleeps for a fixed time: everything waits for a condition, with a deadline.
 """
 
@@ -40,7 +40,7 @@ P = ParamSpec("P")
 
 
 def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """A coroutine as a test."""
+    """Turn a coroutine function into a synchronous test."""
 
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -52,7 +52,7 @@ def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
 async def until(
     holds: Callable[[], Awaitable[object]], *, timeout: float = WAIT_S, poll_s: float = POLL_S
 ) -> float:
-    """Wait until `holds()` returns something true; the seconds it took."""
+    """Wait until `holds()` is true, and return the elapsed seconds."""
     began_s = time.monotonic()
     while not (seen := await holds()):
         took_s = time.monotonic() - began_s
@@ -64,7 +64,7 @@ async def until(
 async def equals(
     look: Callable[[], Awaitable[object]], expected: object, *, timeout: float = WAIT_S
 ) -> float:
-    """Wait until `look()` returns `expected`; the seconds it took."""
+    """Wait until `look()` equals `expected`, and return the elapsed seconds."""
     began_s = time.monotonic()
     while (seen := await look()) != expected:
         took_s = time.monotonic() - began_s
@@ -74,7 +74,7 @@ async def equals(
 
 
 def without_slowness(complaints: str) -> str:
-    """Without what asyncio's debug mode says on a machine that has a lot to do."""
+    """Remove the slowness warnings that asyncio's debug mode prints on a busy machine."""
     return re.sub(r"^Executing <.*> took [0-9.]+ seconds\n", "", complaints, flags=re.MULTILINE)
 
 
@@ -87,7 +87,7 @@ class Gone(AssertionError):
 
 
 class Process:
-    """One child: a node, as its parent sees it. Any verb of `tests.net.child` is a method."""
+    """The parent's handle on a child node. Each command of `tests.net.child` is a method."""
 
     module = "tests.net.child"
     wrapper: tuple[str, ...] = ()
@@ -127,13 +127,13 @@ class Process:
         return {"bind": f"tcp://127.0.0.1:{self.port}", "advertise": self.endpoint}
 
     def moves(self) -> None:
-        """Its next life will have other addresses."""
+        """Give the process new addresses at its next start."""
         assert not self.running
         self.port = free_port()
         self.proxy = Proxy(self.cluster, self)
 
     async def start(self, seeds: Iterable[str], **options: object) -> Self:
-        """Start a new life at the same address."""
+        """Start a new process at the same address."""
         assert not self.running
         given = {**self.address(), "name": self.name, "seeds": list(seeds), **options}
         self._process = await asyncio.create_subprocess_exec(
@@ -155,10 +155,10 @@ class Process:
         return self
 
     async def ask(self, verb: str, *, patience_s: float = WAIT_S, **arguments: object) -> Any:
-        """What the child answers.
+        """Send a command to the child and return its answer.
 
         Raises:
-            Refused: its node raised.
+            Refused: the child's node raised an error.
         """
         async with self._busy:
             assert self._process is not None
@@ -169,7 +169,7 @@ class Process:
             with contextlib.suppress(ConnectionError):  # then there is no answer either
                 await self._process.stdin.drain()
             answer = await self._line(patience_s)
-            while answer["serial"] < serial:  # of one who was cancelled before he had it
+            while answer["serial"] < serial:  # skip answers to cancelled calls
                 answer = await self._line(patience_s)
         assert answer["serial"] == serial
         if "error" in answer:
@@ -196,9 +196,9 @@ class Process:
         return [await self.ask("leave", channel=channel, client=client) for client in clients]
 
     async def sees(self, channel: str) -> set[tuple[str, str]]:
-        """The members of a channel: `(name of the process, client)`.
+        """Return the members of a channel as `(process name, client)`.
 
-        A life that no process of ours has any more is shown as it is, so that no ghost hides.
+        An owner that matches no current process keeps its node id, so stale members show up.
         """
         names = {process.id: process.name for process in self.cluster.processes.values()}
         view = await self.ask("view", channel=channel)
@@ -207,15 +207,15 @@ class Process:
         return set(seen)
 
     async def clients(self, channel: str) -> set[str]:
-        """The client ids alone."""
+        """Return the client ids of a channel's members."""
         return {client for _, client in await self.sees(channel)}
 
     async def peer_states(self) -> dict[str, str]:
-        """Life -> state."""
+        """Return the state of each peer by node id."""
         return {node: state for node, _, state, _ in await self.ask("peers")}
 
     async def linked(self) -> set[str]:
-        """The lives it is alive and linked with."""
+        """Return the node ids of the peers that are alive and linked."""
         peers = await self.ask("peers")
         return {node for node, _, state, linked in peers if linked and state == "alive"}
 
@@ -225,12 +225,12 @@ class Process:
         os.kill(self.pid, number)  # Popen's own way may reap it behind the event loop's back
 
     async def kill(self) -> None:
-        """SIGKILL, and wait for the kernel to have done it."""
+        """Send SIGKILL and wait for the process to exit."""
         self.signal(signal.SIGKILL)
         await self._ended()
 
     async def close(self) -> None:
-        """Let it say goodbye; it must end by itself, without a word on stderr."""
+        """Close the node; the process must exit by itself with nothing on stderr."""
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.close()
@@ -247,7 +247,7 @@ class Process:
         return code
 
     def complaints(self) -> str:
-        """What it wrote on stderr."""
+        """Return the child's stderr output."""
         self.errors.seek(0)
         return without_slowness(self.errors.read().decode(errors="replace"))
 
@@ -261,14 +261,14 @@ class Process:
 
 
 class Proxy:
-    """What others dial in place of one node: forwards bytes, unless the link is cut."""
+    """A TCP proxy in front of one node, which forwards bytes unless the link is cut."""
 
     def __init__(self, cluster: Cluster, process: Process) -> None:
         self.cluster = cluster
         self.process = process
         self.port = free_port()
         self._listener: socket.socket | None = None
-        self._links: dict[asyncio.Task[None], str] = {}  # who dials, "" while unknown
+        self._links: dict[asyncio.Task[None], str] = {}  # caller's name, "" while unknown
 
     def listen(self) -> None:
         if self._listener is None:
@@ -277,7 +277,7 @@ class Proxy:
             asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
 
     async def close(self) -> None:
-        """As if nobody listened: who dials is refused."""
+        """Stop listening, so that new connections are refused."""
         if self._listener is not None:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
@@ -285,12 +285,12 @@ class Proxy:
         await _cancelled(self._links)
 
     async def cut(self, others: Iterable[str]) -> None:
-        """Drop what these have open, and what cannot be told yet."""
+        """Drop the connections of these nodes, and those not yet identified."""
         wanted = {*others, ""}
         await _cancelled([task for task, name in self._links.items() if name in wanted])
 
     def dialler(self, link: asyncio.Task[None]) -> str:
-        """Who dialled; "" while that cannot be told, or when the link has ended."""
+        """Return the caller's name, or "" if it is still unknown or the link has ended."""
         return self._links.get(link, "")
 
     def _accept(self, listener: socket.socket) -> None:
@@ -323,14 +323,14 @@ class Proxy:
                     await _cancelled((inward, outward))
 
     async def pass_on(self, link: asyncio.Task[None], data: bytes, *, inward: bool) -> bytes | None:
-        """What of these bytes may go on now; None ends the link."""
+        """Return the bytes to forward now, or None to end the link."""
         cut = inward and self.cluster.is_cut(self.dialler(link), self.process.name)
         return None if cut else data
 
     async def forward(
         self, link: asyncio.Task[None], outer: socket.socket, inner: socket.socket
     ) -> None:
-        """From who dials to the node; stop when it turns out to be somebody cut off."""
+        """Forward from the caller to the node; stop if the caller turns out to be cut off."""
         loop = asyncio.get_running_loop()
         sniffed = bytearray()
         with contextlib.suppress(OSError):
@@ -345,7 +345,7 @@ class Proxy:
     async def _answer(
         self, link: asyncio.Task[None], inner: socket.socket, outer: socket.socket
     ) -> None:
-        """From the node back to who dialled: ZeroMQ's own frames alone."""
+        """Forward from the node to the caller. Only ZeroMQ's own frames go this way."""
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):
             while data := await loop.sock_recv(inner, 65_536):
@@ -381,11 +381,11 @@ class Cluster:
                 await process.stop()
 
     def make(self, name: str) -> Process:
-        """A process to be; subclasses house it elsewhere."""
+        """Create a process without starting it. Subclasses may run it elsewhere."""
         return Process(self, name, self.flags)
 
     async def start(self, name: str, *, seeds: Iterable[str] | None = None, **more: Any) -> Process:
-        """Start a node. Its seeds are the first two that are there, if nothing is said."""
+        """Start a node. By default its seeds are the first two existing nodes."""
         process = self.processes.get(name)
         if process is None:
             process = self.processes[name] = self.make(name)
@@ -417,7 +417,7 @@ class Cluster:
         return time.monotonic() - began_s
 
     async def settle(self, *processes: Process) -> None:
-        """Wait until each has shown rows equal to its linked peers'."""
+        """Wait until each node's digest has matched those of its linked peers."""
         for process in processes:
             await process.ask("converged", timeout=WAIT_S)
 
@@ -431,14 +431,14 @@ class Cluster:
             await process.proxy.cut(a for a in self.processes if self.is_cut(a, process.name))
 
     def heal(self) -> None:
-        """Links may be made again; nodes find that out by themselves."""
+        """Allow links again; the nodes reconnect by themselves."""
         self._cuts.clear()
 
     def is_cut(self, one: str, other: str) -> bool:
         return frozenset((one, other)) in self._cuts
 
     def who(self, said: bytes | bytearray) -> str:
-        """Whose life is named first in these bytes: the sender stands at the head of a frame."""
+        """Identify the sender by the first node id in these bytes, which heads the frame."""
         found = [
             (at, name) for node_id, name in self.node_ids.items() if (at := said.find(node_id)) >= 0
         ]

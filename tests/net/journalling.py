@@ -1,6 +1,6 @@
-"""A child that writes down each job before anybody hears that it has it: SIGKILL loses none.
+"""A child that journals each job before acknowledging it, so that the record survives SIGKILL.
 
-What was in a client's queue dies with its process: an honest test has to know of it nevertheless.
+A client's queue is lost with its process, but the test must still know which jobs were in it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.net.cluster import Process
 
 
 class JournallingChild(Child):
-    """What its clients take is in a file, one number a line."""
+    """A child that writes each number its clients accept to a file, one per line."""
 
     async def journal(self, path: str) -> None:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)

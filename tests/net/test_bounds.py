@@ -1,4 +1,4 @@
-"""Who does not read costs others bounded memory, and no time."""
+"""A stalled reader costs other nodes bounded memory and does not slow them down."""
 
 from __future__ import annotations
 

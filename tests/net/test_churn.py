@@ -1,4 +1,4 @@
-"""Five processes join and leave at random while one is killed and comes back: equal views."""
+"""Five processes converge after random joins and leaves, a kill and a restart."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_churn_with_a_kill_and_a_restart_ends_in_equal_views() -> None:
         began_s = time.monotonic()
         victim = processes[-1]
 
-        # Cut short in the middle of what it does, and back for the rest as another life.
+        # Kill one process in mid-script, and restart it with a new node id.
         await asyncio.sleep(CHURN_S / 3)
         dead = victim.id
         await victim.kill()

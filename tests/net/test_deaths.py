@@ -1,4 +1,4 @@
-"""Killed processes, and the nodes that stay."""
+"""How the surviving nodes react when a process is killed."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ for worker in workers:
 
 @contextmanager
 def workers(**options: object) -> Iterator[Callable[[], int]]:
-    """What starts a worker, a member of "room", and returns its process id: in milliseconds."""
+    """Provide a function that starts a worker in "room" within milliseconds and returns its pid."""
     process = subprocess.Popen(
         [sys.executable, "-c", WORKERS, repr(options)],
         stdin=subprocess.PIPE,

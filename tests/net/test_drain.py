@@ -100,7 +100,7 @@ def hiccups(process: Script) -> Iterator[None]:
 
 
 def read(process: Script) -> dict[str, Any]:
-    """What the process says next."""
+    """Return the next output of the process."""
     assert process.stdout is not None
     said: dict[str, Any] = json.loads(process.stdout.readline())
     return said

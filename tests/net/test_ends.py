@@ -1,4 +1,4 @@
-"""How a process with a node ends: signals, exits, threads, forks. No hang, no complaint."""
+"""A process with a node ends without hangs or warnings: signals, exits, threads and forks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `Node.events` says of processes that die."""
+"""The events that `Node.events` emits when a process dies."""
 
 from __future__ import annotations
 

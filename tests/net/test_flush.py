@@ -1,4 +1,4 @@
-"""What was published before a process ends arrives, however it ends."""
+"""Messages published just before a process exits are delivered, for each kind of exit."""
 
 from __future__ import annotations
 

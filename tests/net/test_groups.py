@@ -72,7 +72,7 @@ async def test_a_worker_is_killed_and_the_others_take_the_rest() -> None:
         for home in (b, c):
             done.update((await jobs_of(home))["w"])
         assert max(done.values()) == 1, "a job was done twice"
-        # What the dead one took after the last look, and what nobody can tell of.
+        # Jobs that the dead worker took after the last check, and jobs with an unknown outcome.
         missing = set(told["delivered"]) - done.keys()
         assert len(missing) + len(told.get("unknown", ())) < SOME // 2
         assert not set(told.get("refused", ())) & done.keys()
@@ -81,7 +81,7 @@ async def test_a_worker_is_killed_and_the_others_take_the_rest() -> None:
 
 
 class Journals(Cluster):
-    """Each life of each worker writes down what it takes."""
+    """A cluster in which each worker process journals the jobs that it takes."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -96,7 +96,7 @@ class Journals(Cluster):
             await home.ask("join", channel="jobs", client=client, queue="workers")
 
     def taken(self) -> Counter[int]:
-        """How often each job was taken, by whichever life."""
+        """Count how often each job was taken, across all processes."""
         return Counter(
             int(line) for path in self.directory.iterdir() for line in path.read_text().split()
         )

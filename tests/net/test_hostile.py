@@ -1,4 +1,4 @@
-"""Strangers and liars at the door of a real node, while honest ones go on talking."""
+"""A real node keeps serving honest peers while it receives malformed or forged input."""
 
 from __future__ import annotations
 
@@ -226,9 +226,11 @@ async def _spoiling(
 
 @story
 async def test_a_line_that_flips_bits_breaks_no_node() -> None:
-    """TCP's checksum lets one in some millions pass. Links break, frames are refused, counters
-    jump; when the line is good again, so is what is said from then on. What was spoiled within a
-    name nobody can tell without a secret, which puts a code on every frame."""
+    """TCP's checksum misses one corruption in some millions.
+
+    Links break, frames are rejected and counters jump, but new traffic is correct once the line
+    recovers. A corrupted name is undetectable without a secret, which authenticates every frame.
+    """
     rng, spoil, target = random.Random(3), [False], [0]
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -262,7 +264,7 @@ async def test_a_line_that_flips_bits_breaks_no_node() -> None:
         deadline_s = time.monotonic() + 60
         while [m.id for m in here.members("afterwards")] != ["late"]:
             assert time.monotonic() < deadline_s
-            if not there.members("afterwards"):  # ended by a lie about births: it was told so
+            if not there.members("afterwards"):  # removed by corrupted ranges, and notified
                 await there.join("afterwards", late)
             await asyncio.sleep(0.05)
         await here.publish("afterwards", "still here")

@@ -1,4 +1,4 @@
-"""A process without memory left: its application is told by Python, and its node goes on."""
+"""When memory runs out, the application gets a MemoryError and its node keeps running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Node.met`: a script knows when it can publish, and whom it does not reach."""
+"""`Node.met` tells a script when it can publish, and which nodes are unreachable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeds that are names: found when they lead somewhere, wherever that is by then."""
+"""Seeds given as host names, including names that resolve late or change their address."""
 
 from __future__ import annotations
 

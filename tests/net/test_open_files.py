@@ -1,4 +1,4 @@
-"""A process that runs out of open files, or of threads, lives, says so, and does not spin."""
+"""A process that runs out of file descriptors or threads survives, reports it and does not spin."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_new_node_waits_until_the_other_process_has_free_files(
         there = poor.stdout.readline().strip()
         with SyncNode(*bind, name="newcomer", seeds=[there]):
             began_s, before_s = time.monotonic(), cpu_s(poor.pid)
-            time.sleep(WATCHED_S)  # what is measured
+            time.sleep(WATCHED_S)  # the measured interval
             share = (cpu_s(poor.pid) - before_s) / (time.monotonic() - began_s)
             assert poor.poll() is None
             assert share < 0.15
@@ -184,7 +184,7 @@ def test_transport_without_free_files_keeps_its_links(
             while not a.stats["files_short"]:
                 a.poll(1.0)
             late.connect(there)
-            assert late.poll(0.5) == late.poll(0.5) == []  # nor is it told that nobody is there
+            assert late.poll(0.5) == late.poll(0.5) == []  # no refusal is reported either
             assert b.try_send(there, b"still linked")
             until_happened(a, FrameIn(b"still linked"))
             assert not a.restore(there)

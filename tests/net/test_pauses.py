@@ -1,4 +1,4 @@
-"""Real processes that stand still for a while, or compute without a break."""
+"""Real processes that are paused or CPU-bound for a while."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_paused_peer_blocks_a_publisher_only_briefly() -> None:
         b.signal(signal.SIGSTOP)
         try:
 
-            async def silent() -> bool:  # what it said before it was stopped may be under way
+            async def silent() -> bool:  # frames sent before the stop may still be in flight
                 try:
                     await a.ask("converged", timeout=0.2)
                 except Refused as refused:

@@ -1,4 +1,4 @@
-"""Who is turned away, and why, is told to who operates the node."""
+"""A node reports rejected peers, with the reason, to its operator."""
 
 from __future__ import annotations
 

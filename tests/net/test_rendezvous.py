@@ -1,4 +1,4 @@
-"""`Node()` in several processes of one user: they meet, and meet nobody else."""
+"""Local discovery: default nodes of one user find each other, and no other nodes."""
 
 # ruff: noqa: ASYNC240 - to look at files is what these tests do, and nothing waits
 
@@ -122,7 +122,7 @@ async def test_four_local_processes_meet_and_a_killed_one_disappears() -> None:
         print(f"four processes met {time.monotonic() - began_s:.2f} s after the first began")
         dead = path_of(four[3])
         assert stat.S_IMODE(dead.parent.stat().st_mode) == 0o700
-        await four[3].kill()  # its file stays, until somebody who looks cleans it up
+        await four[3].kill()  # its file stays until another node's scan removes it
         began_s = time.monotonic()
         fifth = await start("e")
         await fifth.meets("a", "b", "c")
@@ -413,7 +413,7 @@ def test_leftovers_of_an_interrupted_start_are_removed_later() -> None:
     left = local._directory / "0123.sock.lock"
     left.touch()
     assert local.others() == ()
-    assert left.exists()  # somebody may be about to listen
+    assert left.exists()  # a node may be about to listen
     os.utime(left, (0, 0))
     assert local.others() == ()
     assert not left.exists()

@@ -27,7 +27,7 @@ async def test_restart_at_the_same_address() -> None:
         assert b.id != before
         for process in (a, c):
             await equals(partial(process.sees, "room"), {("a", "reader")})
-        # A ghost of the old membership would take the message of the new life's namesake.
+        # A stale membership would take the message meant for the new client of the same name.
         receipt = await a.ask("publish", channel="room", data="nobody but the reader")
         assert receipt["owners"] == {a.id: "delivered"}
         await b.join("room", "new")
@@ -57,7 +57,7 @@ async def test_pause_resume_kill_and_restart() -> None:
         finally:
             b.signal(signal.SIGCONT)
         await equals(lambda: a.sees("room"), {("b", "before")})
-        assert (await a.peer_states())[node_id] == "alive"  # the same life, and no re-join
+        assert (await a.peer_states())[node_id] == "alive"  # the same node id, and no re-join
         await equals(b.linked, {a.id})
         await b.kill()
         await until_down(a, node_id)

@@ -1,4 +1,4 @@
-"""Which key next, and when: no sockets, no clock."""
+"""The order and timing of handshake retries with different keys, without sockets or a clock."""
 
 from __future__ import annotations
 

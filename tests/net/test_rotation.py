@@ -22,13 +22,13 @@ ROLL: Final = ([OLD, NEW], [NEW, OLD], [NEW])
 
 
 class Watch:
-    """Follows the room on every running node: whoever is listed there stays until he is restarted.
+    """Checks on every running node that a member stays in the room until its node restarts.
 
-    By what the node tells its watchers, so that no moment is missed.
+    It uses watch events, so that no short absence is missed.
     """
 
     def __init__(self) -> None:
-        self.ended: dict[Process, Counter[str]] = {}  # whose ends each of them is to be told of
+        self.ended: dict[Process, Counter[str]] = {}  # expected departures, by observer
         self.told = 0
         self.lost: list[str] = []
 
@@ -38,13 +38,13 @@ class Watch:
         await process.ask("follow", channel="room")
 
     async def restarts(self, process: Process) -> None:
-        """It is about to: all others are to be told of its end, once."""
+        """Expect every other node to report this process's end exactly once."""
         await self.ends(process)
         for ended in self.ended.values():
             ended[process.name] += 1
 
     async def ends(self, process: Process) -> None:
-        """Compare what it was told."""
+        """Compare the reported departures with the expected ones."""
         due, left, told = self.ended.pop(process), Counter[str](), list[Any]()
 
         async def all_told() -> bool:
@@ -96,7 +96,7 @@ async def test_a_rolling_rotation_loses_no_member() -> None:
         assert watch.lost == []
         assert watch.told == len(ROLL) * len(NAMES) * (len(NAMES) - 1)
 
-        # The rotation is over: who was never told of the new secret is a stranger.
+        # The rotation is over: a node without the new secret is rejected.
         late = await cluster.start("x", seeds=[p.endpoint for p in processes], secret=OLD)
         await late.join("room", "x")
 

@@ -1,4 +1,4 @@
-"""Who gets in and who does not, on real sockets: each pair of sides, and strangers of all kinds."""
+"""Authentication on real sockets: each pair of configurations, and unauthorised connections."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_frames_are_encrypted_on_the_wire(make: Make) -> None:
 
 
 class Forger:
-    """Stands on the way and, when told to, changes one byte in one direction."""
+    """A proxy that changes one byte in one direction on demand."""
 
     def __init__(self, there: str) -> None:
         self.there = there
@@ -396,7 +396,7 @@ def as_one_who_claims_the_clients_key(dealer: zmq.Socket[bytes]) -> None:
 
 
 def as_one_who_mixes_roles(dealer: zmq.Socket[bytes]) -> None:
-    """A key is good in one role: the server's pair does not open a door."""
+    """A key is valid in one role only: the server's pair does not authenticate a client."""
     mine = _of(NEW)
     _with_keys(dealer, mine.server_public, mine.server_public, mine.server_secret)
 
@@ -508,7 +508,7 @@ def test_listener_without_keys_gets_no_data(greeting: str, make: Make) -> None:
 
 
 class Mistaken:
-    """A `Security` whose `admit` fails as it is told."""
+    """A `Security` whose `admit` fails in a configurable way."""
 
     def __init__(self, inner: CurveSecurity, error: BaseException | None) -> None:
         self._inner = inner
@@ -548,7 +548,7 @@ def test_dead_handshake_handler_admits_nobody(make: Make) -> None:
     there = b.bind(ANY)
     early.connect(there)
     until(early, Connected(there))
-    wrong.error = SystemExit()  # what ends a thread without a word
+    wrong.error = SystemExit()  # ends a thread silently
     a.connect(there)
     assert b._zap is not None
     b._zap._thread.join(WAIT_S)
@@ -573,7 +573,7 @@ def test_handshakes_do_not_need_a_poll(make: Make) -> None:
     assert not c.try_send(there, b"in")
 
 
-# ---------------------------------------------------------------- what it costs
+# ---------------------------------------------------------------- cost
 
 
 def _fds() -> int:

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.net
 
 @contextmanager
 def polled(transport: ZmqTransport) -> Iterator[list[Happening]]:
-    """Somebody else's thread polls it, in long sleeps; what happened."""
+    """Poll the transport from another thread with long timeouts, and collect its events."""
     seen: list[Happening] = []
     over = threading.Event()
 

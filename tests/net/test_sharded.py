@@ -1,4 +1,4 @@
-"""Sharded scopes between real processes: what members elsewhere weigh, and who survives a kill."""
+"""Sharded scopes between real processes: the cost of remote members, and killed nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A long message on a slow line: it takes its time, and nobody is taken for dead meanwhile."""
+"""A large message on a slow link arrives without causing a false failure detection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KIB = 1024
 
 
 class SlowLine:
-    """What others dial in place of a node: so many bytes a second, each way."""
+    """A proxy in front of a node that limits the bytes per second in each direction."""
 
     def __init__(self, port: int, bytes_per_s: int) -> None:
         self.port = port

@@ -1,4 +1,4 @@
-"""Real processes that watch, wait until others know, and keep a scope to themselves."""
+"""Watches, waiting for replication, and scope isolation, with real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ async def test_watch_tokens_and_scopes_over_three_processes() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
 
-        # Who watches in one process is told what others do in theirs.
+        # A watcher sees the changes that other processes make.
         await c.ask("follow", channel="room")
         await equals(lambda: c.ask("told"), [["snapshot", []]])
         await a.join("room", "ann")
@@ -27,7 +27,7 @@ async def test_watch_tokens_and_scopes_over_three_processes() -> None:
         for other in (b, c):
             assert len(await other.sees("room")) == 51
 
-        # A publication after a token counts the join it names, and not who had left by then.
+        # A publication after a token counts the token's join, but not members that had left.
         await b.join("room", "bob")
         await a.leave("room", *(f"a{n}" for n in range(50)))
         for writer, reader in ((a, c), (b, c)):
@@ -42,7 +42,7 @@ async def test_watch_tokens_and_scopes_over_three_processes() -> None:
 
             await until(got)
 
-        # Nobody who has not opened a scope gets anything of it.
+        # A node receives nothing from a scope that it has not opened.
         await a.ask("join_in", scope="private", channel="desk", client="cid")
         await b.ask("join_in", scope="private", channel="desk", client="dot")
 
@@ -72,7 +72,7 @@ async def test_watch_tokens_and_scopes_over_three_processes() -> None:
         came = after["transport_bytes_in"] - before["transport_bytes_in"]
         assert came < count * size_bytes / 5  # probes and gossip
 
-        # One who dies leaves the view of who watches, as one whose node is down.
+        # Watchers see the members of a killed process leave because their node is down.
         await b.kill()
 
         async def told_of_death() -> bool:

@@ -1,4 +1,4 @@
-"""The transport on real sockets. Each trap of ZeroMQ it knows of has a test."""
+"""The transport on real sockets, with a test for each known ZeroMQ pitfall."""
 
 from __future__ import annotations
 
@@ -501,7 +501,7 @@ def test_a_frame_that_is_too_long_is_not_sent(make: Make) -> None:
 
 @pytest.fixture
 def raw() -> Iterator[Callable[[str], zmq.Socket[bytes]]]:
-    """A DEALER of a stranger who speaks ZMTP and nothing of ours."""
+    """Open a plain DEALER socket, which speaks ZMTP but not this library's protocol."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     sockets: list[zmq.Socket[bytes]] = []
 

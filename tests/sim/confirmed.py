@@ -21,16 +21,16 @@ QUICK = Config(
 
 
 class Confirmed:
-    """A world in which everybody asks everybody, and a journal of it."""
+    """A world in which all nodes send confirmed publications, with a journal of them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.check = QueueCheck()
-        self.open: list[tuple[int, int, str]] = []  # which life asked, counter, what
+        self.open: list[tuple[int, int, str]] = []  # publisher process, counter, payload
         self.asked = 0
 
     def join(self, *members: int, clients: int = 1) -> None:
-        """These nodes own members of the room, and everybody knows."""
+        """Join members of these nodes to the room, and let the joins replicate."""
         for i in members:
             for n in range(clients):
                 self.world.join(i, "room", f"c{n}")
@@ -49,16 +49,16 @@ class Confirmed:
             self.check.asked(what, self.process_number(owner))
 
     def process_number(self, node: object) -> int:
-        """Lives as numbers."""
+        """Return a number that identifies a process."""
         return next(n for n, p in enumerate(self.world.processes) if p.node == node)
 
     def verdict(self) -> Verdict:
-        """What came of all that was asked by lives that still run."""
+        """Evaluate the publications of all processes that are still running."""
         dead: set[str] = set()
         for asker, counter, what in self.open:
             process = self.world.processes[asker]
             if not process.running:
-                dead.add(what)  # nobody is told
+                dead.add(what)  # a dead publisher gets no outcome
             for owner, (outcome, clients) in process.settled[counter].items():
                 self.check.settled(what, self.process_number(owner), outcome, clients)
         for n, process in enumerate(self.world.processes):
@@ -69,7 +69,7 @@ class Confirmed:
 
 
 def storm(seed: int, *, messages: int = 200) -> tuple[Confirmed, Verdict]:
-    """Loss, resets with late frames, cuts each way, pauses, restarts; then calm, and a verdict."""
+    """Inject loss, resets with late frames, cuts, pauses and restarts; then settle and check."""
     rng = Random(seed)
     weather = Weather(
         loss=rng.choice((0.0, 0.0, 0.05, 0.2)),

@@ -1,4 +1,4 @@
-"""What tests in simulated worlds share: reading what a node knows, reports and was sent."""
+"""Helpers for simulation tests: inspect a node's state, reports and received messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Publications in a cluster that fails: what was sent was received, or is reported."""
+"""In a failing cluster, every publication is either received or reported as lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long messages on invented time: cut, lost, repeated and overtaken, and never spliced."""
+"""Chunks of large messages are lost, duplicated and reordered, but never wrongly reassembled."""
 
 from __future__ import annotations
 

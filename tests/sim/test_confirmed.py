@@ -62,7 +62,7 @@ def room(seed: int = 1, nodes: int = 2) -> Confirmed:
 
 
 def outcomes(confirmed: Confirmed) -> list[Outcome | None]:
-    """What became of each, at its one owner, so far."""
+    """Return the outcome so far of each publication at its single owner."""
     world = confirmed.world
     told = [world.processes[asker].settled[counter] for asker, counter, _ in confirmed.open]
     return [next((outcome for outcome, _ in owners.values()), None) for owners in told]
@@ -76,7 +76,7 @@ def test_suspended_publisher_delivers_nothing_twice(
     """It sent a message and got no acknowledgement; the owner has forgotten it meanwhile."""
     confirmed = room()
     world = confirmed.world
-    world.cut(1, 0, one_way=True)  # what the owner answers is lost
+    world.cut(1, 0, one_way=True)  # the owner's answers are lost
     confirmed.ask(0, confirm_s=600.0)
     world.run_for(0.1)
     assert len(world.slots[1].delivered) == 2
@@ -133,7 +133,7 @@ def test_restart_of_an_owner_settles_open_messages() -> None:
     confirmed = room()
     world = confirmed.world
     world.crash(1)
-    confirmed.ask(0, confirm_s=60.0)  # said, into a link that has just broken
+    confirmed.ask(0, confirm_s=60.0)  # sent over a link that has just broken
     world.restart(1)
     world.run_until(lambda: None not in outcomes(confirmed), within=10.0)
     assert outcomes(confirmed)[-1] is Outcome.UNKNOWN

@@ -1,4 +1,4 @@
-"""Who is taken for dead, when, and who never is: SWIM with Lifeguard on invented time."""
+"""Failure detection (SWIM with Lifeguard) on simulated time: delays and false positives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queue groups while everything breaks: no job is done twice, none is lost without a word."""
+"""Queue groups under faults: no job is done twice or lost silently."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PendingRequest = dict[str, tuple[int, int]]
 
 
 def done(world: World) -> Counter[str]:
-    """How often each job was handed to a worker, on any life."""
+    """Count how often each job was handed to a worker, across all processes."""
     return Counter(
         payload.decode()
         for process in world.processes
@@ -46,13 +46,13 @@ def crew(nodes: int, seed: int, *, each: int = 1, weather: Weather | None = None
 
 
 def wake(world: World, i: int, node: object) -> None:
-    """Unless it is another life meanwhile."""
+    """Resume the process, unless it was restarted meanwhile."""
     if world.slots[i].node == node and world.slots[i].paused:
         world.resume(i)
 
 
 def back(world: World, i: int) -> None:
-    """Its worker joins again, if it has left and there is a life to join."""
+    """Rejoin the worker if it has left and its node is running."""
     process = world.slots[i]
     if process.running and not process.paused and f"w0@{i}" not in world.members(i, "jobs"):
         world.join(i, "jobs", "w0", group=GROUP)
@@ -106,14 +106,14 @@ def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
 
 
 def judge(world: World, asked: PendingRequest) -> Counter[Outcome]:
-    """Every job was done at most once, and what its publisher was told is true."""
+    """Check that every job was done at most once, and that its reported outcome is true."""
     times, told = done(world), Counter[Outcome]()
     assert not [job for job, n in times.items() if n > 1]
     for job, (asker, number) in asked.items():
         process = world.processes[asker]
         settled = process.settled[number]
         if not process.running:
-            continue  # nobody is told
+            continue  # a dead publisher gets no outcome
         ((outcome, clients),) = settled.values()
         told[outcome] += 1
         if outcome is Outcome.DELIVERED:

@@ -1,4 +1,4 @@
-"""Members that join, on invented time."""
+"""Members that join, on simulated time."""
 
 from __future__ import annotations
 

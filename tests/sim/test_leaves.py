@@ -1,4 +1,4 @@
-"""Members that leave or are removed, on invented time."""
+"""Members that leave or are removed, on simulated time."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ def test_leave_keeps_the_same_client_id_on_another_node() -> None:
     world.leave(0, "map", "a")
     world.run_until_quiet()
     assert world.views("map") == {frozenset({"a@1"})}
-    world.del_channel(2, "map")  # what anybody may: all that it has seen
+    world.del_channel(2, "map")  # any node may remove all members that it has seen
     world.run_until_quiet()
     assert world.views("map") == {frozenset()}
 

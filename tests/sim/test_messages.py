@@ -1,4 +1,4 @@
-"""Protocol messages that are lost, repeated, damaged or unknown, on invented time."""
+"""Protocol messages that are lost, repeated, damaged or unknown, on simulated time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Partitions and missing links, on invented time."""
+"""Partitions and missing links, on simulated time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lives that end, return, and end again: no ghost, no growth, nothing sent that is known."""
+"""Peers that repeatedly fail and return cause no stale members, growth or redundant transfers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=10.0)
 
 
 def _tables(world: World, i: int) -> dict[str, int]:
-    """How much node `i` keeps of others, by table."""
+    """Return the size of each table that node `i` keeps about other nodes."""
     cluster = cluster_of(world.slots[i].engine)
     detector = cluster.detector
     members = world.slots[i].engine.set_of("default")
@@ -72,7 +72,7 @@ def test_thousand_restarts_leave_nothing_behind() -> None:
 
 @pytest.mark.parametrize("cut_s", [5.0, 300.0])
 def test_changes_known_to_both_sides_are_not_sent_again(cut_s: float) -> None:
-    world = World(25, nodes=4, settle=True)  # lives are remembered for 20 minutes
+    world = World(25, nodes=4, settle=True)  # node ids are remembered for 20 minutes
     for i in range(4):
         for n in range(300):
             world.join(i, f"room-{n % 10}", f"c{n}")
@@ -86,7 +86,7 @@ def test_changes_known_to_both_sides_are_not_sent_again(cut_s: float) -> None:
     world.heal()
     world.run_until_quiet()
     world.run_for(10.0)
-    assert _moved(world) - before <= 2 * 2 * 2  # a join, told to two who had not heard of it
+    assert _moved(world) - before <= 2 * 2 * 2  # a join, sent to the two nodes that lacked it
     assert len(world.members(1, "room-0")) == 4 * 30
 
 
@@ -120,7 +120,7 @@ def test_halves_that_forgot_each_other_fetch_each_node_once() -> None:
     world.run_until_quiet()
     world.run_for(10.0)
     assert {len(view) for n in range(10) for view in world.views(f"room-{n}")} == {4 * 10}
-    once = 2 * 2 * 2 * 100  # each of the four learns of the two lives beyond, and of no other
+    once = 2 * 2 * 2 * 100  # each of the four learns only of the two nodes across the cut
     assert once <= _moved(world) - before <= 1.25 * once
 
 

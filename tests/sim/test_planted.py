@@ -1,7 +1,7 @@
-"""Planted bugs: each is put into the engine on purpose, and the worlds must notice.
+"""Mutation tests: the simulation must detect each bug that is planted in the engine.
 
-A bug that no world notices is a hole in the oracle, not a harmless bug. What does harm only
-where worlds rarely come has a story of its own, which holds, and fails with the bug in it.
+An undetected bug shows a gap in the oracle. A bug that random worlds rarely trigger has its own
+scenario, which passes on the real code and must fail with the bug.
 """
 
 from __future__ import annotations
@@ -322,12 +322,12 @@ RANGES_MAX: Final = 16
 
 
 def a_gap_that_nobody_can_fill() -> None:
-    """The owner died; each survivor holds as many runs of its births as it may, others each.
+    """The owner died, and each survivor holds the maximum number of its ranges, but different ones.
 
-    Their runs can never be equal. A removal of what both have seen must be repaired all the same.
+    The ranges can never become equal. Removing a member that both have seen must still replicate.
     """
     with pytest.MonkeyPatch.context() as patch:
-        for module in (admission, memberset):  # a quarter, and so a quarter of the births
+        for module in (admission, memberset):  # a quarter of the limit needs a quarter of the joins
             patch.setattr(module, "RANGES_MAX", RANGES_MAX)
         _a_gap_that_nobody_can_fill()
 
@@ -351,7 +351,7 @@ def _a_gap_that_nobody_can_fill() -> None:
     world.heal()
     held_down = ({1: "alive", 0: "down"}, {2: "alive", 0: "down"})
     world.run_until(lambda: (world.states(2), world.states(1)) == held_down, within=60.0)
-    world.run_for(5.0)  # what can be filled is filled
+    world.run_for(5.0)  # fill every gap that can be filled
     world.cut(1, 2, one_way=True)
     assert world.remove(1, "room", dead, "both1") == 1
     world.run_for(0.05)

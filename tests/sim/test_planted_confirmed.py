@@ -1,4 +1,4 @@
-"""Bugs of confirmed delivery, put in on purpose: the queue checker, or a story, must notice."""
+"""Mutation tests for confirmed delivery: the queue checker or a scenario must detect each bug."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def done_ones_delivered(patch: pytest.MonkeyPatch) -> None:
 
 
 def delivered_before_it_was(patch: pytest.MonkeyPatch) -> None:
-    """What the owner has not listed is taken for delivered when it has a new link."""
+    """Bug: on a new link, treat publications that the owner has not listed as delivered."""
     plain = ConfirmedSender.answers
 
     def answers(

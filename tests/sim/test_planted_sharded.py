@@ -1,4 +1,4 @@
-"""Bugs of sharded scopes, put into the engine on purpose: worlds with such a scope must notice."""
+"""Mutation tests for sharded scopes: the simulation must detect each planted bug."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs of shared work, put into the engine on purpose: worlds in which users work must notice."""
+"""Mutation tests for work sharing: the simulation must detect each planted bug."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests, replies and invitations, while everything breaks: each once, or a word that says no."""
+"""Requests, replies and invitations under faults: each happens once or reports a failure."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
         world.join(i, "work", "ann")
     world.run_until_quiet()
     asker = world.slots[0]
-    asked: dict[int, tuple[int, int, NodeId]] = {}  # id -> counter, life asked
+    asked: dict[int, tuple[int, int, NodeId]] = {}  # id -> counter, target node
     done: Counter[tuple[int, int]] = Counter()
     for number in range(1, 1001):
         if number > 100 and len(asked) > 20:  # links are down for much of the time

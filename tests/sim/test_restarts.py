@@ -1,4 +1,4 @@
-"""Nodes that crash, pause, close and restart, on invented time."""
+"""Nodes that crash, pause, close and restart, on simulated time."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_paused_node_learns_of_a_new_node_and_its_members() -> None:
     world.resume(0)
     world.run_until_quiet()
     assert world.members(0, "lobby") == {f"late@{late}"}
-    assert transfers(world)[0] == (1, 0, 0)  # told once, unasked, of the one that it had not
+    assert transfers(world)[0] == (1, 0, 0)  # the one missing membership was pushed once
     assert_no_more_transfers(world)
     world.join(late, "lobby", "later")  # pushed, and not asked for
     world.run_until_quiet()
@@ -144,7 +144,7 @@ def test_rolling_restart_transfers_no_old_members() -> None:
     world.crash(1)
     late = world.add_node()
     world.run_until(lambda: world.members(late, "lobby") == {"stays@0"}, within=60.0)
-    assert transfers(world)[late] == (1, 0, 0)  # once, and nothing of who is gone
+    assert transfers(world)[late] == (1, 0, 0)  # once, and nothing of the departed node
     assert_no_more_transfers(world)  # while the old node is down, and not forgotten yet
     assert world.members(late, "lobby") == {"stays@0"}
 

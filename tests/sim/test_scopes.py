@@ -1,4 +1,4 @@
-"""Scopes that open and close, on invented time."""
+"""Scopes that open and close, on simulated time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeds that come and go, and that lead elsewhere than they did."""
+"""Seeds that appear, disappear or start to point to another node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sharded scopes on invented time: marks, routes, and what is not sent."""
+"""Sharded scopes on simulated time: marks, routes, and what is not sent."""
 
 from __future__ import annotations
 
@@ -446,7 +446,7 @@ def test_quiet_mixed_cluster_compares_roots_alone(monkeypatch: pytest.MonkeyPatc
     for i in range(5):
         join(world, i, "room", f"client {i}")
     world.run_for(20.0)
-    for i in (3, 4):  # what all peers know is not remembered for a token
+    for i in (3, 4):  # changes that all peers know are not kept for a token
         assert not world.slots[i].engine._replication.scopes[CHAT].ledger
     sent = sent_messages(monkeypatch)
     world.run_for(20.0)

@@ -1,7 +1,7 @@
-"""What `synced` and a publication after a token promise, on simulated time with bad links.
+"""The guarantees of `synced` and of publishing after a token, on simulated faulty links.
 
-The oracle is a list of what the script did, made before anybody is asked. It looks at the sets of
-the others, and never at a token.
+The oracle records the script's operations before any query. It inspects the member sets of the
+other nodes, and never a token.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ CHANNELS: Final = ("room", "hall", "lobby")
 
 @dataclass
 class Question:
-    """What node `process` has written when it asks, by the script's own account."""
+    """The script's record of the writes that node `process` had made when it asked."""
 
     process: Process
     token: Token
     number: int
-    joined: dict[int, int]  # births live then, with their versions
-    removed: list[tuple[NodeId, int]]  # what it has removed itself
+    joined: dict[int, int]  # sequence numbers that were live then, with their versions
+    removed: list[tuple[NodeId, int]]  # memberships that this node removed
 
 
 class Script:
@@ -125,7 +125,7 @@ class Script:
 
 
 def in_bad_weather(seed: int, *, questions: int = 6) -> None:
-    """Writes, loss, cuts, restarts; in between somebody asks, and what it hears must be so."""
+    """Mix writes, loss, cuts and restarts with queries, and check every answer."""
     world = World(seed, nodes=5, loss=0.1, settle=True, config=Config(forget_after_s=600.0))
     script = Script(world, seed)
     rng = script.rng
@@ -255,7 +255,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     world.partition({0}, {2})
     script = Script(world, seed)
     ears = world.slots[1].engine.seen_tokens
-    known: list[tuple[set[str], set[str]]] = []  # what 2 must list, and must not, by then
+    known: list[tuple[set[str], set[str]]] = []  # members that node 2 must and must not list
     delivered = 0
 
     def deliver(self: Process, effect: Deliver) -> None:

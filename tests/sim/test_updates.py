@@ -1,4 +1,4 @@
-"""Metadata of members, on invented time."""
+"""Metadata of members, on simulated time."""
 
 from __future__ import annotations
 
