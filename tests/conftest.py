@@ -42,7 +42,7 @@ PROFILE: Final = os.environ.get("HYPOTHESIS_PROFILE") or (
     "ci" if os.environ.get("CI") == "true" else "dev"
 )
 NIGHTLY: Final = PROFILE == "nightly"
-"""Whether long forms run: tests that have both ask this."""
+"""Whether tests with a short and a long form run the long one."""
 
 settings.load_profile(PROFILE)
 if NIGHTLY:
@@ -55,7 +55,7 @@ if os.environ.get("CRDTPUBSUB_TEST_PLAIN"):
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    # A shell starts what it runs with `&` deaf to Ctrl-C, and all its children inherit that.
+    # A shell starts `&` jobs with SIGINT ignored, and their children inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 __all__ = ["steps"]
 
 TOOL: Final = 4
-"""Of `sys.monitoring`; `tests/interrupts.py` has the one below it."""
+"""The `sys.monitoring` tool id; `tests/interrupts.py` uses the previous one."""
 
 
 if sys.version_info >= (3, 12):

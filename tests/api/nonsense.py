@@ -41,7 +41,7 @@ __all__ = ["ASKED", "NONSENSE", "SOON_S", "SPARED", "World", "parameters", "worl
 
 LIMIT_S: Final = 5.0
 SOON_S: Final = 0.005
-"""What nonsense is given to wait for an answer that it may not get."""
+"""A short timeout for calls that may never get an answer."""
 
 
 class Text(str):
@@ -107,7 +107,7 @@ SPARED: Final = {
 }
 
 ENDLESS: Final = {"None", "True", "1.5", "10**400", "10**5000", "inf"}
-"""Times, and numbers of members, that may be waited for until this is cancelled."""
+"""Timeouts and member counts that may make a call wait until it is cancelled."""
 
 RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "advertise": lambda _: "tcp://127.0.0.1:9",
@@ -138,21 +138,21 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "types": lambda _: Config,
     "wait": lambda _: 1,
 }
-"""What else is given. Where it says nothing, the default is right."""
+"""Valid values for the other arguments. Arguments that are not listed use their defaults."""
 
 ONE_OF_MANY: Final = ("channels", "types")
 """Arguments such as `*channels`."""
 
 WORDS: Final = {"member": ["client"], "memberships": ["client", "member"], "seeds": ["seed"]}
-"""How a message may call an argument, beside its name."""
+"""Other words that an error message may use for an argument."""
 
 REFUSED: Final = (
     ClosedError, ConfigError, InvalidNameError, PayloadError, PayloadTooLargeError,
 )  # fmt: skip
-"""With these, nothing was changed."""
+"""Errors after which the state must be unchanged."""
 
 CAUSED: Final = ("confirmed", "mailbox_dropped", "publications", "recovered", "requests")
-"""Counters of what callers do; others go on by themselves."""
+"""Counters that only calls increment; the others also change in the background."""
 
 
 def _asked() -> Iterator[Called]:
@@ -163,7 +163,7 @@ def _asked() -> Iterator[Called]:
         if parameters(called) and made_by_users:
             yield called
     for cls in CLASSES.values():
-        if is_dataclass(cls) and hasattr(cls, "__post_init__"):  # it looks at what it gets
+        if is_dataclass(cls) and hasattr(cls, "__post_init__"):  # it validates its fields
             yield Called(cls, "__init__", cls.__init__)
 
 
@@ -314,7 +314,7 @@ class World:
         if hasattr(made, "close"):
             await _done(made.close())
 
-    # ---------------------------------------------------------------- what must hold
+    # ---------------------------------------------------------------- invariants
 
     def _state(self) -> object:
         """Return all state that a call could have changed."""

@@ -21,7 +21,7 @@ WAITED_S = 0.05
 
 @pytest.fixture
 def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Let so many seconds pass for all messages that are queued."""
+    """Provide a function that ages all queued messages by some seconds."""
 
     def pass_by(seconds: float) -> None:
         monkeypatch.setattr(message_module, "monotonic", lambda: monotonic() + seconds)
@@ -30,7 +30,7 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 
 async def met(*made: Node) -> None:
-    """Each knows what the others understand."""
+    """Wait until the nodes know each other's capabilities."""
     await until(lambda: all(engine_of(a).knows_age(b.id) for a in made for b in made if a is not b))
 
 

@@ -241,7 +241,7 @@ RAISED: tuple[CrdtPubSubError, ...] = (
 
 @pytest.mark.parametrize("error", RAISED, ids=lambda error: type(error).__name__)
 def test_an_error_goes_from_one_process_to_another(error: CrdtPubSubError) -> None:
-    """Those with attributes were written and could not be read: `multiprocessing.Pool` hung."""
+    """An error that can be pickled but not unpickled makes `multiprocessing.Pool` hang."""
     error.add_note("in the worker")
     for there in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
         assert type(there) is type(error)

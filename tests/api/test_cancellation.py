@@ -29,7 +29,7 @@ def nobody_waits(*made: Node) -> None:
 
 
 async def whole(call: Coroutine[Any, Any, Any]) -> Outcome:
-    """Not cancelled at all."""
+    """Run the call without cancelling it."""
     outcome = Outcome(place=0, late=False)
     outcome.result = await call
     return outcome
@@ -215,7 +215,7 @@ async def test_wait_for_converged_and_events() -> None:
 
 @asynccontextmanager
 async def stalled(node: Node) -> AsyncIterator[None]:
-    """Its I/O thread stands still: it takes nothing."""
+    """Stall the node's I/O thread, so that the node receives nothing."""
     with core_of(node).lock:
         yield
 

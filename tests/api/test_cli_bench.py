@@ -54,7 +54,7 @@ def test_no_process_outlives_a_bench_that_was_ended(how: signal.Signals) -> None
         running(world, "bench", "--messages", "100000000") as bench,
     ):
         pid = bench.process.pid
-        # With a thread of its own a child runs a node: it was started, and not half.
+        # A child that has a second thread has fully started its node.
         wait_until(
             lambda: len([child for child in children(pid) if threads(child) > 1]) == 2, timeout=20
         )

@@ -56,7 +56,7 @@ def says(capsys: pytest.CaptureFixture[str]) -> Any:
 
 @contextmanager
 def node(world: str, **options: Any) -> Iterator[str]:
-    """A node in this process: its I/O thread needs no process, and a start costs a second."""
+    """Run a node in this process, because starting another process costs a second."""
     with SyncNode(**options) as started:
         yield started.endpoint
 

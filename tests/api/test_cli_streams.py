@@ -26,7 +26,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def shell(line: str, **env: str) -> tuple[int, str, str]:
-    """A line of a shell; what it prints is buffered, as it is for most users."""
+    """Run a shell command with buffered output, as most users do."""
     done = subprocess.run(
         ["sh", "-c", line.replace("crdtpubsub", '"$@"'), "sh", *COMMAND],
         cwd=ROOT, env={**os.environ, "PYTHONUNBUFFERED": "", **env},

@@ -19,7 +19,7 @@ CHANNELS: Final = 10_000
 
 
 class Watched(dict[str, Clients]):
-    """A node's own channels; which of them were looked at, and how often all of them were."""
+    """A node's local channel table, which records lookups and full scans."""
 
     def __init__(self, channels: dict[str, Clients]) -> None:
         super().__init__(channels)
@@ -60,7 +60,7 @@ def watched(node: Node) -> Watched:
 
 
 async def in_many(node: Node) -> Client:
-    """A client in so many channels."""
+    """Return a client that is a member of many channels."""
     client = node.client("everywhere")
     for number in range(CHANNELS):
         at_once(client.join(f"channel-{number}"))

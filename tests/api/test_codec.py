@@ -183,7 +183,7 @@ async def test_nodes_with_and_without_a_codec_exchange_messages() -> None:
 
 
 async def _changes(watch: Watch) -> AsyncIterator[Change]:
-    """Those that wait."""
+    """Yield the pending changes."""
     while reader_of(watch).ready:
         item = await anext(watch)
         assert isinstance(item, Change)
@@ -191,7 +191,7 @@ async def _changes(watch: Watch) -> AsyncIterator[Change]:
 
 
 def test_a_function_of_a_codec_may_publish() -> None:
-    """A log handler does, say: a packer that is in use would mix the two."""
+    """A log handler may do so, and reusing the busy packer would mix the two messages."""
 
     def default(value: object) -> object:
         node.publish("log", ["packing", value if isinstance(value, str) else "?"])

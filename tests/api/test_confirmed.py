@@ -28,7 +28,7 @@ from tests.internals import core_of, runtime_of
 
 @contextmanager
 def deaf(node: Node) -> Iterator[None]:
-    """Its I/O thread gets nothing done: it stands before the lock."""
+    """Block the node's I/O thread on the lock."""
     with core_of(node).lock:
         yield
 

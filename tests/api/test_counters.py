@@ -66,7 +66,7 @@ async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
 
 @story
 async def test_the_figures_of_stats_are_of_one_moment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer that went down as the lock was free again was `down`, and its members still listed."""
+    """A peer that fails during the call must not count as `down` while its members still count."""
     async with nodes(2) as [here, there]:
         await there.client("ann").join("room")
         await here.wait_for("room", timeout=WAIT_S)

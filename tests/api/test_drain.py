@@ -196,7 +196,7 @@ async def test_drain_ends_many_memberships_without_exits() -> None:
 
 @story
 async def test_a_drain_without_an_end_is_refused_and_the_node_goes_on() -> None:
-    """`timeout=None`, as elsewhere, was a `TypeError` once nothing new was taken any more."""
+    """`timeout=None` must be rejected before the node stops accepting new work."""
     async with nodes(1) as [node]:
         client = node.client()
         await client.join("room")

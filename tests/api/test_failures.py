@@ -63,7 +63,7 @@ WORK: Final[dict[str, Callable[[Any], tuple[Any, str]]]] = {
     "notes": lambda loop: (loop.core, "report_notes"),
     "notices": lambda loop: (loop.core.reporter, "report_due"),
 }
-"""What the thread does, by its name in the counters, and a part of it to break."""
+"""The I/O thread's activities by counter name, each with a method to break."""
 
 
 def loop_of(node: Node) -> Any:

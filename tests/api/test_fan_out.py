@@ -19,7 +19,7 @@ from tests.interrupts import interrupted
 pytestmark = pytest.mark.net
 
 TRIED = 200
-"""Places for an interrupt, more than there are: the I/O thread may have done the work before."""
+"""An upper bound on interrupt points: the I/O thread may already have done the work."""
 
 LOOKS: list[Callable[[Client], object]] = [
     lambda client: client.pending,
@@ -134,7 +134,7 @@ async def test_unread_messages_cost_bounded_memory() -> None:
 
 @story
 async def test_an_interrupt_anywhere_loses_and_doubles_nothing() -> None:
-    """An interrupt while one client looks must not take from another what was published."""
+    """An interrupt during one client's read must not lose another client's messages."""
     async with Node() as node:
         clients = [node.client(max_pending=1000) for _ in range(4)]
         for client in clients:
@@ -284,7 +284,7 @@ async def test_forked_child_does_not_wait_for_a_lock_of_its_parent() -> None:
         await client.join("room")
         node.publish_nowait("room", 1)
         with core_of(node).lock:
-            child = forked(lambda: os._exit(client.pending))  # 0: what was underway is the parent's
+            child = forked(lambda: os._exit(client.pending))  # 0: the backlog is the parent's
         pid, status = await asyncio.to_thread(os.waitpid, child, 0)
         assert (pid, os.waitstatus_to_exitcode(status)) == (child, 0)
         assert client.pending == 1

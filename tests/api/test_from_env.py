@@ -69,7 +69,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[dict[str, Any],
 
 
 AROUND: Final = (" {}", "{} ", "{}\n", "{}\r", '"{}"', "'{}'", '"{}"\r\n', "\ufeff{}")
-"""As `.env` files, compose files and Kubernetes secrets bring a value."""
+"""The padding and quotes that `.env` files, compose files and Kubernetes secrets add to a value."""
 
 
 @pytest.mark.parametrize("around", AROUND)
@@ -158,7 +158,7 @@ def test_a_warning_names_the_line_that_reads_the_environment(
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` ports in a row that nobody has, below those for outgoing connections."""
+    """Return the first of `count` consecutive free ports below the ephemeral range."""
     for first in range(20_000 + os.getpid() % 5_000, 30_000, count):
         with contextlib.ExitStack() as taken, contextlib.suppress(OSError):
             for port in range(first, first + count):

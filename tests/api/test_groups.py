@@ -27,7 +27,7 @@ JOBS = 900
 
 
 async def workers(*homes: Node, each: int = 1, group: str = "workers") -> list[Client]:
-    """So many of a group on each of these nodes."""
+    """Create `each` members of a queue group on each of these nodes."""
     made = [home.client(f"{group}-{n}") for home in homes for n in range(each)]
     for client in made:
         await client.join("jobs", queue=group)
@@ -52,7 +52,7 @@ async def all_there(clients: list[Client], count: int) -> dict[tuple[NodeId, str
 
 
 def assert_even(got: dict[tuple[NodeId, str], list[object]], each: int) -> None:
-    """Within a fifth: a node that a busy machine makes suspect for a moment is passed over."""
+    """Allow 20 % deviation: on a busy machine a briefly suspected node is skipped."""
     counts = [len(jobs) for jobs in got.values()]
     assert 0.8 * each <= min(counts) <= max(counts) <= 1.2 * each, counts
 

@@ -21,7 +21,7 @@ def data_of(messages: list[Message]) -> list[Any]:
 
 
 async def asleep(*subscriptions: Subscription) -> None:
-    """Until each of them waits for the next message."""
+    """Wait until each subscription is waiting for a message."""
     await until(lambda: all(len(mailbox_of(s.client).bell) for s in subscriptions))
 
 

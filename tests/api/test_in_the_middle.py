@@ -32,9 +32,9 @@ pytestmark = pytest.mark.net
 
 
 def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
-    """Run `act`, and `handler` at each place where a signal handler may run; how many.
+    """Run `act`, call `handler` wherever a signal handler may run, and return the call count.
 
-    But not in what `handler` has postponed: it would never end.
+    Work that `handler` has deferred is exempt, or the run would never end.
     """
     places = postponed = 0
 
@@ -264,7 +264,7 @@ def test_a_node_may_be_closed_in_the_middle_of_its_own_call(place: int) -> None:
 def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(
     pair: tuple[SyncNode, SyncNode],
 ) -> None:
-    """They say why, and nothing hangs; where no call is interrupted they work."""
+    """The calls raise a clear error instead of hanging, and work when they interrupt no other."""
     here, there = pair
     client, refused = here.client("me"), Counter[str]()
     there.client("worker").join("jobs")
@@ -323,7 +323,7 @@ def test_log_handler_in_the_io_thread_may_publish_but_not_wait() -> None:
 
 @story
 async def test_an_event_loop_that_receives_may_be_interrupted_anywhere() -> None:
-    """Where messages come one at a time it does what the node's own thread does else."""
+    """For single messages, the event loop does the work of the I/O thread."""
     async with nodes(2) as (here, there), there.subscribe("room") as messages:
         await here.wait_for("room", 1, timeout=WAIT_S)
         asked, got = 0, list[object]()

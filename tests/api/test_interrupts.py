@@ -48,7 +48,7 @@ def free(lock: FairLock) -> bool:
 
 
 def channels_of(core: Core, scope: str, client: str) -> set[str]:
-    """The channels of one client, as a look at all of them tells."""
+    """Find a client's channels by scanning all channels."""
     me, scopes = core.engine.me, replication_of(core.engine).scopes
     if scope not in scopes:
         return set()
@@ -57,7 +57,7 @@ def channels_of(core: Core, scope: str, client: str) -> set[str]:
 
 
 def check(node: Node) -> None:
-    """Everything derived is what its recomputation gives."""
+    """Check that all derived state equals its recomputation."""
     core = core_of(node)
     assert free(core.lock), "the lock is held"
     with core.lock:
@@ -79,7 +79,7 @@ def check(node: Node) -> None:
 
 
 class Stage:
-    """A node to be broken into, one that looks on, and a client of each in one channel."""
+    """A node to interrupt, an observer node, and a client of each in one channel."""
 
     def __init__(self, node: Node, other: Node) -> None:
         self.node, self.other = node, other
@@ -90,7 +90,7 @@ class Stage:
         return {m.id for m in self.node.members("room")}
 
     async def agree(self) -> None:
-        """The other sees what this node sees, and its recomputation agrees."""
+        """Check that both nodes have the same view, and that derived state is correct."""
         await self.node.converged(timeout=WAIT_S)
         await until(lambda: self.other.members("room") == self.node.members("room"))
         assert self.other.channels() == self.node.channels()
@@ -98,7 +98,7 @@ class Stage:
 
 
 def breaks(place: int, call: Coroutine[Any, Any, object]) -> bool:
-    """Break into `call`, which needs not wait for anything."""
+    """Interrupt `call`, which must not suspend."""
     try:
         return interrupted(place, lambda: at_once(call), spared=SPARED)
     finally:
@@ -114,7 +114,7 @@ async def exits(client: Client) -> int:
 
 
 async def everywhere(break_in: Callable[[int], Any]) -> int:
-    """Break in at the first place, the second ... until it is through; how many there were."""
+    """Interrupt at successive points until the call completes; return the number of points."""
     at = 0
     while await break_in(at):
         at += 1
@@ -146,7 +146,7 @@ async def test_an_interrupt_anywhere_in_a_join() -> None:
 
 @story
 async def test_an_interrupt_anywhere_in_a_plain_join() -> None:
-    """Without metadata it goes a shorter way."""
+    """A join without metadata takes a fast path."""
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
         waits = asyncio.create_task(other.wait_for("room", 1, timeout=WAIT_S))
@@ -456,7 +456,7 @@ async def test_second_interrupt_during_recovery_does_no_harm(
 
 @story
 async def test_interrupted_call_still_wakes_waiting_readers() -> None:
-    """The wake-up was taken from the list, and then not done: a message lay there unread."""
+    """A wake-up that is dequeued but never run would leave a message unread."""
     async with nodes(1) as (node,):
         client = node.client()
         await client.join("room")

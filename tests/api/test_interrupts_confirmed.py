@@ -35,7 +35,7 @@ Ask = Callable[[int], Coroutine[Any, Any, Receipt]]
 
 
 def started(call: Coroutine[Any, Any, Receipt]) -> asyncio.Future[None] | None:
-    """Run it until it waits; for what, or None if it need not."""
+    """Run the call until it suspends; return the awaited future, or None if it finished."""
     try:
         waits_for: asyncio.Future[None] = call.send(None)
     except StopIteration:
@@ -44,7 +44,7 @@ def started(call: Coroutine[Any, Any, Receipt]) -> asyncio.Future[None] | None:
 
 
 def left_open(core: Core) -> dict[str, object]:
-    """All that a node keeps of what it has asked and was not answered."""
+    """Return the state that a node keeps for unacknowledged messages."""
     asking, confirmed_groups = confirmed_sender_of(core.engine), core.engine.confirmed_groups
     with core.lock:
         owners = asking._owners.values()
@@ -67,7 +67,7 @@ def answers_kept(core: Core, asker: Node) -> int:
 
 
 class Afar:
-    """A node to be broken into, and clients of another one, and of its own, in queue groups too."""
+    """A node to interrupt, with local and remote clients, some of them in queue groups."""
 
     def __init__(self, here: SyncNode, there: SyncNode) -> None:
         self.here, self.there = here, there
@@ -104,7 +104,7 @@ class Afar:
         }
 
     def judge(self, place: int, who: tuple[SyncClient, ...], *, broken: bool) -> None:
-        """The node works on, and of that message nothing is left but what was delivered."""
+        """Check that the node still works and keeps no pending state for the message."""
         check(self.node)
         for client in who:
             receipt = self.here.send(client.address, "next", confirm=WAIT_S)
@@ -120,14 +120,14 @@ class Afar:
             assert len(got) == 1 + got.count(place), (place, got)
 
     def end(self) -> None:
-        """The window moved on, there too; and the node may go."""
+        """Check that the window advanced on both nodes, and that the node can close."""
         assert self.here.send(self.one.address, "last", confirm=WAIT_S).clients
         assert answers_kept(self.core_there, self.node) <= 2
         self.here.drain(timeout=WAIT_S)
 
     @staticmethod
     def data(client: SyncClient) -> object:
-        """The next message's."""
+        """Return the data of the next message."""
         item = client.get(timeout=WAIT_S)
         assert isinstance(item, Message)
         return item.data

@@ -23,7 +23,7 @@ EVERY: Final = {"start": 1, "close": 1, "drain": 5}  # a drain has some hundred 
 
 @pytest.fixture
 def safe_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Thread.start` itself cannot be broken into without harm, and is not ours."""
+    """Protect `Thread.start`, which is not interrupt-safe and not part of this library."""
     start = threading.Thread.start
 
     def start_unharmed(thread: threading.Thread) -> None:

@@ -64,7 +64,7 @@ def test_link_that_drains_before_its_lag_is_noted_is_not_lagging() -> None:
 
 
 class Turns:
-    """A node whose I/O thread is this one, and whose network is two lists; she is its peer."""
+    """A node whose I/O loop the test runs step by step, with a fake network and one peer."""
 
     def __init__(self) -> None:
         self.happened: list[Happening] = []
@@ -89,19 +89,19 @@ class Turns:
         self.much = [msg.Deltas(DEFAULT_SCOPE, (her.delta(HER, run),)) for run in runs]
 
     def said(self, *messages: msg.Message, to: NodeId | None = None) -> FrameIn:
-        """A frame of hers."""
+        """Build a frame from the peer."""
         header = msg.Header(TAG, HER, to or self.runtime.id, 1, self._seq, 0)
         self._seq += 1
         encoder = Encoder()
         return FrameIn(frame(encoder.header(header), list(map(encoder.message, messages))))
 
     def turn(self, *happened: Happening) -> None:
-        """One turn, in which that is found."""
+        """Run one loop iteration with these transport events."""
         self.happened += happened
         self.loop.turn()
 
     def left(self) -> bool:
-        """Whether the last turn left something to the next."""
+        """Return whether the last iteration left work for the next."""
         return self.loop._leftover is not None
 
     def poll(self, _timeout_s: float) -> list[Happening]:

@@ -188,7 +188,7 @@ async def test_ipc_works_as_well() -> None:
 
 @story
 async def test_a_start_that_was_cancelled_leaves_nothing_behind() -> None:
-    """Cancelling cancelled the runtime's own future too: its thread died with the sockets open."""
+    """Cancelling the runtime's own future too would end its thread with the sockets open."""
     await asyncio.to_thread(lambda: None)
     before = held()
     for _ in range(20):

@@ -38,12 +38,12 @@ def node_id(number: int) -> NodeId:
 
 
 def info_of(number: int) -> NodeInfo:
-    """Of a process that does not exist."""
+    """Return the node info of a process that does not exist."""
     return NodeInfo(node_id(number), "n", f"ipc:///nowhere/{number}", 0, (DEFAULT_SCOPE,))
 
 
 def hears(node: Node, by: NodeId, *said: msg.Message, to: NodeId | None = None) -> None:
-    """A frame comes in, as the I/O thread hands it in."""
+    """Pass a frame to the node, as the I/O thread does."""
     header = Header(TAG, by, node.id if to is None else to, 1, 1, 0)
     happens(node, ev.Received(Frame(header, said), 100))
 

@@ -53,7 +53,7 @@ def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> N
 
 
 class _ToAClosedLoop(logging.Handler):
-    """Hands each record to an event loop, which has ended: as many do, and nobody notices."""
+    """Passes each record to a closed event loop, a common and easily missed mistake."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class _ToAClosedLoop(logging.Handler):
 
 
 def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) -> None:
-    """It raised in the I/O thread, which took that for a bug of its own and closed the node."""
+    """The I/O thread must not treat a handler's exception as an internal error."""
     handler, logger = _ToAClosedLoop(), logging.getLogger("crdtpubsub")
 
     @story

@@ -34,7 +34,7 @@ log: Final = logging.getLogger("crdtpubsub")
 
 @asynccontextmanager
 async def led() -> AsyncIterator[tuple[Node, Subscription, LoopReceiver]]:
-    """A publisher; a reader on another node, whose event loop has come to receive."""
+    """Set up a publisher, and a remote reader whose event loop receives from the socket."""
     async with nodes(2) as (here, there):
         messages = await there.subscribe("room")
         await here.wait_for("room", 1, timeout=WAIT_S)
@@ -44,7 +44,7 @@ async def led() -> AsyncIterator[tuple[Node, Subscription, LoopReceiver]]:
 
 
 async def come_to_lead(here: Node, messages: Subscription, lead: LoopReceiver) -> _LoopReader:
-    """One message at a time, each of them waited for."""
+    """Send and await single messages until the event loop takes over receiving."""
     served = lead._served
     while lead._loop_reader is None or lead._declined or lead._served in (0, served):
         await here.publish("room", "alone")
@@ -151,7 +151,7 @@ async def test_loop_that_receives_leaves_logging_to_another_thread() -> None:
 
 
 class Slow(logging.Handler):
-    """Writes to a disk that takes its time."""
+    """A log handler that simulates a slow disk."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -186,7 +186,7 @@ async def test_busy_io_thread_does_not_slow_down_the_loop() -> None:
 
 @story
 async def test_a_loop_that_serves_for_long_is_no_longer_taken_for_busy() -> None:
-    """Each pause of the machine doubled the time in which it was not asked, up to a minute."""
+    """Otherwise each pause of the machine would double the loop's backoff, up to a minute."""
     async with led() as (here, messages, lead):
         lead._busy_s = 2 * BUSY_MIN_S  # it was blocked before
         began_at = monotonic()

@@ -166,7 +166,7 @@ def test_interrupt_in_take_many_loses_and_repeats_nothing(at_most: int) -> None:
 def test_a_run_into_a_full_queue_takes_the_place_of_the_oldest(
     bound: dict[str, Any], made: bool
 ) -> None:
-    """Interrupted anywhere, too: the run is there, what went is counted, and exits stay."""
+    """Even after an interrupt the batch is queued, drops are counted, and exits stay."""
 
     def run(first: int) -> Run:
         payloads = [bytes([first + n]) for n in range(5)]

@@ -172,7 +172,7 @@ async def test_a_full_queue_loses_what_its_policy_says(overflow: Any, kept: list
 
 @story
 async def test_a_full_queue_is_full_in_bytes_too() -> None:
-    """1,024 messages were allowed whatever their size: 16 GiB."""
+    """A limit of 1,024 messages alone would allow 16 GiB."""
     async with Node() as node:
         client = node.client("c", max_pending_bytes=1_000_000)
         await client.join("room")
@@ -226,7 +226,7 @@ async def test_get_respects_its_timeout() -> None:
 
 @story
 async def test_polling_a_silent_client_costs_no_memory() -> None:
-    """Each `get` that timed out left its waker behind."""
+    """A `get` that times out must remove its waker."""
     async with Node() as node:
         client = node.client()
         for _ in range(20):
@@ -469,7 +469,7 @@ ANYBODY = NodeId("7" * 32)
 
 
 def pickled(thing: Any) -> Any:
-    """As another process gets it."""
+    """Return a copy made by pickling, as another process would receive it."""
     return pickle.loads(pickle.dumps(thing))
 
 
@@ -478,7 +478,7 @@ COPIES: list[Callable[[Any], Any]] = [copy.copy, copy.deepcopy, pickled]
 
 @pytest.mark.parametrize("sent", [{}, {"trace": "1"}])
 def test_messages_of_a_batch_have_separate_headers(sent: dict[str, str]) -> None:
-    """Those that came together had one dict: a note in one was in all of them."""
+    """With a shared dict, a change to one message's headers would appear in all of them."""
     run = Run("room", ANYBODY, [b"\x01"] * 3, [sent] * 3 if sent else ())
     first: Any
     first, *others = run.messages()

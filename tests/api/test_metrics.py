@@ -36,7 +36,7 @@ def collectors() -> Any:
 
 @contextmanager
 def scraped(*collectors: object) -> Iterator[Any]:
-    """A registry behind a real server; what it says, as (name, labels) -> value."""
+    """Serve a registry over HTTP; scrapes give (name, labels) -> value."""
     exposition = pytest.importorskip("prometheus_client.exposition")
     from prometheus_client.parser import text_string_to_metric_families  # noqa: PLC0415
     from prometheus_client.registry import CollectorRegistry  # noqa: PLC0415

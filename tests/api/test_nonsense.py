@@ -61,7 +61,7 @@ async def test_a_check_that_is_missing_is_noticed(monkeypatch: pytest.MonkeyPatc
 
 @st.composite
 def several(draw: st.DrawFn) -> tuple[str, dict[str, str]]:
-    """A call, and two or more arguments that are nonsense, if it takes so many."""
+    """Draw a call and two or more invalid arguments, if the call takes that many."""
     call = draw(st.sampled_from([name for name in CALLS if not name.startswith("Sync")]))
     names = list(parameters(CALLS[call]))
     wrong = draw(st.lists(st.sampled_from(names), min_size=min(2, len(names)), unique=True))
@@ -69,7 +69,7 @@ def several(draw: st.DrawFn) -> tuple[str, dict[str, str]]:
 
 
 def test_several_arguments_that_are_nonsense() -> None:
-    """Beside everything else that the call takes."""
+    """The call also gets all of its other arguments."""
     with asyncio.Runner() as runner:
         everybody = runner.run((context := world()).__aenter__())
 

@@ -52,7 +52,7 @@ def a_death_is_not_told(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_went_away_had_refused(patch: pytest.MonkeyPatch) -> None:
-    """So the next one is asked, and it is done twice."""
+    """Bug: a departure counts as a refusal, so the next member handles the request again."""
     plain = requests.Requests._raise_if_over
 
     def raise_if_over(self: requests.Requests, asked: PendingRequest, timeout: float) -> None:
@@ -90,7 +90,7 @@ def who_refused_is_asked_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def all_of_a_group_get_it(patch: pytest.MonkeyPatch) -> None:
-    """A confirmed one, at its owner."""
+    """Bug: the owner delivers a confirmed message to every member of a queue group."""
     patch.setattr(handing, "_offer_one", handing.offer)
 
 

@@ -53,7 +53,7 @@ class Mirror:
         self.read()
 
     def read(self) -> None:
-        """All that waits; what was merged for an hour, too."""
+        """Read all pending events, including those that are being coalesced for an hour."""
         reader = reader_of(self.watch)
         reader._next_at = 0.0
         while reader.ready:
@@ -75,7 +75,7 @@ class Mirror:
 
 
 class Home:
-    """A node, or a scope of it; and what its clients are in, as far as they know."""
+    """A node or scope, with the memberships that its clients believe they have."""
 
     def __init__(self, home: Overlay) -> None:
         self.home = home
@@ -84,7 +84,7 @@ class Home:
         self.counters: Mapping[str, int] = {}
 
     async def act(self, rng: random.Random, turn: int) -> None:
-        """Something that a user may do, and what must come of it."""
+        """Perform a random user operation and record its expected result."""
         self.hear()
         home, held = self.home, self.held
         channel, client = rng.choice(CHANNELS), rng.choice(self.clients)
@@ -134,7 +134,7 @@ class Home:
                     self.held[item.channel, client] = (mine[0].meta, mine[0].group)
 
     def check(self, truth: Mapping[Key, Said]) -> None:
-        """Everything that can be read is true."""
+        """Check every query against the model."""
         home = self.home
         for channel in CHANNELS:
             members = home.members(channel)
@@ -156,7 +156,7 @@ class Home:
 
 
 async def compare(homes: list[Home], mirrors: list[Mirror]) -> None:
-    """When all is quiet, everybody says the same, and it is true."""
+    """Check that all views match the model once the cluster has settled."""
     made = [home.home.node for home in homes]
 
     def met() -> bool:

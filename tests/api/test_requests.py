@@ -114,7 +114,7 @@ async def test_members_are_asked_in_turn_wherever_they_live() -> None:
 
 
 def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
-    """As if these nodes were what they are not, for as long as the test needs."""
+    """Override the grades of these peers for the test."""
     turns = engine_of(node).confirmed_groups.turns(DEFAULT_SCOPE)
     turns._grade = lambda owner: grades.get(owner, Grade.GOOD)
 

@@ -27,13 +27,13 @@ MANY: Final = 400
 
 
 def held(node: Node, act: Callable[[], object]) -> int:
-    """The same for those under the lock of that node, where all others wait."""
+    """Count the steps that `act` takes while the node's lock is held."""
     return steps(act, core_of(node).lock._lock._is_owned)  # type: ignore[attr-defined]
 
 
 @story
 async def test_reads_of_much_hold_the_lock_for_little() -> None:
-    """Each member and each channel was looked at under the lock: a fifth of a second of 100,000."""
+    """Scanning 100,000 members or channels under the lock would hold it for 0.2 s."""
     async with Node() as node:
         ann = node.client("ann")
         reads: dict[str, Callable[[], tuple[object, ...]]] = {
@@ -104,7 +104,7 @@ async def test_join_wakes_only_those_who_wait_for_its_channel(
 
 
 def come(node: Node, said: Addressed) -> None:
-    """That job, as if from another node."""
+    """Deliver a job as if it came from another node."""
     core = core_of(node)
     clients = replication_of(core.engine).scopes[said.scope].clients_for(said)
     core.performer._driver.deliver(Deliver(node.id, said, clients))
@@ -112,7 +112,7 @@ def come(node: Node, said: Addressed) -> None:
 
 @story
 async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
-    """All of a group were looked at for each message, on either side."""
+    """Neither sender nor receiver may scan the whole group for each message."""
     costs: list[tuple[int, int]] = []
     for count in (FEW, MANY):
         async with Node() as node:
@@ -128,7 +128,7 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
 
 
 async def turns(task: Awaitable[object]) -> int:
-    """How often others have their turn while it is done."""
+    """Count how often other tasks get to run while `task` runs."""
     doing, taken = asyncio.ensure_future(task), 0
     while not doing.done():
         await asyncio.sleep(0)
@@ -139,7 +139,7 @@ async def turns(task: Awaitable[object]) -> int:
 
 @story
 async def test_others_have_their_turn_while_thousands_end() -> None:
-    """Each was one step of the event loop, and the end of a channel one hold of the lock."""
+    """Mass removals must not run in one loop iteration or under one hold of the lock."""
     async with Node(config=Config(transfer_births=10)) as node:
         clients = [node.client() for _ in range(MANY)]
         await node.join_many(("room", client) for client in clients)

@@ -37,7 +37,7 @@ Call = tuple[Callable[..., Awaitable[object]], tuple[Any, ...], dict[str, Any]]
 
 @asynccontextmanager
 async def sharded(count: int, full: int = 0) -> AsyncIterator[list[Scope]]:
-    """The same scope on so many nodes; the last `full` of them hold all members."""
+    """Open one scope on `count` nodes; the last `full` of them hold all members."""
     async with nodes(count) as some:
         scopes = [
             node.scope(CHAT, sharded=True if number < count - full else None)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.net
 
 @pytest.fixture(autouse=True)
 def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever these tests share is theirs."""
+    """Isolate the shared node from other tests."""
     monkeypatch.setenv("CRDTPUBSUB_CLUSTER", f"shared-{os.getpid()}")
     monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://127.0.0.1:*")
 

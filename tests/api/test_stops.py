@@ -29,7 +29,7 @@ CALLERS: Final = 4
 
 
 async def _work(seed: str) -> None:
-    """Everything that waits, again and again."""
+    """Repeat every kind of call that waits."""
     async with Node(seeds=[seed]) as node:
         client = node.client()
         async with node.subscribe("room", id="s") as messages:
@@ -53,7 +53,7 @@ async def _cancelled(seed: str, after_s: float) -> None:
 
 
 async def _closed_elsewhere(seed: str, after_s: float) -> None:
-    """By another thread, in a loop of its own, while this one reads."""
+    """Close the node from another thread's event loop while this thread reads."""
     node = Node(seeds=[seed])
 
     def close() -> None:
@@ -74,7 +74,7 @@ async def _closed_elsewhere(seed: str, after_s: float) -> None:
 
 
 async def _forgotten(seed: str, after_s: float) -> None:
-    """Nobody closes it."""
+    """Abandon the node without closing it."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         node = await Node(seeds=[seed]).start()
@@ -111,7 +111,7 @@ WAYS: Final = (_cancelled, _closed_elsewhere, _forgotten, _loop_closed)
 
 
 async def stop_at_random(seed: int, times: int) -> None:
-    """Start a node and stop it in one of these ways, so often; nothing is left of it."""
+    """Repeatedly start a node and stop it in a random way, and check for leaks."""
     rng = random.Random(seed)
     before: tuple[list[str], int, int] | None = None
     for stops in (len(WAYS), times):
@@ -223,7 +223,7 @@ class UnreadableError(Exception):
 
 
 class Untellable(dict[str, int]):
-    """Raises while it is packed, what cannot be printed."""
+    """Raises an unprintable error while it is packed."""
 
     def items(self) -> Any:
         raise UnreadableError

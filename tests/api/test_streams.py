@@ -78,7 +78,7 @@ async def test_messages_arrive_in_the_order_of_the_calls() -> None:
 async def test_two_in_a_row_leave_at_once_and_the_third_is_gathered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The second woke the I/O thread, and on two cores both messages waited for that."""
+    """If the second message woke the I/O thread, both would be delayed on two cores."""
     async with stage("room") as (node, client):
         core = core_of(node)
         await node.publish("room", 0)
@@ -184,7 +184,7 @@ async def test_interrupt_anywhere_keeps_the_batch_gathered_before() -> None:
             with nothing_drawn():
                 for word in ("one", "two"):
                     await node.publish("room", word)
-                # Not gathered: what was, is encoded and queued before it.
+                # This message is not batched, so the open batch is encoded and queued first.
                 broken = interrupted(
                     place,
                     partial(node.publish_nowait, "room", "broken", headers={"k": "v"}),

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.net
 
 
 async def heard(listener: Node, publisher: Node, channel: str) -> None:
-    """`publisher` knows that `listener` has a member of `channel`, listed or not."""
+    """Wait until `publisher` knows that `listener` has a member of `channel`, visible or not."""
     core = core_of(publisher)
 
     def known() -> bool:

@@ -91,7 +91,7 @@ class Process:
 
     module = "tests.net.child"
     wrapper: tuple[str, ...] = ()
-    """What starts the interpreter: another network namespace, limits."""
+    """A command prefix for the interpreter, such as one that sets a namespace or limits."""
 
     def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
         self.cluster = cluster

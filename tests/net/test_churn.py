@@ -83,7 +83,7 @@ async def explain(
     scripts: dict[str, tuple[int, int]],
     dead: str,
 ) -> None:
-    """Say what is missing and what is too much, owner by owner."""
+    """Report missing and extra members for each owner."""
     seen: dict[str, dict[str, list[str]]] = await process.ask("everything")
     for owner in sorted({*scripts, dead, *(o for owners in seen.values() for o in owners)}):
         there = {(c, m) for c, owners in seen.items() for m in owners.get(owner, [])}

@@ -80,7 +80,7 @@ asyncio.run(main())
 
 @contextmanager
 def hiccups(process: Script) -> Iterator[None]:
-    """It stands still for half of the time, in short pieces, as if it had little of a core."""
+    """Pause the process for half of the time in short bursts, to simulate CPU starvation."""
     done = threading.Event()
 
     def stop_and_go() -> None:
@@ -107,7 +107,7 @@ def read(process: Script) -> dict[str, Any]:
 
 
 def go_on(process: Script) -> None:
-    """Its next `readline` returns."""
+    """Unblock the next `readline` of the process."""
     assert process.stdin is not None
     process.stdin.write("\n")
     process.stdin.flush()

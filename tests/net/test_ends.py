@@ -44,7 +44,7 @@ input()
 
 
 async def gone(witness: Process, *, at_most_s: float = 1.0) -> None:
-    """The member is not listed any more, soon."""
+    """Check that the member disappears within `at_most_s`."""
     await equals(lambda: witness.sees("room"), set(), timeout=at_most_s)
 
 

@@ -42,7 +42,7 @@ def _fds() -> int:
 
 
 def _frames(node: Node) -> list[bytes]:
-    """Frames as a member of the cluster would say them to this node: one of each kind."""
+    """Build one frame of each kind, as a peer would send them to this node."""
     header = Header(cluster_tag("default"), STRANGER, node.id, 1, 0)
     bodies = [
         bytes.fromhex(data)[HEADER_BYTES:] for data in json.loads(GOLDEN.read_text()).values()

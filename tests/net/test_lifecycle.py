@@ -83,7 +83,7 @@ def script(text: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def ended(process: subprocess.Popen[str]) -> tuple[float, str]:
-    """How long it took to end, and what it wrote on stderr."""
+    """Return the time that the process took to exit, and its stderr."""
     began_s = time.monotonic()
     _, complaints = process.communicate(timeout=WAIT_S)
     return time.monotonic() - began_s, without_slowness(complaints)

@@ -180,7 +180,7 @@ def test_hanging_names_do_not_delay_others_and_are_limited(
     try:
         known.look(0.0)
         assert len(known._running) == names.LOOKUPS_MAX
-        assert not answered.is_set()  # all that may look up hang
+        assert not answered.is_set()  # all resolver threads are blocked
         known.look(names.HUNG_AFTER_S)
         assert known.hung == names.LOOKUPS_MAX
         assert known.failed["slow000"] == "no answer within 5 s"

@@ -41,7 +41,7 @@ async def start_poor(cluster: Cluster, name: str, seed: Process) -> Process:
 
 @contextmanager
 def strangers(port: int, count: int) -> Iterator[None]:
-    """Connections that say nothing."""
+    """Open connections that send nothing."""
     with contextlib.ExitStack() as all_of_them:
         for _ in range(count):
             stranger = all_of_them.enter_context(socket.socket())
@@ -67,7 +67,7 @@ async def cpu_share(process: Process) -> float:
 
 @story
 async def test_silent_strangers_take_neither_the_files_nor_the_core() -> None:
-    """Before: ZeroMQ's thread tried to accept the next one, again and again, with a whole core."""
+    """Otherwise ZeroMQ's thread would spin on `accept` and use a whole core."""
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
         poor = await start_poor(cluster, "poor", a)

@@ -13,7 +13,7 @@ from tests.net.cluster import Cluster, Process, Refused, equals, story, until, u
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 QUICK: Final = {"suspicion_max_mult": 1.0}
-"""Nobody on the short side of a partition can confirm a suspicion: do not wait for it."""
+"""The minority side of a partition cannot confirm a suspicion, so do not wait for confirmations."""
 
 FORGETFUL: Final[dict[str, Any]] = {
     "suspicion_mult": 0.6,

@@ -385,12 +385,12 @@ def as_curve_by_chance(dealer: zmq.Socket[bytes]) -> None:
 
 
 def as_one_who_knows_the_public_keys(dealer: zmq.Socket[bytes]) -> None:
-    """He has the server's public key, and shows one of his own."""
+    """Use the server's public key with an unrelated client key pair."""
     _with_keys(dealer, _of(NEW).server_public, *zmq.curve_keypair())
 
 
 def as_one_who_claims_the_clients_key(dealer: zmq.Socket[bytes]) -> None:
-    """He knows all public keys, and shows that of a holder without having its other half."""
+    """Present a valid client public key without having its private key."""
     mine = _of(NEW)
     _with_keys(dealer, mine.server_public, mine.client_public, zmq.curve_keypair()[1])
 

@@ -38,7 +38,7 @@ with SyncNode(seeds=[endpoint], name="many") as node:
 
 @contextmanager
 def crowd(endpoint: str, channels: int, clients: int) -> Iterator[subprocess.Popen[str]]:
-    """A process with so many clients in each of so many channels."""
+    """Start a process with `clients` clients in each of `channels` channels."""
     process = subprocess.Popen(
         [sys.executable, "-c", MANY, json.dumps([endpoint, channels, clients])],
         stdin=subprocess.PIPE,

@@ -73,7 +73,7 @@ async def slow_line(port: int, bytes_per_s: int) -> AsyncIterator[SlowLine]:
 
 
 async def watch(processes: list[Process], seen: set[str]) -> None:
-    """Note every state in which one holds the other."""
+    """Record every peer state that the processes report for each other."""
     while True:
         for process in processes:
             seen.update((await process.peer_states()).values())

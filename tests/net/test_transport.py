@@ -646,7 +646,7 @@ def test_where_a_web_server_was_a_node_is_found(make: Make) -> None:
 
 
 GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
-"""Of ZMTP 3.1, without keys."""
+"""The ZMTP 3.1 greeting for the NULL mechanism."""
 
 BUSY_DIALLER: Final = """
 import ctypes, sys

@@ -17,7 +17,7 @@ QUICK = Config(
     suspicion_max_mult=2.0,
     forget_after_s=8.0,
 )
-"""Deaths are found, and forgotten, within seconds of invented time."""
+"""Dead nodes are detected and forgotten within seconds of simulated time."""
 
 
 class Confirmed:

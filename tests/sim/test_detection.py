@@ -11,13 +11,13 @@ from crdtpubsub.sim import CutMode, Weather, World
 
 
 def _ever_down(world: World) -> int:
-    """How often a node held another down: those that are, and those that returned."""
+    """Count how often any node marked a peer as down, including peers that returned."""
     hidden = sum(len(world.checks.hidden[p.node]) for p in world.running())
     return hidden + world.counters().get("returned", 0)
 
 
 def _gone_after(world: World, victim: int) -> float:
-    """Until nobody lists the member of `victim`, which has just fallen silent."""
+    """Return the time until no node lists the member of `victim`, which has just gone silent."""
     others = [p.index for p in world.running() if p.index != victim]
     start = world.now
     while any(world.members(i, "g") for i in others):

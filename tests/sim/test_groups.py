@@ -16,7 +16,7 @@ from tests.sim.confirmed import QUICK
 
 GROUP = "workers"
 PendingRequest = dict[str, tuple[int, int]]
-"""Job -> which life asked, and the number under which it is settled."""
+"""Job -> the publisher's process, and the number under which the job is settled."""
 
 
 def done(world: World) -> Counter[str]:
@@ -36,7 +36,7 @@ def ask(world: World, i: int, job: str, confirm_s: float) -> tuple[int, int]:
 
 
 def crew(nodes: int, seed: int, *, each: int = 1, weather: Weather | None = None) -> World:
-    """Each node has so many workers, and everybody knows."""
+    """Return a settled world with `each` workers on every node."""
     world = World(seed=seed, nodes=nodes, weather=weather or Weather(), config=QUICK)
     for i in range(nodes):
         for n in range(each):
@@ -59,7 +59,7 @@ def back(world: World, i: int) -> None:
 
 
 def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
-    """Everybody asks, confirmed, while links break, nodes pause, restart and workers leave."""
+    """Publish confirmed jobs while links break, nodes pause or restart, and workers leave."""
     rng = Random(seed)
     nodes = rng.randint(2, 4)
     loss, repeated = rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.05))

@@ -149,7 +149,7 @@ def test_node_that_meets_others_sends_its_members_and_no_digests() -> None:
 
 
 def test_a_goodbye_that_was_missed_is_told_by_those_who_heard_it() -> None:
-    """The closed node was listed as down for 20 minutes."""
+    """Otherwise the closed node would be listed as down for 20 minutes."""
     world = World(30, nodes=4, settle=True)
     world.cut(3, 0, one_way=True)  # the goodbye to node 0 is lost
     world.goodbye(3)

@@ -367,7 +367,7 @@ def _a_gap_that_nobody_can_fill() -> None:
 
 
 def writers_ask_for_nothing() -> None:
-    """On links that lose nothing nobody ever pulls: what a row counts was pushed before it."""
+    """On lossless links no node pulls: changes are pushed before the digest that counts them."""
     world = World(4, nodes=4, settle=True, config=Config(push_interval_s=0.05))
     for n in range(1000):
         for client in range(3):  # the second and third wait for the next push

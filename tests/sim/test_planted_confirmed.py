@@ -90,7 +90,7 @@ def counter_reused_after_re_admission(patch: pytest.MonkeyPatch) -> None:
 
 
 def table_id_ignored(patch: pytest.MonkeyPatch) -> None:
-    """By both: each of them alone would notice."""
+    """Bug: both sides ignore the table id. Either side's check alone would be enough."""
     plain, heard = ConfirmedReceiver.terms, ConfirmedSender.answers
 
     def terms(self: ConfirmedReceiver, said: Terms, sender: NodeId, now: float) -> None:

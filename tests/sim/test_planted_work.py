@@ -85,7 +85,7 @@ def a_full_queue_is_called_delivered(patch: pytest.MonkeyPatch) -> None:
 
 
 def delivered_is_called_a_full_queue(patch: pytest.MonkeyPatch) -> None:
-    """So the next one gets it too."""
+    """Bug: a delivery is reported as a full queue, so the next worker gets the job too."""
     plain = Engine.answered
 
     def answered(self: Engine, sender: NodeId, counter: int, *, took: int, full: int) -> None:

@@ -11,7 +11,7 @@ NOBODY = "tcp://10.9.9.9:7400"
 
 
 class Named(World):
-    """Everybody's only seed is a name; where it leads is up to the test."""
+    """A world whose only seed is a name that the test resolves."""
 
     def _seeds(self) -> tuple[str, ...]:
         return (NAME,)

@@ -404,7 +404,7 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
 
 
 class Unchecked(Checks):
-    """Looks at nothing: among a thousand nodes that is a good part of the work."""
+    """Skips all checks, which are much of the work with a thousand nodes."""
 
     def after(self, *_: object, **__: object) -> None:
         """See `Checks`."""

@@ -92,7 +92,7 @@ class Script:
         return not missing
 
     def wait(self, question: Question, *, busy: bool = False) -> None:
-        """Until every live peer has seen it; asked anew each 100 ms, as `synced` does."""
+        """Wait until every live peer has the writes, retrying every 100 ms as `synced` does."""
         until = self.world.now + WAIT_S
         while not self.answered(question):
             assert self.world.now < until, question.process.engine.seen_tokens.answers(
@@ -247,7 +247,7 @@ def test_too_many_changes_give_no_token_until_all_have_them(
 
 
 def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
-    """Node 0 writes and tells node 1 by other ways; node 1 publishes; 2 must know what 0 wrote."""
+    """Node 0 writes and passes its token to node 1, which publishes; node 2 must see the writes."""
     world = World(seed, nodes=4, loss=0.2, config=Config(forget_after_s=600.0))
     world.run_for(30.0)
     world.join(2, "ears", "bob")

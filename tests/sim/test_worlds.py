@@ -22,7 +22,7 @@ LOOKED_AT: Final = range(80, 160)
 """The worlds among them whose paths are counted."""
 
 WALKED_IN_MIN: Final = 3
-"""Worlds of the block that walk each rare path: one alone is gone with the next change."""
+"""Minimum number of worlds that take each rare path; a single one is easily lost to a change."""
 
 
 def _hold(seeds: range) -> list[Summary]:
