@@ -15,7 +15,7 @@ from crdtpubsub.wire.messages import Addressed
 from tests.sim.confirmed import QUICK
 
 GROUP = "workers"
-PendingRequest = dict[str, tuple[int, int]]
+PublishedJobs = dict[str, tuple[int, int]]
 """Job -> the publisher's process, and the number under which the job is settled."""
 
 
@@ -58,14 +58,14 @@ def back(world: World, i: int) -> None:
         world.join(i, "jobs", "w0", group=GROUP)
 
 
-def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
+def storm(seed: int, jobs: int) -> tuple[World, PublishedJobs]:
     """Publish confirmed jobs while links break, nodes pause or restart, and workers leave."""
     rng = Random(seed)
     nodes = rng.randint(2, 4)
     loss, repeated = rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.05))
     weather = Weather(loss=loss, duplicate=repeated)
     world = crew(nodes, seed, each=rng.randint(1, 2), weather=weather)
-    asked: PendingRequest = {}
+    asked: PublishedJobs = {}
     for number in range(jobs):
         i = rng.randrange(nodes)
         if world.slots[i].running and not world.slots[i].paused:
@@ -105,7 +105,7 @@ def storm(seed: int, jobs: int) -> tuple[World, PendingRequest]:
     return world, asked
 
 
-def judge(world: World, asked: PendingRequest) -> Counter[Outcome]:
+def judge(world: World, asked: PublishedJobs) -> Counter[Outcome]:
     """Check that every job was done at most once, and that its reported outcome is true."""
     times, told = done(world), Counter[Outcome]()
     assert not [job for job, n in times.items() if n > 1]
