@@ -150,7 +150,9 @@ class WatchReader:
         return Snapshot(tuple(members))
 
     def _change(self, change: Changed) -> Generator[None, None, Change | None]:
-        owner, left, joined = change.owner, list[Member](), list[Member]()
+        owner = change.owner
+        left: list[Member] = []
+        joined: list[Member] = []
         down = change.cause is Cause.NODE_DOWN
         yield from self._members(owner, change.left, left, down=down)
         yield from self._members(owner, change.joined, joined)

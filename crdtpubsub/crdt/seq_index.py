@@ -232,7 +232,8 @@ class SeqIndex:
             if seqs and channel is not None and channels.count(channel) == len(seqs):
                 found.setdefault(channel, {}).update(zip(clients, seqs, strict=True))
                 continue
-            before, into = None, dict[str, int]()
+            before = None
+            into: dict[str, int] = {}
             for low, channel, client in zip(slots, channels, clients, strict=True):
                 if channel is None:
                     continue

@@ -77,6 +77,8 @@ class Engine:
         self._now = now
         info = NodeInfo(node, name, endpoint, 0, (DEFAULT_SCOPE,))
         self._replication = Replication(info, seeds, self.config, rng, now)
+        self.replacing = self._replication.replacing
+        """Ids of local clients that replace other clients with the same id. Set by the driver."""
         self._tokens = SeenTokens(self._replication)
         self._cluster = self._replication.cluster
         self._introduction = Introduction(self._cluster, now)
@@ -251,11 +253,6 @@ class Engine:
             self.confirmed_groups.answered(counter, took=took, full=full)
         else:
             self._confirmed_receiver.answered(sender, counter, took=took, full=full)
-
-    @property
-    def replacing(self) -> set[str]:
-        """Ids of local clients that replace other clients with the same id. Set by the driver."""
-        return self._replication.replacing
 
     # ---------------------------------------------------------------- deadlines
 

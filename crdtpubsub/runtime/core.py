@@ -425,7 +425,8 @@ class Core:
             self.bell.ring()
 
     def _ring(self) -> None:
-        bells, failed = [*self.to_wake], list[Exception]()
+        bells = [*self.to_wake]
+        failed: list[Exception] = []
         try:
             self.to_wake.difference_update(bells)  # first, so that a concurrent add is not lost
             for bell in bells:

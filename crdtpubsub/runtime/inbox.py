@@ -52,7 +52,9 @@ class Inbox:
     def enter(self, channel: str) -> None:
         """Record that the client has joined `channel`."""
         channels = self.channels
-        if channels.__class__ is set:
+        if not channels:
+            self.channels = (channel,)
+        elif channels.__class__ is set:
             channels.add(channel)
         elif channel not in channels:
             more = (*channels, channel)

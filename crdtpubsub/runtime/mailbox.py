@@ -157,7 +157,8 @@ class Mailbox(Inbox):
 
     def _allocate(self) -> None:
         """Create the deque and the reader lock, before the first item is queued."""
-        items, taking = deque[Message | Run | Exit](), RLock()
+        items: deque[Message | Run | Exit] = deque()
+        taking = RLock()
         if self._reader_lock is None:  # atomic from here to the end
             self._items = items
             self._reader_lock = taking

@@ -113,28 +113,25 @@ class ExpectedMembers:
     Thousands of callers may be waiting at a time.
     """
 
-    __slots__ = ("_bells", "_ended", "to_wake")
+    __slots__ = ("_ended", "bells", "to_wake")
 
     def __init__(self) -> None:
         self.to_wake: set[Bell] = set()
         """The bells to ring. Replaced by `Core.to_wake` when the node starts."""
-        self._bells: dict[tuple[str, str], dict[Bell, None]] = {}
+        self.bells: dict[tuple[str, str], dict[Bell, None]] = {}
         self._ended: deque[tuple[tuple[str, str], Bell]] = deque()  # appended to without the lock
-
-    def __bool__(self) -> bool:
-        return bool(self._bells)
 
     def begin(self, scope: str, channel: str) -> Bell:
         """Return a new bell that rings when the members of `channel` change. Requires the lock."""
         self._remove_ended()
         bell = Bell()
-        self._bells.setdefault((scope, channel), {})[bell] = None
+        self.bells.setdefault((scope, channel), {})[bell] = None
         return bell
 
     def wants(self, scope: str, channel: str) -> bool:
         """Return whether `channel` has a waiter. Requires the lock."""
         self._remove_ended()
-        return (scope, channel) in self._bells
+        return (scope, channel) in self.bells
 
     def end(self, scope: str, channel: str, bell: Bell) -> None:
         """Unregister `bell`. Safe from any thread, and in a finalizer."""
@@ -144,19 +141,19 @@ class ExpectedMembers:
         """Schedule a wake-up for the waiters of `channels`. Requires the lock."""
         self._remove_ended()
         for channel in channels:
-            self.to_wake.update(self._bells.get((scope, channel), ()))
+            self.to_wake.update(self.bells.get((scope, channel), ()))
 
     def touch_all(self) -> None:
         """Schedule a wake-up for all waiters, as when a peer comes or goes, or this node closes."""
-        self.to_wake.update(*[*self._bells.values()])
+        self.to_wake.update(*[*self.bells.values()])
 
     def _remove_ended(self) -> None:
         while self._ended:
             key, bell = self._ended.popleft()
-            bells = self._bells.get(key, {})
+            bells = self.bells.get(key, {})
             bells.pop(bell, None)
             if not bells:
-                self._bells.pop(key, None)
+                self.bells.pop(key, None)
 
 
 class MemberCaches:
@@ -184,9 +181,9 @@ class MemberCaches:
     def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
         """Record that a member joined, left or was updated. Requires the lock."""
         for cache in self._caches:
-            if cache.scope == scope:
+            if cache.scope == scope and channel in cache.entries:
                 cache.touch(channel, owner, client)
-        if self.expected:
+        if self.expected.bells:
             self.expected.touch(scope, (channel,))
 
     def changed(self, effect: Changed, channels: Iterable[str] | None) -> None:
@@ -195,7 +192,7 @@ class MemberCaches:
             cache.changed(effect)
         if channels is None:
             self.expected.touch_all()
-        elif self.expected:
+        elif self.expected.bells:
             self.expected.touch(effect.scope, channels)
 
     def clear(self) -> None:

@@ -142,10 +142,8 @@ class MembershipWriter:
         core, scope = runtime.core, mailbox.scope
         status = 0
         watchers = core.watchers
-        needs_event = (
-            watchers.any and watchers.may_watch(channel)
-        ) or client in core.engine.replacing
-        if self._fast_path and not needs_event:
+        watched = watchers.any and watchers.may_watch(channel)
+        if self._fast_path and not watched and client not in core.engine.replacing:
             status = core.engine.add(scope, channel, client, group, meta or b"", monotonic())
         if status:
             mailbox.enter(channel)

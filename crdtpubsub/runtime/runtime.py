@@ -372,7 +372,7 @@ class Runtime:
     ) -> tuple[Receipt, list[str]]:
         """Queue a publication for every owner; return the receipt and links above high water."""
         self.check()
-        full = list[str]()
+        full: list[str] = []
         receipt = self.core.transaction(
             self._queue,
             self._expected_receipt,

@@ -65,14 +65,15 @@ class PayloadPacker:
             raise PayloadError(
                 f"cannot pack {type(data).__name__}: {_error_text(error)}; {_PLAIN_DATA}"
             ) from error
-        if len(packed) > _KEPT_BYTES:
+        size_bytes = len(packed)
+        if size_bytes > _KEPT_BYTES:
             self._pack = _new_packer(self._default)  # the old one keeps a buffer of twice that size
-        if len(packed) > limit_bytes:
-            raise PayloadTooLargeError(what=what, size_bytes=len(packed), limit_bytes=limit_bytes)
+        if size_bytes > limit_bytes:
+            raise PayloadTooLargeError(what=what, size_bytes=size_bytes, limit_bytes=limit_bytes)
         # The garbage collector tracks no dict of numbers, text and bytes. In a short payload, see
         # whether an extension type can be there at all.
         if is_tracked(data) and (
-            len(packed) > _SMALL_BYTES or packed.translate(_WITHOUT_EXTENSIONS) != packed
+            size_bytes > _SMALL_BYTES or packed.translate(_WITHOUT_EXTENSIONS) != packed
         ):
             _check_readable(data, packed)
         return packed

@@ -80,7 +80,7 @@ def hide(here: Node, there: Node) -> None:
 
 def expecting(node: Node) -> int:
     """Count the pending `wait_for` calls."""
-    tables = [*runtime_of(node).member_caches.expected._bells.values()]
+    tables = [*runtime_of(node).member_caches.expected.bells.values()]
     return sum([len(bell) for bells in tables for bell in [*bells]])
 
 
