@@ -72,16 +72,22 @@ class Turns:
         self.room = True
         self.stats: dict[str, int] = {}
         self.runtime = Runtime(
-            bind=None, seeds=(), advertise=None, name="me", cluster="", config=Config()
+            bind="tcp://127.0.0.1:1",
+            seeds=(),
+            advertise=None,
+            name="me",
+            cluster="",
+            config=Config(),
         )
-        self.loop = self.runtime._assemble(cast("Any", self), "tcp://127.0.0.1:1")
+        endpoint = self.runtime._addresses.open(cast("Any", self), lambda: False)
+        self.loop = self.runtime._assemble(cast("Any", self), endpoint)
         self._seq = 0
         self.info = msg.NodeInfo(HER, "her", HERS, 0, (DEFAULT_SCOPE,))
-        self.turn(self.said(msg.Hello(self.info, 7), to=msg.ANYBODY))
-        self.turn(Connected(HERS))
+        self.finish(self.said(msg.Hello(self.info, 7), to=msg.ANYBODY))
+        self.finish(Connected(HERS))
         (hello,) = [m for m in self.sent if isinstance(m, msg.Hello)]
-        self.turn(self.said(msg.Welcome(hello.nonce, 8, self.info, ())))
-        self.turn()
+        self.finish(self.said(msg.Welcome(hello.nonce, 8, self.info, ())))
+        self.finish()
         assert self.runtime.core.engine.peers()[0].linked
         her = MemberSet(HER)
         her.add_many(("room", f"client {number}") for number in range(2000))
@@ -100,6 +106,12 @@ class Turns:
         self.happened += happened
         self.loop.turn()
 
+    def finish(self, *happened: Happening) -> None:
+        """Run iterations until these events are handled: a slow one leaves work for the next."""
+        self.turn(*happened)
+        while self.left() or self.happened:
+            self.turn()
+
     def left(self) -> bool:
         """Return whether the last iteration left work for the next."""
         return self.loop._leftover is not None
@@ -112,6 +124,9 @@ class Turns:
         if self.room:
             self.sent += Decoder(TAG).decode(data).messages
         return self.room
+
+    def bind(self, endpoint: str) -> str:
+        return endpoint
 
     def connect(self, _endpoint: str, _at: str | None) -> None: ...
     def restore(self, _endpoint: str) -> None: ...
@@ -126,7 +141,7 @@ def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
     here = Turns()
     here.room = False
     here.runtime.write(ev.Join(DEFAULT_SCOPE, "hall", "ann"))
-    here.turn()
+    here.finish()
     here.room = True
     monkeypatch.setattr(loop, "TURN_S", 0.0)
     here.turn(here.said(*here.much), Writable(HERS))

@@ -111,12 +111,24 @@ async def test_nodes_with_the_secret_are_a_cluster() -> None:
 
 
 @pytest.mark.net
+@story
+async def test_node_with_no_secret_at_all_is_refused_and_one_side_logs_why(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The side that reads the other's greeting first hangs up, and only that side knows why."""
+    reasons = ("the other side uses a secret", "the other side uses no secret")
+    async with Node(secret=SECRET) as inside, Node(seeds=[inside.endpoint]) as outside:
+        await until(lambda: any(reason in caplog.text for reason in reasons))
+        await until(lambda: outside.stats().counters["transport_handshakes_failed"] > 0)
+        assert inside.peers() == outside.peers() == ()
+
+
+@pytest.mark.net
 @pytest.mark.parametrize(
     ("here", "there", "words"),
     [
         (SECRET, OTHER, "the secret differs or the other side uses none"),
         (SECRET, None, "the other side uses no"),
-        (None, SECRET, "the other side uses a secret"),
     ],
 )
 def test_node_without_the_secret_is_refused_and_both_log_why(
