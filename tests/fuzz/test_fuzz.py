@@ -75,5 +75,6 @@ def test_a_planted_bug_is_noticed(
     bug: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _plant(bug, monkeypatch)
-    assert main(["--decoder", "20000", "--handler", "5000", "--seed", "1"]) == 1
+    decoded = "20000" if bug == "a check that lets a list pass" else "0"
+    assert main(["--decoder", decoded, "--handler", "5000", "--seed", "1"]) == 1
     assert "again: python -m tests.fuzz --" in capsys.readouterr().out

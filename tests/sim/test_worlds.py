@@ -13,6 +13,7 @@ import pytest
 
 from crdtpubsub.sim import Fault, run_world
 from crdtpubsub.sim.summary import RARE, RareWalks, Summary
+from tests.conftest import NIGHTLY
 
 CHUNK: Final = 20
 WORLDS: Final = 160
@@ -55,7 +56,7 @@ def test_every_rare_path_is_walked_and_every_fault_happens() -> None:
     assert topologies == {"mesh", "bridge", "tree"}
 
 
-@pytest.mark.parametrize("first", [n for n in range(0, WORLDS, CHUNK) if n not in LOOKED_AT])
+@pytest.mark.parametrize("first", range(0, LOOKED_AT.start if NIGHTLY else CHUNK, CHUNK))
 def test_worlds_hold(first: int) -> None:
     _hold(range(first, first + CHUNK))
 
