@@ -261,7 +261,16 @@ def test_nodes_without_a_shared_secret_learn_why(
     deadline_s = time.monotonic() + WAIT_S
     # Of two mechanisms that differ, the slower reader may never get to see the other's.
     differ = not (listens and dials)
-    while len(seen) < 3 or not (seen_there or (differ and b.stats["strangers_broke_off"] >= 3)):
+
+    def is_reported() -> bool:
+        if not dials:  # without a secret, a connection that is merely closed is only counted
+            refused = b.stats["strangers_refused"] + b.stats["strangers_broke_off"]
+            return bool(seen or seen_there) and min(a.stats["handshakes_failed"], refused) >= 3
+        return len(seen) >= 3 and bool(
+            seen_there or (differ and b.stats["strangers_broke_off"] >= 3)
+        )
+
+    while not is_reported():
         assert time.monotonic() < deadline_s, (seen, seen_there)
         seen += a.poll(0.01)
         seen_there += b.poll(0.01)
