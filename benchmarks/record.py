@@ -55,7 +55,7 @@ OURS_QUICK: Final = (
     ("idle", "--nodes", "3", "--seconds", "2"),
 )
 PARTS: Final = ("peers", "ours", "growth", "regress")
-LIMIT_S: Final = 1800
+LIMIT_S: Final = 3600
 
 
 def main() -> int:
