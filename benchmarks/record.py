@@ -1,6 +1,6 @@
 """The recorded run: every figure of docs/performance.md and of the README, by one command.
 
-Sketch    15 minutes for the alternatives, 4 for crdtpubsub alone, 3 for growth, 2 for the release's
+Sketch    35 minutes for the alternatives, 4 for crdtpubsub alone, 3 for growth, 2 for the release's
           ratios.
 Setup     The parts run one after the other in their own processes. Keep the machine otherwise idle.
 Measures  See `benchmarks.peers`, `.growth`, `.regress` and the benchmarks in `OURS`.
