@@ -48,7 +48,27 @@ def _original(module: str, name: str) -> Any:
 
 if not TYPE_CHECKING:
     Lock = _original("_thread", "allocate_lock")
-    RLock = _thread.RLock  # in C, and never replaced
+
+    class _GuardedRLock(_thread.RLock):
+        """A lock that Ctrl-C cannot leave locked as a `with` begins.
+
+        CPython 3.14 handles signals after a C `__enter__`, before `__exit__` is due. It does not
+        after one in Python.
+        """
+
+        __slots__ = ()
+
+        def __enter__(self) -> None:
+            depth = self._recursion_count()
+            try:
+                self.acquire()
+            except BaseException:
+                if self._recursion_count() > depth:
+                    self.release()
+                raise
+
+    # gevent never replaces the C class.
+    RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
 sleep: Final[Callable[[float], None]] = _original("time", "sleep")
 socketpair = _socket.socketpair
