@@ -109,7 +109,10 @@ def _asked(question: str, case: str, systems: Sequence[str], repeat: int) -> lis
     """Run one case on all systems, which take turns in each repeat."""
     found: dict[str, list[Numbers]] = {name: [] for name in systems}
     reasons = {
-        name: SYSTEMS[name].cannot[question] for name in systems if question in SYSTEMS[name].cannot
+        name: SYSTEMS[name].cannot[key]
+        for name in systems
+        for key in (question, f"{question}, {case}")
+        if key in SYSTEMS[name].cannot
     }
     failed: set[str] = set()
     for _ in range(QUESTIONS[question].times(repeat)):

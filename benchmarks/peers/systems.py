@@ -57,7 +57,7 @@ class System:
     """How to get what is missing; nothing here installs anything."""
 
     cannot: Mapping[str, str] = field(default_factory=dict)
-    """Question -> why it is not asked."""
+    """Question, or `question, case` -> why it is not asked."""
 
     namespace: bool = False
     """Broadcasts to the whole network, so it runs only in a private namespace."""
@@ -184,6 +184,8 @@ SYSTEMS: Final = {
             get="pip install zeromq-pyre",
             cannot={
                 "plain-loop": ONE_READER,
+                "join, seen elsewhere, each 4 ms": ONE_BYTE,
+                "join, seen elsewhere, each ms": ONE_BYTE,
                 "arrivals": ONE_BYTE,
                 "fan-out": ONE_EACH,
                 "memberships": ONE_BYTE,

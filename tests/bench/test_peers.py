@@ -124,7 +124,7 @@ def test_each_line_of_the_table_is_asked_somewhere() -> None:
 
 def test_every_unsupported_question_has_a_reason() -> None:
     for system in SYSTEMS.values():
-        assert set(system.cannot) <= set(QUESTIONS)
+        assert {key.partition(",")[0] for key in system.cannot} <= set(QUESTIONS)
         assert all(system.cannot.values())
     gone = [s.name for s in SYSTEMS.values() if s.missing() and not s.get]
     assert gone == []
