@@ -202,7 +202,7 @@ async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() ->
         await sender.send("jobs", HELLO)
         suspend(hanging.pid)
         try:
-            await sender.group_send("room", HELLO)
+            await sender.group_send("room", {"type": "said", "text": "hello"})
             for full in (channel, "jobs"):
                 with pytest.raises(ChannelFull):
                     await sender.send(full, HELLO)

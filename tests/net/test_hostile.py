@@ -17,7 +17,7 @@ import msgpack
 import pytest
 import zmq
 
-from crdtpubsub import Client, Message, Node
+from crdtpubsub import Client, Config, Message, Node
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.codec import FRAME_BYTES_MAX, HEADER_BYTES, Encoder, cluster_tag
 from crdtpubsub.wire.messages import Header
@@ -225,12 +225,15 @@ async def _spoiling(
 
 
 @story
-async def test_a_line_that_flips_bits_breaks_no_node() -> None:
+async def test_a_line_that_flips_bits_breaks_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """TCP's checksum misses one corruption in some millions.
 
     Links break, frames are rejected and counters jump, but new traffic is correct once the line
     recovers. A corrupted name is undetectable without a secret, which authenticates every frame.
     """
+    # Each corrupted range takes a gossip round and a skip to repair: by default, a second.
+    monkeypatch.setattr("crdtpubsub.engine.replication.scopes.SKIP_INTERVAL_S", 0.0)
+    config = Config(gossip_interval_s=0.05)
     rng, spoil, target = random.Random(3), [False], [0]
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -246,8 +249,10 @@ async def test_a_line_that_flips_bits_breaks_no_node() -> None:
         target[0] = free.getsockname()[1]
     async with (
         serving(carry) as port,
-        Node(f"tcp://127.0.0.1:{target[0]}", advertise=f"tcp://127.0.0.1:{port}") as here,
-        Node(seeds=[f"tcp://127.0.0.1:{port}"]) as there,
+        Node(
+            f"tcp://127.0.0.1:{target[0]}", advertise=f"tcp://127.0.0.1:{port}", config=config
+        ) as here,
+        Node(seeds=[f"tcp://127.0.0.1:{port}"], config=config) as there,
     ):
 
         def linked() -> bool:
