@@ -70,8 +70,13 @@ if not TYPE_CHECKING:
     # gevent never replaces the C class.
     RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
-sleep: Final[Callable[[float], None]] = _original("time", "sleep")
 socketpair = _socket.socketpair
+_select: Final = _original("select", "select")
+
+
+def sleep(seconds: float) -> None:
+    """Block this thread. Unlike `time.sleep`, this does not fail with EINVAL under libfaketime."""
+    _select((), (), (), seconds)
 
 
 def selector() -> selectors.BaseSelector:
