@@ -24,6 +24,12 @@ from tests import tools
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
+
+def scaled(count: int) -> int:
+    """Return the part of a nightly run's `count` that `CRDTPUBSUB_TEST_PERCENT` asks for."""
+    return max(1, round(count * float(os.environ.get("CRDTPUBSUB_TEST_PERCENT", "100")) / 100))
+
+
 # No deadlines: how long one example takes is a fact about the machine, not about the code.
 settings.register_profile("dev", deadline=None, max_examples=40)
 settings.register_profile(
@@ -32,7 +38,7 @@ settings.register_profile(
 settings.register_profile(
     "nightly",
     deadline=None,
-    max_examples=10_000,
+    max_examples=scaled(10_000),
     stateful_step_count=200,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from tests.api.helpers import WAIT_S, story
 from tests.api.nonsense import ASKED, NONSENSE, SOON_S, SPARED, parameters, world
-from tests.conftest import NIGHTLY
+from tests.conftest import NIGHTLY, scaled
 from tests.house.surface import Called
 
 CALLS: Final = {str(called): called for called in ASKED}
@@ -73,7 +73,9 @@ def test_several_arguments_that_are_nonsense() -> None:
     with asyncio.Runner() as runner:
         everybody = runner.run((context := world()).__aenter__())
 
-        @settings(max_examples=10_000 if NIGHTLY else 50, derandomize=not NIGHTLY, database=None)
+        @settings(
+            max_examples=scaled(10_000) if NIGHTLY else 50, derandomize=not NIGHTLY, database=None
+        )
         @given(several())
         def asked(what: tuple[str, dict[str, str]]) -> None:
             call, wrong = what

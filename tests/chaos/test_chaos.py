@@ -8,6 +8,7 @@ import pytest
 
 from tests.chaos.__main__ import chaos
 from tests.chaos.netns import missing
+from tests.conftest import scaled
 
 pytestmark = [pytest.mark.net]
 
@@ -38,4 +39,4 @@ def test_chaos_in_namespaces() -> None:
 def test_ten_minutes_of_chaos(transport: str) -> None:
     if transport == "netns" and (why := missing()) is not None:
         pytest.skip(f"no network namespaces: {why}")
-    holds(transport, seed=7, seconds=600.0)
+    holds(transport, seed=7, seconds=max(60, scaled(600)))

@@ -11,6 +11,7 @@ import pytest
 from crdtpubsub.sim import World, run_world
 from crdtpubsub.sim.checks import Checks
 from tests.chaos.worlds import judge_world, judge_worlds
+from tests.conftest import scaled
 from tests.crdt.planted import PLANTED
 
 CAUGHT: Final = {
@@ -78,6 +79,6 @@ def test_recording_a_simulation_does_not_change_it() -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(0)
 def test_ten_thousand_worlds() -> None:
-    totals = judge_worlds(1, 10_000, jobs=2)
+    totals = judge_worlds(1, scaled(10_000), jobs=2)
     print(totals)
     assert totals["invalid"] == 0, totals["why"]

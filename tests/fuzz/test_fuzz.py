@@ -9,12 +9,12 @@ import pytest
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.wire import fields
-from tests.conftest import NIGHTLY
+from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
-DECODER_INPUTS = 1_000_000 if NIGHTLY else 20_000
-HANDLER_INPUTS = 100_000 if NIGHTLY else 4_000
+DECODER_INPUTS = 20_000 + NIGHTLY * scaled(1_000_000)
+HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(100_000)
 
 
 def test_decoder_accepts_or_refuses_random_input(capsys: pytest.CaptureFixture[str]) -> None:

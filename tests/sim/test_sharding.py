@@ -15,7 +15,7 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Process
 from crdtpubsub.wire.messages import Rows
-from tests.conftest import NIGHTLY
+from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import sent_messages
 
 CHAT = "chat"
@@ -416,7 +416,10 @@ class Crowd(World):
 
 @pytest.mark.parametrize(
     "nodes",
-    [20, pytest.param(1000, marks=[pytest.mark.nightly, pytest.mark.timeout(7200)])],
+    [
+        20,
+        pytest.param(max(50, scaled(1000)), marks=[pytest.mark.nightly, pytest.mark.timeout(7200)]),
+    ],
 )
 def test_marks_of_a_large_cluster_cost_a_limited_number_of_frames(nodes: int) -> None:
     world = Crowd(11, nodes=nodes)

@@ -13,11 +13,11 @@ import pytest
 
 from crdtpubsub.sim import Fault, run_world
 from crdtpubsub.sim.summary import RARE, RareWalks, Summary
-from tests.conftest import NIGHTLY
+from tests.conftest import NIGHTLY, scaled
 
 CHUNK: Final = 20
 WORLDS: Final = 160
-NIGHTLY_WORLDS: Final = int(os.environ.get("CRDTPUBSUB_WORLDS", "10000"))
+NIGHTLY_WORLDS: Final = int(os.environ.get("CRDTPUBSUB_WORLDS") or scaled(10_000))
 
 LOOKED_AT: Final = range(80, 160)
 """The worlds among them whose paths are counted."""
