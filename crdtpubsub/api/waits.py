@@ -7,14 +7,14 @@ from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
 from crdtpubsub.concurrency.waits import give_way, next_signal, wait_until
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.replication.tokens import NO_LINK
 from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
-from crdtpubsub.runtime import NoticeFeed, Runtime, Ticket, WatchFeed
+from crdtpubsub.runtime import Feed, Runtime, Ticket
 
 __all__ = [
     "next_of",
@@ -42,7 +42,7 @@ _POLL_S: Final = 0.02
 
 async def next_of(
     runtime: Runtime,
-    feed: NoticeFeed | WatchFeed,
+    feed: Feed[Any],
     ready: Callable[[], bool],
     pause_s: float | None = None,
 ) -> None:

@@ -123,11 +123,11 @@ class WatchReader:
 
     def close(self) -> None:
         """Close the feed, and wake its readers."""
-        self.feed.closed = True
+        self.feed.closed = True  # first, so that no reader registers the feed again
         if self.runtime.running and self.runtime.endpoint:
             core = self.runtime.core
             core.transaction(core.watchers.end, lambda _: None, self.feed)
-        self.feed.wake()
+        self.feed.close()
 
     def _begin(self) -> Generator[None, None, Snapshot | Change | None] | None:
         if self._changes:

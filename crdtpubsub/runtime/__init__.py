@@ -2,6 +2,7 @@
 
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.runtime.exitbox import ExitBox
+from crdtpubsub.runtime.feed import Feed
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.mailbox import MAX_PENDING_BYTES, Mailbox, Overflow
 from crdtpubsub.runtime.message import Exit, Message, Replied
@@ -18,6 +19,7 @@ __all__ = [
     "Bell",
     "Exit",
     "ExitBox",
+    "Feed",
     "Inbox",
     "Mailbox",
     "Message",

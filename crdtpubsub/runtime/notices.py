@@ -7,16 +7,15 @@ the sum over all notices is exact.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 from weakref import ref
 
-from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.names import NodeId
 from crdtpubsub.native import RLock
+from crdtpubsub.runtime.feed import Feed
 from crdtpubsub.runtime.limits import LimitReached
 
 __all__ = [
@@ -296,26 +295,20 @@ Notice = (
 """All notices of a node to its operator. The docstring of each says what to do."""
 
 
-class NoticeFeed:
+class NoticeFeed(Feed[Notice]):
     """The unread notices of one reader of `Node.events`. A full feed drops its oldest notice."""
 
     def __init__(self) -> None:
-        self.bell = Bell()
-        self.closed = False
+        super().__init__(FEED_MAX)
         self._missed = 0
-        self._queue: deque[Notice] = deque()
         self._lock = RLock()  # reentrant: a signal handler may read during a read
-
-    def __bool__(self) -> bool:
-        """Return whether a notice is queued."""
-        return bool(self._queue)
 
     def put(self, notice: Notice) -> None:
         """Queue a notice, and wake the reader."""
         with self._lock:
             if self.closed:
                 return
-            if len(self._queue) >= FEED_MAX:
+            if self.full:
                 self._queue.popleft()
                 self._missed += 1
             self._queue.append(notice)
@@ -328,11 +321,6 @@ class NoticeFeed:
                 missed, self._missed = self._missed, 0
                 return Missed(missed)
             return self._queue.popleft() if self._queue else None
-
-    def close(self) -> None:
-        """Stop accepting notices. Queued notices can still be read."""
-        self.closed = True
-        self.bell.ring()
 
 
 class NoticeBoard:

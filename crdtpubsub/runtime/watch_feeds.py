@@ -7,11 +7,11 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final, Self
 from weakref import ref
 
-from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine.effects import Changed
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.feed import Feed
 
 __all__ = ["CHANGES_MAX", "ROWS_MAX", "WatchFeed", "Watchers"]
 
@@ -22,38 +22,23 @@ ROWS_MAX: Final = 65_536
 """The maximum number of member rows in a watcher's queue. An empty queue accepts any change."""
 
 
-class WatchFeed:
+class WatchFeed(Feed[Changed]):
     """The unread changes of one watcher. Requires the lock.
 
-    A slow watcher loses its whole backlog, and receives nothing until it takes a new snapshot. In
-    contrast, `NoticeFeed` drops only its oldest entry, and has its own lock.
+    A slow watcher loses its whole backlog, and receives nothing until it takes a new snapshot.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_rows",
-        "_waiting",
-        "bell",
-        "changes_max",
-        "channel",
-        "closed",
-        "prefix",
-        "registered",
-        "scope",
-    )
+    __slots__ = ("_rows", "channel", "prefix", "registered", "scope")
 
     def __init__(
         self, scope: str, channel: str | None, prefix: str, changes_max: int = CHANGES_MAX
     ) -> None:
         """Create a feed for `channel`, or, if that is None, for all channels with `prefix`."""
-        self.changes_max = changes_max
+        super().__init__(changes_max)
         self.scope = scope
         self.channel = channel
         self.prefix = prefix
-        self.bell = Bell()
         self.registered = False
-        self.closed = False
-        self._waiting: deque[Changed] = deque()
         self._rows = 0
 
     @property
@@ -64,7 +49,7 @@ class WatchFeed:
     @property
     def ready(self) -> bool:
         """Whether there are changes to read, or a snapshot to make."""
-        return bool(self._waiting) or not self.registered
+        return bool(self._queue) or not self.registered
 
     def wants(self, channel: str) -> bool:
         """Return whether changes of that channel belong into this feed."""
@@ -75,17 +60,16 @@ class WatchFeed:
     def put(self, change: Changed) -> int:
         """Queue a change; return the number of changes dropped. An overflow drops all of them."""
         rows = len(change.joined) + len(change.left) + len(change.updated)
-        waiting = self._waiting
-        if waiting and (len(waiting) >= self.changes_max or self._rows + rows > ROWS_MAX):
+        if self._queue and (self.full or self._rows + rows > ROWS_MAX):
             return self.reset() + 1
-        waiting.append(change)
+        self._queue.append(change)
         self._rows += rows
         return 0
 
     def take(self) -> list[Changed]:
         """Remove and return all changes."""
-        taken = list(self._waiting)
-        self._waiting.clear()
+        taken = list(self._queue)
+        self._queue.clear()
         self._rows = 0
         return taken
 
@@ -94,10 +78,6 @@ class WatchFeed:
         lost = len(self.take())
         self.registered = False
         return lost
-
-    def wake(self) -> None:
-        """Wake the reader. Not under the lock."""
-        self.bell.ring()
 
 
 class _FeedRef(ref[WatchFeed]):
