@@ -96,7 +96,7 @@ MOVED: Final = {
     "waiting": "concurrency.waits",
     "waking": "concurrency.signals",
     "watching": "api.watch",
-    "wire.alone": "wire.single",
+    "wire.alone": "wire.fast",
     "wire.asked": "wire.confirmed",
     "wire.read_asked": "wire.confirmed_reader",
     "wire.refusal": "wire.errors",

@@ -18,6 +18,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.effects import DeliverRun, Effect, Gap, Replied
+from crdtpubsub.engine.fast import accept_publications
 from crdtpubsub.engine.membership.introduction import Introduction
 from crdtpubsub.engine.membership.liveness import Liveness
 from crdtpubsub.engine.membership.peers import Peer
@@ -93,8 +94,7 @@ class Engine:
         )
         self._cluster.watchers = (self._confirmed_sender, self._confirmed_receiver, self._liveness)
         self._leaving = self._gone = False
-        if not fast.enabled:
-            self.receive_in_order = lambda *_: None  # type: ignore[method-assign]
+        self._fast_path = fast.enabled
         self._pause_max_s = self.config.suspicion_min_s(1) + IDLE_TICK_S
 
     # ---------------------------------------------------------------- in and out
@@ -308,19 +308,11 @@ class Engine:
 
         Return None, changing nothing, for any other frame.
         """
-        header, record = frame.header, frame.messages[0] if len(frame.messages) == 1 else None
-        sender, cluster = header.sender, self._cluster
-        if type(record) is not msg.Publications or sender not in cluster.peers or self._gone:
+        if not self._fast_path or self._gone or now - self._now > self._pause_max_s:
             return None
-        if header.to != self.me or now - self._now > self._pause_max_s:
-            return None
-        scope, count = self._replication.scopes.get(record.scope), len(record.payloads)
-        clients = () if scope is None else scope.router.route(record.channel).clients
-        if not clients or not cluster.inbound.record_in_order(header, count, size_bytes, now):
-            return None
-        self._now = now
-        cluster.counters["publications_received"] += count
-        return DeliverRun(sender, record.channel, record.payloads, clients)
+        if (run := accept_publications(self._replication, frame, size_bytes, now)) is not None:
+            self._now = now
+        return run
 
     def _received(self, frame: Frame, size_bytes: int, now: float) -> None:
         header, cluster = frame.header, self._cluster

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from crdtpubsub.config import Config
-from crdtpubsub.links.batch import GATHERED_BYTES_MAX, PublishBatch
+from crdtpubsub.links.batch import PublishBatch
 from crdtpubsub.links.budget import Budget
 from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.links.sent import Sent
@@ -17,15 +17,9 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.codec import CHUNK, Encoder, chunk, frame
 from crdtpubsub.wire.messages import Header
 
-__all__ = ["Sender"]
+__all__ = ["Line", "Sender"]
 
 FRAMES_PER_TURN = 8
-
-HERE_EVERY_S = 0.0003
-"""The shortest interval between sends from callers' threads. A burst of two is allowed, because a
-late timer causes one. The I/O thread batches faster traffic."""
-HERE_LINKS_MAX = 4
-"""A caller's thread sends directly on at most this many links, at about 15 us each."""
 
 Batch = TypeVar("Batch", bound=PublishBatch)
 
@@ -43,7 +37,7 @@ class FrameSink(Protocol):
 
 
 @dataclass(slots=True)
-class _Line:
+class Line:
     """The outbox and the send state of one link."""
 
     outbox: Outbox
@@ -81,12 +75,9 @@ class Sender(Generic[Batch]):
     lagging: list[str] = field(default_factory=list)
     open: Batch | None = None  # the batch being filled; ordered after all queued records
     streamed: int = 0  # total of publications queued or sent as `Publications`
-    failed: list[tuple[str, Exception]] = field(
-        default_factory=list
-    )  # links to dial afresh, and why
-    _here_at: float = float("-inf")  # GCRA: when the next send from a caller's thread is due
-    _lines: dict[str, _Line] = field(default_factory=dict)
-    _ready: set[str] = field(default_factory=set)
+    failed: list[tuple[str, Exception]] = field(default_factory=list)  # links to redial, and why
+    lines: dict[str, Line] = field(default_factory=dict)
+    to_drain: set[str] = field(default_factory=set)  # endpoints that may have a frame to send
     _dropped: Counter[str] = field(default_factory=Counter)  # counts of closed links
 
     def __post_init__(self) -> None:
@@ -96,14 +87,14 @@ class Sender(Generic[Batch]):
 
     # ---------------------------------------------------------------- under the lock
 
-    def line(self, endpoint: str) -> _Line | None:
+    def line(self, endpoint: str) -> Line | None:
         """Return the state of the link to `endpoint`, or None if it is not dialled."""
-        return self._lines.get(endpoint)
+        return self.lines.get(endpoint)
 
     def add(self, endpoint: str) -> None:
         """Create the outbox for a newly dialled link. Idempotent."""
         config = self.config
-        if endpoint not in self._lines:
+        if endpoint not in self.lines:
             outbox = Outbox(
                 self.outbox_bytes_max,
                 config.link_credit_bytes,
@@ -113,13 +104,13 @@ class Sender(Generic[Batch]):
                 self.terms,
                 age=self.age,
             )
-            self._lines[endpoint] = _Line(outbox)
+            self.lines[endpoint] = Line(outbox)
 
     def shut(self, endpoint: str) -> None:
         """Remove a link, and count its queued records as lost."""
         self.seal()
-        line = self._lines.pop(endpoint, None)
-        self._ready.discard(endpoint)
+        line = self.lines.pop(endpoint, None)
+        self.to_drain.discard(endpoint)
         if line is None:
             return
         outbox = line.outbox
@@ -131,36 +122,36 @@ class Sender(Generic[Batch]):
     def connected(self, endpoint: str, link: int) -> None:
         """Reset the outbox of `endpoint` after a handshake."""
         self.seal()
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.outbox.connected(link)
             line.parked, line.blocked, line.stalled = None, False, False
 
     def bind(self, endpoint: str, node_id: NodeId) -> None:
         """Record that the link to `endpoint` leads to `node_id`."""
         self.seal()
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.outbox.bind(node_id)
 
     def disconnected(self, endpoint: str) -> None:
         """Clear and block the outbox of a broken connection."""
         self.seal()
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.outbox.clear()
             line.parked, line.blocked, line.stalled = None, True, False
 
     def writable(self, endpoint: str) -> None:
         """Resume sending to `endpoint`: the transport accepts frames again."""
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.blocked = False
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
 
     def put_gossip(self, endpoint: str, record: bytes) -> bool:
         """Queue a gossip record. Return False if it was dropped; anti-entropy repairs that."""
         self.seal()
-        if (line := self._lines.get(endpoint)) is None:
+        if (line := self.lines.get(endpoint)) is None:
             return False
         if line.outbox.put(record, publication=False):
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
             return True
         if line.outbox.lagging and endpoint not in self.lagging:
             self.lagging.append(endpoint)
@@ -171,43 +162,43 @@ class Sender(Generic[Batch]):
     ) -> None:
         """Queue a confirmed message. The engine resends it if it is lost or does not fit."""
         self.seal()
-        line = self._lines.get(endpoint)
+        line = self.lines.get(endpoint)
         if line is not None and line.outbox.put_confirmed(record, since, max_age_ms):
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
 
     def put_urgent(self, endpoint: str, record: bytes) -> None:
         """Queue a record ahead of all others."""
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.outbox.put_urgent(record)
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
 
     def request_acks(self, probe: bytes) -> None:
         """Queue a probe behind the publications that a peer has not acknowledged."""
         self.seal()
-        for endpoint, line in self._lines.items():
+        for endpoint, line in self.lines.items():
             if line.outbox.has_publications:
                 line.outbox.put_behind(probe)
-                self._ready.add(endpoint)
+                self.to_drain.add(endpoint)
 
     def give_up(self, node_ids: Container[NodeId]) -> None:
         """Drop the queued and unacknowledged records for `node_ids`, and count them as lost."""
         self.seal()
-        for line in self._lines.values():
+        for line in self.lines.values():
             if line.outbox.node_id in node_ids:
                 line.outbox.clear()
 
     def release(self, endpoint: str, link: int, seq: int) -> None:
         """Handle the peer's acknowledgement, which may open the send window."""
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.progress_at = now = self.clock()
             line.outbox.release(link, seq, now)
             if line.outbox:
-                self._ready.add(endpoint)
+                self.to_drain.add(endpoint)
 
     def publish(self, endpoint: str, record: bytes, full: list[str], max_age_ms: int = 0) -> bool:
         """Queue a publication; note the link in `full` if it is above its high-water mark."""
         self.seal()
-        line = self._lines.get(endpoint)
+        line = self.lines.get(endpoint)
         if line is None:
             return False
         if line.outbox.queued_bytes > line.outbox.mark_bytes(self.config.outbox_high_water_bytes):
@@ -221,33 +212,8 @@ class Sender(Generic[Batch]):
         now = self.clock()
         if not line.outbox.put(record, publication=True, since=now, max_age_ms=max_age_ms):
             return False
-        self._ready.add(endpoint)
+        self.to_drain.add(endpoint)
         return True
-
-    def gather(self, batch: Batch, payload: bytes) -> bool:
-        """Add `payload` to `batch`. Return False if a link is full or `payload` is too long.
-
-        A batch stays small enough to need no chunks and to exceed no high-water mark.
-        """
-        if self.open is batch and batch.take(payload):
-            return True
-        self.seal()
-        frame_bytes, high_water_bytes = self.config.frame_bytes, self.config.outbox_high_water_bytes
-        room_bytes = GATHERED_BYTES_MAX
-        for _, endpoint in batch.links:
-            if (line := self._lines.get(endpoint)) is None:
-                return False
-            room_bytes = min(room_bytes, line.outbox.room_bytes(frame_bytes, high_water_bytes))
-            if room_bytes <= 0:
-                return False
-            line.stalled = False
-        batch.room_bytes = room_bytes - batch.head_bytes
-        batch.closed = False
-        self.open = batch
-        if batch.take(payload):
-            return True
-        self.seal()  # another thread may have added a payload meanwhile
-        return False
 
     def seal(self) -> None:
         """Encode the open batch once and queue it on all its links. The caller holds the lock.
@@ -266,8 +232,8 @@ class Sender(Generic[Batch]):
             count = len(batch.encoded)
             while batch.left:
                 endpoint = batch.left[-1]
-                self._lines[endpoint].outbox.add(batch.record, count, now)
-                self._ready.add(endpoint)
+                self.lines[endpoint].outbox.add(batch.record, count, now)
+                self.to_drain.add(endpoint)
                 batch.left.pop()
             self.streamed += count  # no signal handler runs between here and the next iteration
             del payloads[:count]
@@ -281,47 +247,47 @@ class Sender(Generic[Batch]):
 
     def room_at(self, endpoint: str) -> float | None:
         """Return when a full outbox last made progress, or None if the outbox has space."""
-        line, high_water_bytes = self._lines.get(endpoint), self.config.outbox_high_water_bytes
+        line, high_water_bytes = self.lines.get(endpoint), self.config.outbox_high_water_bytes
         if line is None or line.outbox.queued_bytes <= line.outbox.mark_bytes(high_water_bytes):
             return None
         return line.progress_at
 
     def stall(self, endpoint: str) -> int:
         """Stop publishers from waiting for this link until it drains. Return 1 if it exists."""
-        if (line := self._lines.get(endpoint)) is None:
+        if (line := self.lines.get(endpoint)) is None:
             return 0
         line.stalled = True
         return 1
 
     def greet(self, endpoint: str, to: NodeId, record: bytes) -> None:
         """Queue a greeting as its own frame."""
-        if (line := self._lines.get(endpoint)) is not None:
+        if (line := self.lines.get(endpoint)) is not None:
             line.outbox.greet(to, record)
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
 
     def recover(self) -> None:
         """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
         self.seal()
         self.budget.clear()
-        for endpoint, line in self._lines.items():
+        for endpoint, line in self.lines.items():
             line.outbox.recount()
-            self._ready.add(endpoint)
+            self.to_drain.add(endpoint)
 
     @property
     def ready(self) -> bool:
         """Whether the I/O thread has something to drain."""
-        return self.open is not None or bool(self._ready)
+        return self.open is not None or bool(self.to_drain)
 
     @property
     def has_publications(self) -> bool:
         """Whether any publication still awaits its receiver's acknowledgement."""
-        outboxes = [line.outbox for line in self._lines.values()]
+        outboxes = [line.outbox for line in self.lines.values()]
         return self.open is not None or any(outbox.has_publications for outbox in outboxes)
 
     def unacknowledged(self) -> Iterator[tuple[NodeId, int]]:
         """Yield each busy peer and its unacknowledged publications; 0 if only gossip waits."""
         gathered = set() if self.open is None else {endpoint for _, endpoint in self.open.links}
-        for endpoint, line in self._lines.items():
+        for endpoint, line in self.lines.items():
             count = line.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
             if line.outbox.node_id is not None and (count or line.outbox.queued_bytes):
                 yield line.outbox.node_id, count
@@ -329,79 +295,27 @@ class Sender(Generic[Batch]):
     def accounts(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
         """Yield each node and outbox with pending publications, and the `settled` to wait for."""
         self.seal()
-        for line in self._lines.values():
+        for line in self.lines.values():
             outbox = line.outbox
             if outbox.node_id is not None and (count := outbox.unacknowledged):
                 yield (outbox.node_id, outbox), outbox.settled + count
 
     def queued_bytes(self) -> int:
         """Return the bytes queued in all outboxes."""
-        return sum(line.outbox.queued_bytes for line in self._lines.values())
+        return sum(line.outbox.queued_bytes for line in self.lines.values())
 
     def dropped_urgent(self) -> int:
         """Return the number of urgent records dropped on overflow."""
-        outboxes = [line.outbox for line in self._lines.values()]
+        outboxes = [line.outbox for line in self.lines.values()]
         return self._dropped["urgent"] + sum(outbox.dropped_urgent for outbox in outboxes)
 
     def dropped(self) -> tuple[int, int]:
         """Return the numbers of dropped publications and dropped gossip records."""
-        outboxes = [line.outbox for line in self._lines.values()]
+        outboxes = [line.outbox for line in self.lines.values()]
         return (
             self._dropped["publications"] + sum(outbox.dropped_publications for outbox in outboxes),
             self._dropped["gossip"] + sum(outbox.dropped_gossip for outbox in outboxes),
         )
-
-    def _is_rate_limited(self, now: float) -> bool:
-        """Return whether sends from callers' threads exceed their rate (GCRA, ITU-T I.371)."""
-        return self._here_at - now > HERE_EVERY_S
-
-    def send_here(self, now: float) -> None:
-        """Send ready frames from the calling thread, to avoid waking the I/O thread.
-
-        The I/O thread draws no frame while the caller holds the lock, so frames keep their order.
-        An interrupt may lose a frame; the peer then sees a gap in the frame numbers.
-        """
-        gathered = () if self.open is None else self.open.links
-        if self._is_rate_limited(now) or len(self._ready) + len(gathered) > HERE_LINKS_MAX:
-            return
-        self._here_at = max(self._here_at, now) + HERE_EVERY_S
-        self.seal()
-        for endpoint in sorted(self._ready):
-            line = self._lines.get(endpoint)
-            if line is None or line.blocked or line.parked is not None or line.outbox.lagging:
-                continue
-            if (drawn := self._draw(line, now)) is not None:
-                data = frame(*drawn)
-                if not self.transport.send_asleep(endpoint, data):
-                    line.parked = data
-                    continue
-            if not line.outbox:
-                self._ready.discard(endpoint)
-
-    def send_alone(self, batch: PublishBatch, payload: bytes) -> bool:
-        """Send one publication on idle links: the fast path of `gather`, `seal`, `send_here`.
-
-        Return False, with nothing changed, if a link is busy or a limit on direct sends applies.
-        """
-        now, links = self.clock(), batch.links
-        if self._ready or self._is_rate_limited(now) or len(links) > HERE_LINKS_MAX:
-            return False
-        lines: list[tuple[str, _Line]] = []
-        for _, endpoint in links:
-            if (line := self._lines.get(endpoint)) is None or not line.idle:
-                return False
-            lines.append((endpoint, line))
-        self._here_at = max(self._here_at, now) + HERE_EVERY_S
-        record = self.encoder.publications(batch.scope, batch.channel, (payload,))
-        for endpoint, line in lines:
-            to, seq, before = line.outbox.pass_alone(len(record), now)
-            header = Header(self.cluster, self.me, to, line.outbox.link, seq, before)
-            data = frame(self.encoder.header(header), (record,))
-            if not self.transport.send_asleep(endpoint, data):
-                line.parked = data
-                self._ready.add(endpoint)
-        self.streamed += 1
-        return True
 
     # ---------------------------------------------------------------- the I/O thread
 
@@ -412,8 +326,8 @@ class Sender(Generic[Batch]):
         if self.open is not None:
             with self.lock:
                 self.seal()
-        for endpoint in sorted(self._ready):
-            line = self._lines.get(endpoint)
+        for endpoint in sorted(self.to_drain):
+            line = self.lines.get(endpoint)
             try:
                 done = line is None or line.blocked or self._drain_line(endpoint, line)
             except Exception as error:  # noqa: BLE001 - one failing link must not stop the others
@@ -421,11 +335,11 @@ class Sender(Generic[Batch]):
                 line.parked, line.blocked, done = None, True, True
                 self.failed.append((endpoint, error))
             if done:
-                self._ready.discard(endpoint)
+                self.to_drain.discard(endpoint)
                 with self.lock:
                     if line is not None and not line.blocked:
                         if line.outbox:  # refilled since the last check
-                            self._ready.add(endpoint)
+                            self.to_drain.add(endpoint)
                         else:
                             emptied.append(endpoint)
         self.drained_records = max(self.drained_records, self.sent.publications - before)
@@ -435,18 +349,18 @@ class Sender(Generic[Batch]):
         """Try to send `record` ahead of the backlog, on every link that still has one."""
         with self.lock:
             self.seal()
-            for endpoint, line in self._lines.items():
+            for endpoint, line in self.lines.items():
                 if line.outbox.queued_bytes and line.outbox.node_id is not None:
                     line.outbox.greet(line.outbox.node_id, record)
-                    self._ready.add(endpoint)
+                    self.to_drain.add(endpoint)
         self.drain()
 
-    def _drain_line(self, endpoint: str, line: _Line) -> bool:
+    def _drain_line(self, endpoint: str, line: Line) -> bool:
         """Send up to `FRAMES_PER_TURN` frames. Return whether the link is empty or blocked."""
         for _ in range(FRAMES_PER_TURN):
             with self.lock:
                 drawn = None
-                if line.parked is None and (drawn := self._draw(line, self.clock())) is None:
+                if line.parked is None and (drawn := self.draw(line, self.clock())) is None:
                     return True
             if drawn is not None:
                 line.parked = frame(*drawn)
@@ -458,7 +372,7 @@ class Sender(Generic[Batch]):
             line.parked = None
         return False
 
-    def _draw(self, line: _Line, now: float) -> tuple[bytes, list[bytes]] | None:
+    def draw(self, line: Line, now: float) -> tuple[bytes, list[bytes]] | None:
         """Return the header and the records of the next frame, if one can be sent."""
         outbox = line.outbox
         if (drawn := outbox.draw(self.config.frame_bytes, now)) is None:

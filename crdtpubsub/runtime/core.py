@@ -9,7 +9,6 @@ from itertools import islice
 from time import monotonic
 from typing import Final, Protocol, TypeVar, TypeVarTuple
 
-from crdtpubsub import fast
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.config import Config
@@ -23,6 +22,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.runtime import notices
 from crdtpubsub.runtime.exits import ExitDue, exits_due
 from crdtpubsub.runtime.fast.fan_out import FanOut
+from crdtpubsub.runtime.fast.send import DirectSender
 from crdtpubsub.runtime.fast.stream import Stream
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.limits import COUNTED, LIMIT_NOTICES
@@ -75,7 +75,7 @@ class Core:
         self.lock = lock
         lock.run_postponed = self._run_postponed
         self.ran_postponed = False  # postponed operations ran: the I/O thread must not sleep yet
-        self._direct_send = fast.enabled
+        self.direct_sender = DirectSender(sender)
         self.outgoing = False  # records may have been queued since the last `send_queued`
         self.exits_owed: Sequence[tuple[ExitDue, int]] = ()  # by the current write; see `recover`
         self.config = config
@@ -327,8 +327,7 @@ class Core:
         self.outgoing = False
         if not self.sleeping:
             return False
-        if self._direct_send and self.sender.ready:
-            self.sender.send_here(monotonic())
+        self.direct_sender.send_ready()
         return self.must_wake()
 
     def must_wake(self) -> bool:
@@ -369,9 +368,7 @@ class Core:
         self.perform()
         self._reindex_channels()
         for counter, ticket in list(self.tickets.items()):
-            if not self.engine.confirmed_groups.is_open(
-                counter
-            ):  # settled, but the effect was lost
+            if not self.engine.confirmed_groups.is_open(counter):  # its `Settled` was lost
                 ticket.give_up()
                 self.wake_ticket(ticket)
                 del self.tickets[counter]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from time import monotonic
 
-from crdtpubsub import fast
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.links.slicing import slices
@@ -17,6 +16,7 @@ from crdtpubsub.runtime.delivery import deliver_run
 from crdtpubsub.runtime.dialer import Dialer
 from crdtpubsub.runtime.failures import PAUSE_S, Failures
 from crdtpubsub.runtime.fast.memory import collect_new
+from crdtpubsub.runtime.fast.nap import NAP_S, should_nap
 from crdtpubsub.runtime.fast.receive import LoopReceiver
 from crdtpubsub.runtime.flush import FinalFlush, request_acks
 from crdtpubsub.runtime.limits import LIMITS
@@ -39,13 +39,10 @@ __all__ = ["GOODBYE_S", "IOThread"]
 GOODBYE_S = 0.25
 """How long a closing node waits for its last frames to be sent."""
 
-NAP_S = 0.001
 TURN_S = 0.001
 """Time budget for transport events in one iteration. Other work, such as probe replies, waits."""
 BULK_BYTES = 4096
 """A longer frame carries hundreds of members, unless it carries publications."""
-STREAM_RECORDS = 1
-"""More records than this in one iteration mean that callers write faster than the thread wakes."""
 TICK_BACKOFF_MAX_S = 1.0
 """Upper bound of the exponential backoff for a failed tick, which starts at `PAUSE_S`."""
 POLLS_FAILED_MAX = 10
@@ -73,7 +70,7 @@ class IOThread:
         self._polls_failed = 0  # in a row
         self._tick_at = self._tick_backoff_s = 0.0  # retry time and backoff of a failed tick
         self._next_link = 0
-        self._streaming = False
+        self._records_sent = 0  # in the last iteration
         self._malformed: list[str] = []  # errors for the I/O thread to log
         self._leftover: Iterator[None] | None = None  # events left by the last iteration
 
@@ -113,7 +110,7 @@ class IOThread:
             attempt("dial", self.dialer.perform, core.dials.pop(0))
         if core.performer.taken:
             attempt("taken", core.send_taken)
-        self._streaming = False
+        self._records_sent = 0
         if core.sender.ready:
             attempt("send", self._send)
         core.ran_postponed = False
@@ -166,7 +163,7 @@ class IOThread:
     def _send(self) -> None:
         sender = self.core.sender
         emptied = sender.drain()
-        self._streaming = sender.drained_records > STREAM_RECORDS
+        self._records_sent = sender.drained_records
         for endpoint in emptied:
             self._on_emptied(endpoint)
         while sender.failed:  # the records queued on a failed link are counted as lost
@@ -185,9 +182,7 @@ class IOThread:
             if self._leftover is not None:
                 return deadline, 0
             busy = core.busy or core.ran_postponed
-            # Callers wake a sleeping thread, and one wake-up per message would limit their
-            # throughput. So while they stream, take a short nap without wake-ups to gather a batch.
-            nap = fast.enabled and not busy and self._streaming
+            nap = not busy and should_nap(self._records_sent)
             core.sleeping = not busy and not nap
         pause_s = 0.0 if busy else max(0.0, deadline - monotonic())
         try:

@@ -1,9 +1,4 @@
-"""Joins and leaves of local clients, with a fast path for unwatched channels.
-
-The fast path creates no event and no `Changed` effect, because the writer knows what changed. The
-writer updates the channel's cached member lists and notifies its waiters directly. A watched
-channel takes the normal path, through `Engine.handle` and `Core.perform`.
-"""
+"""Joins and leaves of local clients."""
 
 from __future__ import annotations
 
@@ -15,6 +10,7 @@ from crdtpubsub import fast
 from crdtpubsub.engine import events as ev
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.runtime.expected import expected_changes
+from crdtpubsub.runtime.fast.join import join_unwatched, leave_unwatched
 from crdtpubsub.runtime.fast.memory import collect_new
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.node import RunningNode
@@ -139,44 +135,22 @@ class MembershipWriter:
             raise runtime.refusal()
         if group:
             _check_group(mailbox)
-        core, scope = runtime.core, mailbox.scope
-        status = 0
-        watchers = core.watchers
-        watched = watchers.any and watchers.may_watch(channel)
-        if self._fast_path and not watched and client not in core.engine.replacing:
-            status = core.engine.add(scope, channel, client, group, meta or b"", monotonic())
-        if status:
-            mailbox.enter(channel)
-        else:  # already a member, or the fast path does not apply
-            core.engine.handle(ev.Join(scope, channel, client, group, meta), monotonic())
-        self._after_write(scope, channel, client, status)
+        core = runtime.core
+        if self._fast_path and join_unwatched(core, channel, mailbox, group, meta or b""):
+            return
+        core.engine.handle(ev.Join(mailbox.scope, channel, client, group, meta), monotonic())
+        core.perform()
 
     def _leave(self, channel: str, client: str, mailbox: Inbox) -> bool:
-        core, scope = self._runtime.core, mailbox.scope
+        core = self._runtime.core
         if core.mailboxes.get(client) is not mailbox:
             return False
-        if (core.watchers.any and core.watchers.may_watch(channel)) or not self._fast_path:
-            leave = ev.Leave(scope, channel, core.engine.me, client, by_client=True)
-            left = core.engine.handle(leave, monotonic())
-            self._after_write(scope, channel, client, 0)
-            return bool(left)
-        status = core.engine.end(scope, channel, client, monotonic())
-        if status:
-            mailbox.leave((channel,))
-            self._after_write(scope, channel, client, status)
-        return bool(status)
-
-    def _after_write(self, scope: str, channel: str, client: str, status: int) -> None:
-        """Update the caches and perform the effects of a join or leave.
-
-        `status` is 0 after the normal path. After the fast path it is 1, or 2 if there are effects
-        to perform: see `Replication.add`.
-        """
-        core = self._runtime.core
-        if status:
-            core.member_caches.touch(scope, channel, core.engine.me, client)
-        if status != 1:
-            core.perform()
+        if self._fast_path and leave_unwatched(core, channel, mailbox):
+            return True
+        leave = ev.Leave(mailbox.scope, channel, core.engine.me, client, by_client=True)
+        left = core.engine.handle(leave, monotonic())
+        core.perform()
+        return bool(left)
 
 
 def _check_group(mailbox: Inbox) -> None:

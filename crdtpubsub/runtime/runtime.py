@@ -15,7 +15,6 @@ from functools import partial
 from time import monotonic
 from typing import Final, NoReturn, TypeVar
 
-from crdtpubsub import fast
 from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.fair_lock import FairLock
@@ -103,7 +102,6 @@ class Runtime:
         self.member_caches = MemberCaches()
         self._closing = self.draining = self._forked = self._ended = False
         self.streams = Streams()
-        self._batching = fast.enabled
         self._published = 0
         register_created(self)
 
@@ -451,10 +449,8 @@ class Runtime:
         route = engine.route(scope, channel)
         refused: dict[NodeId, Outcome] = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
         stream = self.streams.of(self.core, scope, channel, route)
-        plain = (
-            self._batching and bool(route.links) and not (headers or exclude or after or max_age_ms)
-        )
-        gathered = plain and sender.gather(stream, payload)
+        plain = bool(route.links) and not (headers or exclude or after or max_age_ms)
+        gathered = plain and self.streams.gather(sender, stream, payload)
         if route.links and not gathered:
             ahead = () if after is None else engine.seen_tokens.deltas(after)
             record = sender.encoder.publication(

@@ -8,6 +8,7 @@ from typing import Any, Final, NoReturn
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
 from crdtpubsub.wire.errors import FrameError, opaque, refuse
+from crdtpubsub.wire.fast import PrefixCache
 from crdtpubsub.wire.header import HEADER_BYTES, unpack_header
 from crdtpubsub.wire.limits import (
     CHUNK,
@@ -18,7 +19,6 @@ from crdtpubsub.wire.limits import (
 )
 from crdtpubsub.wire.messages import Chunk, Frame, Hello, Message, Welcome
 from crdtpubsub.wire.reader import reader
-from crdtpubsub.wire.single import PrefixCache
 
 __all__ = ["Bodies", "Decoder", "advertised_by_stranger", "decode"]
 
@@ -164,9 +164,7 @@ def _decode_guarded(body: bytes | memoryview, size: int) -> list[Message | None]
     if budget:
         budget.left = 2 * claimed + size // 5
     read = reader()
-    decoded = [
-        read(record) for record in islice(unpacker, claimed)
-    ]  # stops at the first bad record
+    decoded = [read(record) for record in islice(unpacker, claimed)]  # stops at a bad record
     if len(decoded) != claimed:
         refuse(f"{claimed} records claimed, {len(decoded)} found")
     if unpacker.tell() != size:

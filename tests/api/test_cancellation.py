@@ -227,7 +227,7 @@ async def test_a_publication_that_waits_for_room_was_queued() -> None:
         client = other.client("c")
         await client.join("room")
         await node.wait_for("room", timeout=WAIT_S)
-        line = core_of(node).sender._lines[other.endpoint]
+        line = core_of(node).sender.lines[other.endpoint]
         room_at = core_of(node).sender.room_at
         said = 0
 

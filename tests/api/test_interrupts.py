@@ -68,7 +68,7 @@ def check(node: Node) -> None:
             assert route == router._build(channel), channel
         for channel, seen in views_of(node).listed.items():
             assert seen == views_of(node)._build(channel), channel
-        for line in core.sender._lines.values():
+        for line in core.sender.lines.values():
             queued = sum(len(record) for record, _ in line.outbox._records)
             assert line.outbox.queued_bytes == queued
         mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, ClosedError, Config, InvalidNameError, Message, Node, SyncNode, fast
-from crdtpubsub.links import sender as sending
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.runtime.core import Core
 from tests.api.helpers import WAIT_S, nodes, story, until
@@ -83,7 +82,7 @@ async def test_two_in_a_row_leave_at_once_and_the_third_is_gathered(
         core = core_of(node)
         await node.publish("room", 0)
         assert await data(client, 1) == [0]
-        monkeypatch.setattr(sending, "HERE_EVERY_S", 10.0)
+        monkeypatch.setattr("crdtpubsub.runtime.fast.send.INTERVAL_S", 10.0)
         with nothing_drawn():
             await until(lambda: core.sleeping)
             before = core.transport.stats["frames_out"]

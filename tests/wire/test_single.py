@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import decode as decoding
 from crdtpubsub.wire.codec import Decoder, Encoder, FrameError, cluster_tag, frame
+from crdtpubsub.wire.fast import PrefixCache
 from crdtpubsub.wire.messages import Frame, Header, Publications
-from crdtpubsub.wire.single import PrefixCache
 
 CLUSTER = cluster_tag("here")
 NODE_IDS = [NodeId("a" * 32), NodeId("b" * 32)]

@@ -6,6 +6,8 @@ import gc
 import sysconfig
 from typing import Final
 
+from crdtpubsub import fast
+
 __all__ = ["collect_new", "keep_freed_memory"]
 
 KEPT_BYTES: Final = 4 * 1024 * 1024
@@ -23,7 +25,7 @@ def collect_new() -> None:
     tenth call includes the middle generation, or an ordinary collection would later scan a million
     at once. Do nothing if the collector is disabled.
     """
-    if _GENERATIONS and gc.isenabled():
+    if fast.enabled and _GENERATIONS and gc.isenabled():
         gc.collect(int(gc.get_count()[1] >= gc.get_threshold()[1]))
 
 
@@ -36,4 +38,5 @@ def keep_freed_memory() -> None:
     so allocate and free one block without touching its pages. This has no effect with other
     allocators or if `MALLOC_TRIM_THRESHOLD_` is set.
     """
-    bytes(KEPT_BYTES // 2)  # `bytearray` would write zeros to all of it, which takes milliseconds
+    if fast.enabled:
+        bytes(KEPT_BYTES // 2)  # `bytearray` would write zeros, which takes milliseconds

@@ -13,7 +13,8 @@ from typing import Final
 
 from crdtpubsub import fast
 from crdtpubsub.engine.messaging.routes import Route
-from crdtpubsub.links.batch import PLACE_BYTES
+from crdtpubsub.links.batch import GATHERED_BYTES_MAX, PLACE_BYTES
+from crdtpubsub.links.sender import Sender
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.fast.stream import Stream
 from crdtpubsub.runtime.receipts import Receipt, receipt_of
@@ -53,6 +54,35 @@ class Streams:
             receipt = receipt_of(engine.me, route, {}, None)
             stream = self._known[scope, channel] = Stream(scope, channel, route, *live, receipt)
         return stream
+
+    def gather(self, sender: Sender[Stream], stream: Stream, payload: bytes) -> bool:
+        """Add `payload` to `stream`. Return False if a link is full or `payload` is too long.
+
+        A batch stays small enough to need no chunks and to exceed no high-water mark. Requires the
+        lock.
+        """
+        if self.stopped:
+            return False
+        if sender.open is stream and stream.take(payload):
+            return True
+        sender.seal()
+        frame_bytes = sender.config.frame_bytes
+        high_water_bytes = sender.config.outbox_high_water_bytes
+        room_bytes = GATHERED_BYTES_MAX
+        for _, endpoint in stream.links:
+            if (line := sender.lines.get(endpoint)) is None:
+                return False
+            room_bytes = min(room_bytes, line.outbox.room_bytes(frame_bytes, high_water_bytes))
+            if room_bytes <= 0:
+                return False
+            line.stalled = False
+        stream.room_bytes = room_bytes - stream.head_bytes
+        stream.closed = False
+        sender.open = stream
+        if stream.take(payload):
+            return True
+        sender.seal()  # another thread may have added a payload meanwhile
+        return False
 
     def publish(self, scope: str, channel: str, payload: bytes) -> Receipt | None:
         """Append `payload` to the open stream if its route is still current.
@@ -107,7 +137,7 @@ class Streams:
 def _send_alone(core: Core, stream: Stream, payload: bytes) -> Receipt | None:
     if stream.routes.get(stream.channel) is not stream.route or stream.unpushed:
         return None
-    if not core.sleeping or not core.sender.send_alone(stream, payload):
+    if not core.sleeping or not core.direct_sender.send_alone(stream, payload):
         return None
     core.outgoing = core.sender.ready
     return stream.receipt

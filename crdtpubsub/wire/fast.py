@@ -5,6 +5,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
+from crdtpubsub import fast
 from crdtpubsub.wire.header import HEADER_BYTES
 from crdtpubsub.wire.messages import Frame, Header, Publications
 
@@ -46,7 +47,7 @@ class PrefixCache:
     def learn(self, data: bytes, frame: Frame) -> None:
         """Cache the prefix of `data` if `frame`, its decoded form, is a single publication."""
         message = frame.messages[0] if len(frame.messages) == 1 else None
-        if type(message) is not Publications or len(message.payloads) != 1:
+        if type(message) is not Publications or len(message.payloads) != 1 or not fast.enabled:
             return
         at = len(data) - len(message.payloads[0]) - (2 if len(message.payloads[0]) < 256 else 3)
         if _trailing_bin(data, at) is None:
