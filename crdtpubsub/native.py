@@ -42,7 +42,7 @@ def has_greenlets() -> bool:
 
 def _original(module: str, name: str) -> Any:
     monkey = sys.modules.get("gevent.monkey")
-    known = importlib.import_module(module)
+    known = sys.modules.get(module) or importlib.import_module(module)
     return getattr(known, name) if monkey is None else monkey.get_original(module, name)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from crdtpubsub import native
 from crdtpubsub.concurrency import threads as blocking
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.signals import loop_of_task, ring
@@ -70,7 +71,8 @@ async def give_way() -> None:
     thread, because CPython forces a switch only after 5 ms of continuous holding. The shortest
     sleep prevents that, and takes 60 us.
     """
-    time.sleep(_MIN_SLEEP_S)  # noqa: ASYNC251  (blocks on purpose)
+    sleep = time.sleep if native.has_greenlets() else native.sleep  # gevent's runs other greenlets
+    sleep(_MIN_SLEEP_S)
     await pause()
 
 

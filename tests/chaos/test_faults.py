@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -249,6 +251,19 @@ async def test_a_clock_jump_of_an_hour_is_nothing(tmp_path: Path) -> None:
             for process in processes:
                 await equals(partial(in_room, process, jump_s), True)
             assert await still_for(2.0, processes)
+
+
+def test_a_long_loop_of_publications_runs_under_faketime() -> None:
+    """Such a loop pauses now and then, and libfaketime makes `time.sleep` raise EINVAL."""
+    if why_not := tools.missing("faketime"):
+        pytest.skip(why_not)
+    program = (
+        "from crdtpubsub import SyncNode\n"
+        "with SyncNode() as node, node.subscribe('room'):\n"
+        "    print(sum(node.publish('room', n).members for n in range(2000)))"
+    )
+    command = ["faketime", "-m", "--exclude-monotonic", "-f", "+1h", sys.executable, "-c", program]
+    assert subprocess.check_output(command, text=True, timeout=60) == "2000\n"
 
 
 def faketime_library() -> Path:
