@@ -15,6 +15,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
+from tests.internals import core_of
 from tests.net.cluster import ROOT, WAIT_S, Cluster, equals, story
 from tests.net.test_open_files import start_poor
 
@@ -83,6 +84,22 @@ def test_workers_killed_together_disappear_like_one() -> None:
             for pid in pids:
                 os.kill(pid, signal.SIGKILL)
             assert gone_after(node) < 4.0
+
+
+@story
+async def test_killed_workers_of_this_machine_keep_no_link() -> None:
+    with workers() as start, SyncNode(name="stays") as node:
+        pids = [start() for _ in range(4)]
+        endpoints = {peer.endpoint for peer in node.met(len(pids), timeout=WAIT_S)}
+        links = core_of(node).sender.lines
+        assert endpoints <= links.keys()
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+
+        async def dialled() -> set[str]:
+            return endpoints & {*links}
+
+        await equals(dialled, set())
 
 
 @story

@@ -16,6 +16,7 @@ from __future__ import annotations
 from math import log
 
 from crdtpubsub.engine.effects import Bind, Redial
+from crdtpubsub.engine.membership.addresses import is_local
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import PATIENCE_MAX_S, PATIENCE_MIN_S, Link, Peer, PeerState
 from crdtpubsub.names import NodeId
@@ -55,7 +56,8 @@ COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
 """A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
-partitions have healed by then."""
+partitions have healed by then. A refusal on this machine is no partition: that link goes
+after `TRIAL_S`."""
 DOWN_GREETINGS_PER_S = 50
 REDIALS_PER_ROUND = 2  # per round of HELLOs: a dial costs the driver half a millisecond
 SLACK_S = 0.1
@@ -357,11 +359,16 @@ class Introduction:
         kept_s = cluster.config.forget_after_s / DOWN_LINK_SHARE
         waiting: list[Peer] = []
         for peer in cluster.peers.values():
-            if peer.state is not PeerState.DOWN or now - peer.down_since < kept_s:
+            if peer.state is not PeerState.DOWN:
+                continue
+            dead = cluster.me.node in peer.refused_by and is_local(peer.endpoint)
+            if not dead and now - peer.down_since < kept_s:
                 continue
             link = cluster.links.get(peer.endpoint)
             if link is None:
                 waiting.append(peer)
+            elif dead and not link.handshaken:
+                link.until = link.until or now + TRIAL_S  # time for a restart at the same port
             elif link.until is None:
                 link.until = now + 4 * TRIAL_S  # the link may just have been redialled
         self._silent_first = not self._silent_first
