@@ -14,7 +14,7 @@ from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.errors import ConfigError, shown
 from crdtpubsub.names import NodeId, check_channel
 
-__all__ = ["in_batches", "parts"]
+__all__ = ["in_batches", "pairs_of", "parts"]
 
 T = TypeVar("T")
 
@@ -43,6 +43,14 @@ def parts(
         yield part
 
 
+def pairs_of(memberships: Iterable[T]) -> Iterator[T]:
+    """Return an iterator over `memberships`; raise `ConfigError` if it is not iterable."""
+    given: object = memberships
+    if not isinstance(given, Iterable):
+        raise ConfigError(f"{_PAIRS}, got {shown(given)}")
+    return iter(memberships)
+
+
 async def in_batches(
     memberships: Iterable[tuple[str, T]],
     check: Callable[[Iterable[T]], object],
@@ -56,10 +64,7 @@ async def in_batches(
         ConfigError: an item is not a pair of channel and client; nothing was done.
         InvalidNameError: a channel name is not valid; nothing was done.
     """
-    given: object = memberships
-    if not isinstance(given, Iterable):
-        raise ConfigError(f"{_PAIRS}, got {shown(given)}")
-    pairs = iter(memberships)
+    pairs = pairs_of(memberships)
     # Two tuples per batch instead of one per membership keep garbage collection cheap.
     batches: list[tuple[tuple[str, ...], tuple[T, ...]]] = []
     while batch := list(islice(pairs, batch_size)):

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.memberships import parts
+from crdtpubsub.api.memberships import pairs_of, parts
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member, Views
 from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, check_token
@@ -278,7 +278,7 @@ class ShardedScope(Scope):
         local: list[tuple[str, Client | Member | Address]] = []
         others: dict[str, set[tuple[NodeId, str]]] = {}
         row: Any  # `super` refuses items that are not pairs
-        for row in memberships:
+        for row in pairs_of(memberships):
             match row:
                 case (channel, Member(node=node, id=who) | Address(node=node, client=who)):
                     self._check_members([row[1]])

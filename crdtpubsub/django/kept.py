@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from threading import Lock
 from time import monotonic
 from typing import NamedTuple
+
+from crdtpubsub.native import RLock
 
 __all__ = ["Kept", "KeptMessages"]
 
@@ -25,7 +26,7 @@ class KeptMessages:
     def __init__(self) -> None:
         self._queues: dict[str, deque[Kept]] = {}
         self._forwarded: set[str] = set()
-        self._lock = Lock()
+        self._lock = RLock()
 
     def __bool__(self) -> bool:
         return bool(self._queues)

@@ -279,6 +279,7 @@ async def test_wrong_arguments_are_refused_as_in_any_scope() -> None:
                 (scope.wait_for, ("room",), {"timeout": "soon"}),
                 (scope.request, (wrong, 1), {"timeout": 1}),
                 (scope.leave, ("room", wrong), {}),
+                (scope.leave_many, (5,), {}),
                 (scope.leave_many, ([wrong],), {}),
                 (scope.leave_many, ([("room", wrong)],), {}),
                 (scope.del_channel, (wrong,), {}),

@@ -79,12 +79,8 @@ class ConfirmedGroups:
     def _try(self, pick: _Pick, now: float) -> QueueFullError | None:
         """Try the next owner; return the error if the windows of all remaining owners are full."""
         message, full = pick.message, None
-        state = self._scopes.get(message.scope)
-        route = None if state is None else state.router.route(message.channel)
-        members = () if route is None else dict(route.groups).get(message.group, ())
-        me = self._cluster.me.node
-        if state is None:
-            return None
+        state, me = self._scopes[message.scope], self._cluster.me.node
+        members = dict(state.router.route(message.channel).groups).get(message.group, ())
         turns, channel, group = state.router.turns, message.channel, message.group
         for member in turns.order(channel, group, members, unlinked=True):
             client, owner = member
