@@ -32,7 +32,7 @@ from crdtpubsub import Client, Node
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.fast.receive import LoopReceiver
 from crdtpubsub.runtime.io_thread import IOThread
-from crdtpubsub.transport.base import Happening
+from crdtpubsub.transport.base import TransportEvent
 
 EVERY_S = 0.002
 WORK_S = 0.0002
@@ -94,7 +94,7 @@ class Turns:
             self.took_s.append(monotonic() - start - self._waited_s)
             self.cpu_s.append(thread_time() - cpu_at)
 
-        def timed_poll(lead: LoopReceiver, timeout_s: float) -> list[Happening]:
+        def timed_poll(lead: LoopReceiver, timeout_s: float) -> list[TransportEvent]:
             start = monotonic()
             happened = poll(lead, timeout_s)
             self._waited_s += monotonic() - start

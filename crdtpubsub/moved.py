@@ -64,7 +64,7 @@ MOVED: Final = {
     "publishing": "api.overlay",
     "reading": "api.sync_clients",
     "requesting": "api.requests",
-    "runtime.asked": "runtime.question",
+    "runtime.asked": "runtime.pending_request",
     "runtime.asking": "runtime.confirmations",
     "runtime.bell": "concurrency.bell",
     "runtime.confirming": "runtime.ticket",

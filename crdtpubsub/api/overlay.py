@@ -16,7 +16,7 @@ from crdtpubsub.api.client import Client, Subscription
 from crdtpubsub.api.memberships import in_batches, parts
 from crdtpubsub.api.packing import packers_of
 from crdtpubsub.api.presence import Presence
-from crdtpubsub.api.requests import Requests
+from crdtpubsub.api.requests import Requester
 from crdtpubsub.api.types import Address, Member, Peer, Stats, Views, check_who
 from crdtpubsub.api.validation import (
     check_flag,
@@ -27,10 +27,10 @@ from crdtpubsub.api.validation import (
     is_whole,
 )
 from crdtpubsub.api.waits import (
+    wait_for_outcome,
     wait_for_room,
     wait_until_seen,
     wait_until_seen_here,
-    wait_until_told,
 )
 from crdtpubsub.api.watch import Events, Watch
 from crdtpubsub.concurrency.waits import give_way
@@ -87,7 +87,7 @@ class Overlay:
         self._packers = packers_of(runtime.codec)
         self._views = views
         self._presence = Presence(runtime, scope, views)
-        self._requests = Requests(runtime, scope)
+        self._requester = Requester(runtime, scope)
 
     @property
     @abstractmethod
@@ -221,7 +221,7 @@ class Overlay:
             runtime.membership_writer.join_by_id(event)
         else:
             owner = client.node
-            timeout = await self._requests.invite(channel, client, packed, group, timeout)
+            timeout = await self._requester.invite(channel, client, packed, group, timeout)
         if wait is not None:
             with runtime.core.lock:
                 seen_tokens = runtime.core.engine.seen_tokens
@@ -728,7 +728,7 @@ class Overlay:
         check_seconds("timeout", timeout)
         self._runtime.check()
         payload, valid_headers = self._packed(data, headers)
-        return await self._requests.request(to, payload, valid_headers, exclude, timeout)
+        return await self._requester.request(to, payload, valid_headers, exclude, timeout)
 
     # ---------------------------------------------------------------- presence and consistency
 
@@ -909,7 +909,7 @@ class Overlay:
             max_age_ms=max_age_ms,
         )
         if ticket.open:
-            await wait_until_told(ticket)
+            await wait_for_outcome(ticket)
         return ticket.receipt(self._runtime.confirmations.requests.names_of)
 
     def _publish(

@@ -9,7 +9,7 @@ from typing import Final
 from crdtpubsub.api.addressing import excluded, target_of
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.waits import wait_until_told
+from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import InGroup
@@ -25,14 +25,14 @@ from crdtpubsub.errors import (
 from crdtpubsub.names import check_channel
 from crdtpubsub.runtime import Message, PendingRequest, Runtime, To
 
-__all__ = ["Requests"]
+__all__ = ["Requester"]
 
 _INVITE_S: Final = 10.0
 
 _MAYBE_HANDLED: Final = "the request may have been carried out"
 
 
-class Requests:
+class Requester:
     """Sends requests and invitations: the work behind `Node.request` and `Node.join`."""
 
     def __init__(self, runtime: Runtime, scope: str) -> None:
@@ -67,7 +67,7 @@ class Requests:
                     if total is not None:
                         raise self._no_member_error(to, total, refusals, exclude)
                 if pending.outcome is None or not pending.outcome.refused:
-                    await wait_until_told(pending, left_s)
+                    await wait_for_outcome(pending, left_s)
             finally:
                 requests.forget(pending)
             if pending.reply is not None:
@@ -143,7 +143,7 @@ class Requests:
         try:
             requests.invite(pending, target, meta, group, wait_s)
             if pending.outcome is None:
-                await wait_until_told(pending, wait_s)
+                await wait_for_outcome(pending, wait_s)
         finally:
             requests.forget(pending)
         self._raise_unless_joined(pending, f"{member.id!r} of {requests.name_of(member.node)}")

@@ -18,12 +18,12 @@ from crdtpubsub.runtime import Feed, Runtime, Ticket
 
 __all__ = [
     "next_of",
+    "wait_for_outcome",
     "wait_for_room",
     "wait_until_drained",
     "wait_until_flushed",
     "wait_until_seen",
     "wait_until_seen_here",
-    "wait_until_told",
 ]
 
 _NOT_HERE: Final = "the changes have not arrived here yet"
@@ -65,7 +65,7 @@ async def next_of(
         release()
 
 
-async def wait_until_told(ticket: Ticket, timeout_s: float | None = None) -> None:
+async def wait_for_outcome(ticket: Ticket, timeout_s: float | None = None) -> None:
     """Wait until the ticket has an outcome or the timeout expires."""
     until = None if timeout_s is None else monotonic() + timeout_s
     while not ticket.ready:

@@ -72,12 +72,12 @@ class Names:
         return any(host not in self.addresses for host in self._running)
 
     @property
-    def news(self) -> bool:
-        """Whether results are waiting for `look`."""
+    def has_answers(self) -> bool:
+        """Whether results are waiting for `poll`."""
         return bool(self._found)
 
     def ask(self, host: str) -> None:
-        """Schedule a look-up of `host` for the next `look`. A failed name keeps its back-off."""
+        """Schedule a look-up of `host` for the next `poll`. A failed name keeps its back-off."""
         if self._due.get(host, float("inf")) == float("inf"):
             self._due[host] = float("-inf")
 
@@ -88,7 +88,7 @@ class Names:
         self.addresses.pop(host, None)
         self.failed.pop(host, None)
 
-    def look(self, now: float) -> list[str]:
+    def poll(self, now: float) -> list[str]:
         """Collect the results and start the look-ups that are due. Never blocks.
 
         A failure keeps the old addresses: a DNS outage does not mean that the hosts are gone.
@@ -135,7 +135,7 @@ class Names:
     def _start_lookup(self, host: str, now: float) -> None:
         try:
             thread(partial(self._look_up, host), f"lookup-{host:.40}").start()
-        except RuntimeError:  # cannot start a thread: the next `look` retries
+        except RuntimeError:  # cannot start a thread: the next `poll` retries
             return
         self._running[host] = now
 

@@ -40,10 +40,10 @@ class Seeds:
             hosts = sorted({host for host, _ in self._named.values()})
             self.names = Names(hosts, interval_s, wake)
 
-    def look(self, now: float) -> tuple[str, ...]:
+    def poll(self, now: float) -> tuple[str, ...]:
         """Return the current endpoints, without duplicates. Never waits for the network."""
         if self.names is not None:
-            self.names.look(now)
+            self.names.poll(now)
         found: list[str] = []
         for seed in self._given:
             if seed not in self._named:

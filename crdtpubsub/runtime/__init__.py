@@ -7,7 +7,7 @@ from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.mailbox import MAX_PENDING_BYTES, Mailbox, Overflow
 from crdtpubsub.runtime.message import Exit, Message, Replied
 from crdtpubsub.runtime.notices import Notice, NoticeFeed
-from crdtpubsub.runtime.question import PendingRequest
+from crdtpubsub.runtime.pending_request import PendingRequest
 from crdtpubsub.runtime.receipts import Outcome, Receipt
 from crdtpubsub.runtime.recipient import To
 from crdtpubsub.runtime.runtime import Runtime

@@ -70,8 +70,8 @@ class Addresses:
         if self._bind is None:
             seeds.local = Rendezvous(self._cluster)
         seeds.resolve(self._interval_s, lambda: None)
-        if self._seeds or seeds.look(monotonic()):
-            choose_listening_key(security, lambda: seeds.look(monotonic()), closing)
+        if self._seeds or seeds.poll(monotonic()):
+            choose_listening_key(security, lambda: seeds.poll(monotonic()), closing)
 
     def open(self, transport: Transport, closing: Callable[[], bool]) -> str:
         """Start listening, and return the endpoint to advertise.
@@ -135,10 +135,10 @@ class Addresses:
             self._next_poll_at = now + self._interval_s
             self._restore(core)
             self._follow_address(core)
-        elif not self.news:
+        elif not self.has_answers:
             return None
         before = self.seeds.current
-        seeds = self.seeds.look(now)
+        seeds = self.seeds.poll(now)
         if self.seeds.names is not None and (hung := self.seeds.names.hung) > self._hung_lookups:
             core.counters["lookups_hung"] += hung - self._hung_lookups
             self._hung_lookups = hung
@@ -146,9 +146,9 @@ class Addresses:
         return seeds if seeds != before else None
 
     @property
-    def news(self) -> bool:
+    def has_answers(self) -> bool:
         """Whether a DNS lookup has finished since the last poll."""
-        return self.seeds.names is not None and self.seeds.names.news
+        return self.seeds.names is not None and self.seeds.names.has_answers
 
     def _report_unresolved(self, core: Core) -> None:
         unresolved = self.seeds.unresolved()

@@ -60,9 +60,9 @@ class Dialer:
         )
 
     @property
-    def news(self) -> bool:
+    def has_answers(self) -> bool:
         """Whether a DNS lookup has finished since the last poll."""
-        return self._names.news
+        return self._names.has_answers
 
     def perform(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
         """Connect, redial or disconnect. A host name is dialled once it has been resolved."""
@@ -86,13 +86,13 @@ class Dialer:
 
         An error for one such endpoint is raised only after the others have been dialled.
         """
-        if not self._named and not self._names.news:
+        if not self._named and not self._names.has_answers:
             return
         for endpoint, named in list(self._connecting.items()):
             if now - named.dialled_at >= NEXT_ADDRESS_S:
                 self.next_address(endpoint)
         hung = self._names.hung
-        answered_hosts = set(self._names.look(now))
+        answered_hosts = set(self._names.poll(now))
         if self._names.hung > hung:
             self._core.counters["lookups_hung"] += self._names.hung - hung
         if not answered_hosts:

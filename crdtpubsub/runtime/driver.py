@@ -34,7 +34,7 @@ class NodeDriver:
 
     def deliver(self, effect: ef.Deliver) -> None:
         """Queue a remote message for local clients."""
-        deliver_publication(self._core, effect, self._requests.question)
+        deliver_publication(self._core, effect, self._requests.incoming)
 
     def deliver_run(self, effect: ef.DeliverRun) -> None:
         """Queue consecutive remote messages for the same local clients."""

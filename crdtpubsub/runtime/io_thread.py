@@ -27,8 +27,8 @@ from crdtpubsub.transport.base import (
     Failed,
     FrameIn,
     HandshakeFailed,
-    Happening,
     Refused,
+    TransportEvent,
     Writable,
 )
 from crdtpubsub.wire.codec import Assemblies, Decoder, FrameError, advertised_by_stranger
@@ -78,7 +78,7 @@ class IOThread:
         """Run one iteration: wait for events and handle them. `Failures` isolates each step."""
         core, attempt = self.core, self.failures.attempt
         try:
-            deadline, happened = self._wait()
+            deadline, events = self._wait()
         except Exception as error:  # noqa: BLE001  (see `_poll_failed`)
             self._poll_failed(error)
             return
@@ -91,12 +91,12 @@ class IOThread:
         if woke:  # early, so that readers run during the rest of the iteration
             attempt("wake", core.run_deferred, wake=False)
         now = monotonic()
-        attempt("lead", self.loop_receiver.choose_thread, now, happened=happened, woke=woke)
+        attempt("lead", self.loop_receiver.choose_thread, now, events=events, woke=woke)
         # Unprocessed events may contain answers that arrived in time, so timeouts wait for them.
         due = self._leftover is None and now >= deadline
         if due:
             self._tick(now)
-        if due or self.addresses.news:
+        if due or self.addresses.has_answers:
             attempt("seeds", self._refresh_addresses, now)
         while core.sender.lagging:
             attempt("lagging", self._lagging, core.sender.lagging.pop())
@@ -104,7 +104,7 @@ class IOThread:
             attempt("fan_out", core.fan_out.flush)
         if core.overflowed:  # one batch per iteration: a client may have thousands of memberships
             attempt("overflowed", self._remove_overflowed)
-        if due or self.dialer.news:
+        if due or self.dialer.has_answers:
             attempt("names", self.dialer.poll, now)
         while core.dials:
             attempt("dial", self.dialer.perform, core.dials.pop(0))
@@ -186,12 +186,12 @@ class IOThread:
             core.sleeping = not busy and not nap
         pause_s = 0.0 if busy else max(0.0, deadline - monotonic())
         try:
-            happened = self.loop_receiver.poll(min(pause_s, NAP_S) if nap else pause_s)
+            events = self.loop_receiver.poll(min(pause_s, NAP_S) if nap else pause_s)
         finally:
             core.sleeping = False
         core.mid_frame = True
-        self._leftover = self._process_events(happened)
-        return deadline, len(happened)
+        self._leftover = self._process_events(events)
+        return deadline, len(events)
 
     def _process_for(self, budget_s: float) -> None:
         """Process transport events for `budget_s` seconds; leave the rest to the next iteration."""
@@ -201,22 +201,22 @@ class IOThread:
                 return
         self._leftover, self.core.mid_frame = None, False
 
-    def _process_frame_now(self, frame: Happening) -> None:
+    def _process_frame_now(self, frame: TransportEvent) -> None:
         """Process a whole frame in the event loop. The I/O thread retries and reports failures."""
         assert isinstance(frame, FrameIn)
         for _ in self._frame(frame.data):
             pass
 
-    def _process_events(self, happened: list[Happening]) -> Iterator[None]:
-        """Process `happened` in order, yielding after each event and each slice of a frame."""
-        for happening in happened:
+    def _process_events(self, events: list[TransportEvent]) -> Iterator[None]:
+        """Process `events` in order, yielding after each event and each slice of a frame."""
+        for event in events:
             try:
-                if isinstance(happening, FrameIn):
-                    yield from self._frame(happening.data)
+                if isinstance(event, FrameIn):
+                    yield from self._frame(event.data)
                 else:
-                    self._on_link_event(happening)
+                    self._on_link_event(event)
             except Exception as error:  # noqa: BLE001  (must not affect other peers' events)
-                what = "frame" if isinstance(happening, FrameIn) else "link"
+                what = "frame" if isinstance(event, FrameIn) else "link"
                 self.failures.note(what, error)
             yield
 
@@ -249,8 +249,8 @@ class IOThread:
                 core.recover()  # before another thread sees the partial update
                 raise
 
-    def _on_link_event(self, happening: Happening) -> None:
-        match happening:
+    def _on_link_event(self, event: TransportEvent) -> None:
+        match event:
             case Connected(endpoint):
                 with self.core.lock:
                     self._next_link += 1
@@ -359,7 +359,7 @@ class IOThread:
         sender, until = self.core.sender, monotonic() + GOODBYE_S
         while sender.ready and monotonic() < until:
             sender.drain()
-            for happening in self.core.transport.poll(0.01):
-                if isinstance(happening, Writable):
-                    sender.writable(happening.endpoint)
+            for event in self.core.transport.poll(0.01):
+                if isinstance(event, Writable):
+                    sender.writable(event.endpoint)
         sender.send_last(sender.encoder.message(Goodbye()))

@@ -16,7 +16,7 @@ from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.delivery import offer
 from crdtpubsub.runtime.message import CodedMessage, Message, Replied
 from crdtpubsub.runtime.node import RunningNode
-from crdtpubsub.runtime.question import PendingRequest
+from crdtpubsub.runtime.pending_request import PendingRequest
 from crdtpubsub.runtime.recipient import To, own_client
 from crdtpubsub.runtime.ticket import Ticket
 from crdtpubsub.wire.headers import check_headers
@@ -335,7 +335,7 @@ class Requests:
 
     # ---------------------------------------------------------------- incoming requests
 
-    def question(self, record: Request, sender: NodeId) -> Message:
+    def incoming(self, record: Request, sender: NodeId) -> Message:
         """Count a peer's request, and build the message that the client receives."""
         self._core.counters["requests_received"] += 1
         return self._question(record, sender)

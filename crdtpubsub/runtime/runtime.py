@@ -562,7 +562,7 @@ class Runtime:
             self.id,
             name=self.name,
             endpoint=endpoint,
-            seeds=self._addresses.seeds.look(monotonic()),
+            seeds=self._addresses.seeds.poll(monotonic()),
             config=self.config,
             rng=random.SystemRandom(),
             now=monotonic(),

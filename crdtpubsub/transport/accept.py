@@ -22,9 +22,9 @@ import zmq
 
 from crdtpubsub.native import socket
 from crdtpubsub.transport import fork as inherited
-from crdtpubsub.transport.base import HandshakeFailed, Happening
+from crdtpubsub.transport.base import HandshakeFailed, TransportEvent
 from crdtpubsub.transport.handshakes import FAILED, SILENT, why_inbound
-from crdtpubsub.transport.link import DISCONNECTED, news, open_monitor
+from crdtpubsub.transport.link import DISCONNECTED, monitor_events, open_monitor
 from crdtpubsub.transport.listeners import Listener, Port, SocketFile
 from crdtpubsub.transport.options import free_files
 
@@ -33,8 +33,8 @@ __all__ = ["Acceptor"]
 _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _LISTENING: Final = int(zmq.EVENT_LISTENING)
 _WATCHED: Final = _ACCEPTED | _LISTENING | DISCONNECTED | FAILED | SILENT
-_LOOK_EVERY_S: Final = 0.25
-_LOOK_CROWDED_S: Final = 0.05
+_POLL_S: Final = 0.25
+_POLL_CROWDED_S: Final = 0.05
 """The polling interval when more than half of the descriptors are in use."""
 FILES_LOW: Final = 16
 FILES_LOW_CROWDED: Final = 64
@@ -71,7 +71,7 @@ class Acceptor:
         self._listeners: list[Listener] = []
         self.paused = False  # descriptors are scarce
         self._reserve: int | None = _open_reserve()
-        self._look_at = 0.0
+        self._poll_at = 0.0
         self._monitor = open_monitor(context, inbound, _WATCHED)
         self._on_monitor([])  # drain once to arm the edge-triggered descriptor
         selector.register(self._monitor.FD, selectors.EVENT_READ, self._on_monitor)
@@ -90,21 +90,21 @@ class Acceptor:
             self._listeners.append(SocketFile(rest))
 
     @property
-    def look_at(self) -> float:
-        """When `look` is next due, even if the transport is idle or paused."""
-        return self._look_at if self._listeners else inf
+    def poll_at(self) -> float:
+        """When `poll` is next due, even if the transport is idle or paused."""
+        return self._poll_at if self._listeners else inf
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """If a check is due, pause or resume the listeners according to the free descriptors."""
-        if now < self._look_at:
+        if now < self._poll_at:
             return
         if self._reserve is None:
             self._reserve = _open_reserve()
         threshold, free = FILES_LOW, free_files(FILES_LOW)
-        self._look_at = now + _LOOK_EVERY_S
+        self._poll_at = now + _POLL_S
         if free and free[0] > self._files_max // 2:  # a file gets the lowest number that is free
             threshold, free = self._files_low_crowded, free_files(self._files_low_crowded)
-            self._look_at = now + _LOOK_CROWDED_S
+            self._poll_at = now + _POLL_CROWDED_S
         if (low := len(free) < threshold) != self.paused:
             self.paused = low
             self._stats["files_short"] += low
@@ -125,10 +125,10 @@ class Acceptor:
         for listener in self._listeners:
             listener.close()
 
-    def _on_monitor(self, out: list[Happening], /) -> None:
+    def _on_monitor(self, out: list[TransportEvent], /) -> None:
         """Handle monitor events. Count all rejected connections, and report only the last."""
         why = None
-        for event, value in news(self._monitor):
+        for event, value in monitor_events(self._monitor):
             if event == _ACCEPTED:
                 if self._reserve is None or len(self._open) >= self._open_max:
                     self._shut(value)

@@ -14,9 +14,9 @@ __all__ = [
     "Disconnected",
     "Failed",
     "FrameIn",
-    "Happening",
     "Refused",
     "Transport",
+    "TransportEvent",
     "Writable",
     "is_endpoint",
 ]
@@ -90,7 +90,7 @@ class Failed:
     endpoint: str | None = None  # the affected link, if known
 
 
-Happening = FrameIn | Connected | Disconnected | Refused | Writable | HandshakeFailed | Failed
+TransportEvent = FrameIn | Connected | Disconnected | Refused | Writable | HandshakeFailed | Failed
 
 
 class Transport(Protocol):
@@ -170,7 +170,7 @@ class Transport(Protocol):
         """
         ...
 
-    def poll(self, timeout_s: float | None) -> list[Happening]:
+    def poll(self, timeout_s: float | None) -> list[TransportEvent]:
         """Wait up to `timeout_s` (None: for ever) and return what happened, in order.
 
         Returns early on `wake`, and may return early with nothing. A flood of frames is cut
@@ -189,7 +189,7 @@ class Transport(Protocol):
         """Undo `lend`, so that `poll` receives again. Idempotent."""
         ...
 
-    def receive(self, out: list[Happening], bytes_max: int) -> bool:
+    def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
         """Append waiting frames to `out`. Return False if they exceed `bytes_max` or more remain.
 
         Call it after `lend`, from one thread at a time. After False, the descriptor may not signal

@@ -14,13 +14,13 @@ from typing import Final
 
 import zmq
 
-__all__ = ["FAILED", "NONSENSE", "SILENT", "Retries", "why_inbound", "why_outbound"]
+__all__ = ["FAILED", "NOT_ZMTP", "SILENT", "Retries", "why_inbound", "why_outbound"]
 
 SILENT: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 """The other side closed the connection, or the handshake timed out."""
 FAILED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL) | int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 
-NONSENSE: Final = 0
+NOT_ZMTP: Final = 0
 """A pseudo-event: the other side does not speak ZMTP, for which ZeroMQ has no event."""
 
 RETRY_MIN_S: Final = 0.1
@@ -112,7 +112,7 @@ def why_outbound(event: int, value: int, rounds: int, *, secret: bool) -> str | 
     """Explain a failed outgoing handshake, or return None if it is too early to tell."""
     if not rounds or (event == SILENT and (value == errno.EAGAIN or rounds < SILENT_ROUNDS)):
         return None  # EAGAIN is a timeout: the peer may be stopped or busy
-    if event == NONSENSE:
+    if event == NOT_ZMTP:
         return "the program that listens there is not a node"
     if not secret:
         return "the other side uses a secret or is not a node, and this node has no secret"

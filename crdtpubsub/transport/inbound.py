@@ -6,7 +6,7 @@ import selectors
 
 import zmq
 
-from crdtpubsub.transport.base import FrameIn, Happening
+from crdtpubsub.transport.base import FrameIn, TransportEvent
 from crdtpubsub.transport.options import DRAIN_BYTES_MAX, DRAIN_FRAMES_MAX, INBOUND_OPTIONS
 from crdtpubsub.transport.security import Security
 
@@ -39,7 +39,7 @@ class Inbound:
         """Whether the owner must read without waiting for the descriptor. False while lent."""
         return self._more and not self._lent
 
-    def look(self) -> None:
+    def force_read(self) -> None:
         """Force a read in the next poll: a socket call may have consumed the readiness signal."""
         self._more = True
 
@@ -59,11 +59,11 @@ class Inbound:
         """See `Transport`. It costs a third of a `recv` that says EAGAIN."""
         return bool(zmq.zmq_poll(self._readable, 0))
 
-    def receive(self, out: list[Happening], bytes_max: int) -> bool:
+    def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
         """See `Transport`."""
         return self.take(out) <= bytes_max and not self._more
 
-    def take(self, out: list[Happening], /) -> int:
+    def take(self, out: list[TransportEvent], /) -> int:
         """Append waiting frames to `out`, up to the drain limits, and return their total size.
 
         Each part of a multipart message counts as a frame, and is left to the decoder to reject.

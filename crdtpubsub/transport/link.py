@@ -16,7 +16,14 @@ from crdtpubsub.transport.options import OUTBOUND_OPTIONS, needs_ipv6
 from crdtpubsub.transport.refusal import Address, address_of
 from crdtpubsub.transport.security import Security
 
-__all__ = ["DISCONNECTED", "HANDSHAKE_SUCCEEDED", "REFUSED", "Link", "news", "open_monitor"]
+__all__ = [
+    "DISCONNECTED",
+    "HANDSHAKE_SUCCEEDED",
+    "REFUSED",
+    "Link",
+    "monitor_events",
+    "open_monitor",
+]
 
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
@@ -127,7 +134,7 @@ class Link:
 def open_monitor(
     context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], events: int
 ) -> zmq.Socket[bytes]:
-    """Create a monitor for `events` of `socket`. Read it with `news`."""
+    """Create a monitor for `events` of `socket`. Read it with `monitor_events`."""
     endpoint = f"inproc://monitor-{next(_serial)}"
     socket.monitor(endpoint, events)
     monitor = context.socket(zmq.PAIR)
@@ -138,7 +145,7 @@ def open_monitor(
     return monitor
 
 
-def news(monitor: zmq.Socket[bytes]) -> Iterator[tuple[int, int]]:
+def monitor_events(monitor: zmq.Socket[bytes]) -> Iterator[tuple[int, int]]:
     """Yield a monitor's pending (event, value) pairs until EAGAIN."""
     while True:
         try:

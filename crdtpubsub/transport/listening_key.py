@@ -14,7 +14,7 @@ from typing import Final
 import zmq
 
 from crdtpubsub.native import sleep
-from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, Link, news
+from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, Link, monitor_events
 from crdtpubsub.transport.options import check_room_to_start
 from crdtpubsub.transport.secret import CurveSecurity
 
@@ -26,7 +26,7 @@ WAIT_S: Final = 1.0
 GRACE_S: Final = 0.2
 """After a node accepts the intended reading, how long to wait for one with the earlier reading."""
 
-LOOK_EVERY_S: Final = 0.01
+POLL_S: Final = 0.01
 
 ENDPOINTS_MAX: Final = 16
 
@@ -67,7 +67,7 @@ def choose_listening_key(
                 return
             if accepted and not answered:
                 answered, until_s = True, min(until_s, monotonic() + GRACE_S)
-            sleep(LOOK_EVERY_S)
+            sleep(POLL_S)
         if answered:
             security.listen_as_meant()
     finally:
@@ -89,4 +89,4 @@ def _dial(
 
 def _handshake_succeeded(link: Link) -> bool:
     """Return whether a handshake has succeeded since the last call."""
-    return HANDSHAKE_SUCCEEDED in [event for event, _value in news(link.monitor)]
+    return HANDSHAKE_SUCCEEDED in [event for event, _value in monitor_events(link.monitor)]

@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Final
 
 from crdtpubsub.native import socket
-from crdtpubsub.transport.base import Happening, Refused
+from crdtpubsub.transport.base import Refused, TransportEvent
 
 __all__ = ["Address", "RefusalChecks", "address_of"]
 
@@ -62,7 +62,7 @@ class RefusalChecks:
         self._stats = stats
         self._checks: dict[str, _Check] = {}
 
-    def start(self, endpoint: str, address: Address, out: list[Happening]) -> None:
+    def start(self, endpoint: str, address: Address, out: list[TransportEvent]) -> None:
         """Start a check of `endpoint`. `Refused` may be appended to `out` at once."""
         self.cancel(endpoint)
         if len(self._checks) >= CHECKS_MAX:
@@ -105,7 +105,7 @@ class RefusalChecks:
                 return
             self.cancel(check.endpoint)
 
-    def _dial(self, check: _Check, out: list[Happening]) -> None:
+    def _dial(self, check: _Check, out: list[TransportEvent]) -> None:
         family, address = check.address
         try:
             check.socket = socket.socket(family, socket.SOCK_STREAM)
@@ -123,13 +123,13 @@ class RefusalChecks:
         else:
             self._on_connect_result(check, code, out)
 
-    def _on_writable(self, check: _Check, out: list[Happening]) -> None:
+    def _on_writable(self, check: _Check, out: list[TransportEvent]) -> None:
         assert check.socket is not None
         code = check.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         self._selector.unregister(check.socket)
         self._on_connect_result(check, code, out)
 
-    def _on_connect_result(self, check: _Check, code: int, out: list[Happening]) -> None:
+    def _on_connect_result(self, check: _Check, code: int, out: list[TransportEvent]) -> None:
         assert check.socket is not None
         if code == 0 and _is_self_connected(check.socket):
             code = errno.ECONNREFUSED
@@ -144,7 +144,7 @@ class RefusalChecks:
             self._stats["refused"] += 1
             out.append(Refused(check.endpoint))
 
-    def _on_readable(self, check: _Check, out: list[Happening]) -> None:
+    def _on_readable(self, check: _Check, out: list[TransportEvent]) -> None:
         assert check.socket is not None
         try:
             alive = check.socket.recv(64) != b""
@@ -157,7 +157,7 @@ class RefusalChecks:
         else:
             self._retry(check, out)
 
-    def _retry(self, check: _Check, out: list[Happening]) -> None:
+    def _retry(self, check: _Check, out: list[TransportEvent]) -> None:
         """Redial after a reset, to tell a dying peer from one that rejects this connection."""
         check.tries += 1
         if check.tries >= TRIES_MAX:
@@ -170,12 +170,12 @@ class RefusalChecks:
         self,
         check: _Check,
         events: int,
-        then: Callable[[_Check, list[Happening]], None],
+        then: Callable[[_Check, list[TransportEvent]], None],
     ) -> None:
         assert check.socket is not None
         watched = check.socket
 
-        def handle(out: list[Happening]) -> None:
+        def handle(out: list[TransportEvent]) -> None:
             if check.socket is not watched:  # it was cancelled earlier in this very poll
                 return
             try:

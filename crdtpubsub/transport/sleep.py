@@ -6,7 +6,7 @@ import contextlib
 import selectors
 
 from crdtpubsub.native import RLock, socketpair
-from crdtpubsub.transport.base import Happening
+from crdtpubsub.transport.base import TransportEvent
 
 __all__ = ["Sleep"]
 
@@ -53,7 +53,7 @@ class Sleep:
             self._awake = False
             raise
 
-    def _on_wake(self, _out: list[Happening], /) -> None:
+    def _on_wake(self, _out: list[TransportEvent], /) -> None:
         with contextlib.suppress(BlockingIOError):
             self._out.recv(64)
         self._awake = False

@@ -37,15 +37,21 @@ from crdtpubsub.transport.base import (
     Failed,
     FrameIn,
     HandshakeFailed,
-    Happening,
+    TransportEvent,
     Writable,
     is_endpoint,
 )
 from crdtpubsub.transport.early_dials import EarlyDials
-from crdtpubsub.transport.handshakes import NONSENSE, SILENT, Retries, why_outbound
+from crdtpubsub.transport.handshakes import NOT_ZMTP, SILENT, Retries, why_outbound
 from crdtpubsub.transport.inbound import Inbound
 from crdtpubsub.transport.ipc import PathLock, check_path, path_of
-from crdtpubsub.transport.link import DISCONNECTED, HANDSHAKE_SUCCEEDED, REFUSED, Link, news
+from crdtpubsub.transport.link import (
+    DISCONNECTED,
+    HANDSHAKE_SUCCEEDED,
+    REFUSED,
+    Link,
+    monitor_events,
+)
 from crdtpubsub.transport.options import (
     FDS_PER_LINK,
     FDS_SPARED,
@@ -66,7 +72,7 @@ __all__ = ["ZmqTransport"]
 
 
 class _Handler(Protocol):
-    def __call__(self, out: list[Happening], /) -> object: ...
+    def __call__(self, out: list[TransportEvent], /) -> object: ...
 
 
 class ZmqTransport:
@@ -105,7 +111,7 @@ class ZmqTransport:
         self._retries = Retries(self._security.keys)
         self._eager = EarlyDials()
         self._failed: list[tuple[Link, int, int]] = []  # handshakes, in this poll
-        self._pending: list[Happening] = []
+        self._pending: list[TransportEvent] = []
         # A new monitor signals only after it was read empty once; the next poll does that.
         self._fresh: list[Link] = []
         self._locks: list[PathLock] = []
@@ -159,7 +165,7 @@ class ZmqTransport:
             raise BindError(endpoint=endpoint, reason=reason) from error
         if lock is not None:
             self._locks.append(lock)
-        self._inbound.look()  # bind() may have consumed the signal for a waiting frame
+        self._inbound.force_read()  # bind() may have consumed the signal for a waiting frame
         actual = self._inbound.socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(actual, bytes)
         # A name like localhost needs a dual socket, and that shows IPv4 as [::ffff:127.0.0.1].
@@ -176,7 +182,7 @@ class ZmqTransport:
         lock = self._locks[index].restore(lambda: self._inbound.socket.bind(endpoint))
         if lock is None:
             return False
-        self._inbound.look()
+        self._inbound.force_read()
         self._locks[index] = lock
         self.stats["paths_restored"] += 1
         return True
@@ -241,7 +247,7 @@ class ZmqTransport:
         """
         link.dial(self._context, self._security, self._retries.key(link.endpoint))
 
-        def on_monitor(out: list[Happening]) -> None:
+        def on_monitor(out: list[TransportEvent]) -> None:
             self._on_monitor(link, out)
 
         try:
@@ -309,7 +315,7 @@ class ZmqTransport:
         if link.watched:
             return
 
-        def on_outbound(out: list[Happening]) -> None:
+        def on_outbound(out: list[TransportEvent]) -> None:
             if link.watched and link.has_room():
                 self._report_room(link, out)
 
@@ -321,14 +327,14 @@ class ZmqTransport:
             link.watched = False
             self._selector.unregister(link.socket.FD)
 
-    def _report_room(self, link: Link, out: list[Happening]) -> None:
+    def _report_room(self, link: Link, out: list[TransportEvent]) -> None:
         self._unwatch(link)
         link.refused_a_frame = False
         out.append(Writable(link.endpoint))
 
     # ------------------------------------------------------------------ in
 
-    def poll(self, timeout_s: float | None) -> list[Happening]:
+    def poll(self, timeout_s: float | None) -> list[TransportEvent]:
         """See `Transport`."""
         self._check_usable()
         out, self._pending = self._pending, []
@@ -339,13 +345,13 @@ class ZmqTransport:
             raise
         return out
 
-    def _poll(self, timeout_s: float | None, out: list[Happening]) -> None:
+    def _poll(self, timeout_s: float | None, out: list[TransportEvent]) -> None:
         while self._fresh:
             link = self._fresh.pop()
             if self._links.get(link.endpoint) is link and link.dialled:
                 self._on_monitor(link, out)
         now = monotonic()
-        self._acceptor.look(now)
+        self._acceptor.poll(now)
         if self._checks or self._retries or self._eager:
             timeout_s = self._retries.timeout_s(self._checks.timeout_s(timeout_s), now)
             timeout_s = self._eager.timeout_s(timeout_s, now)
@@ -368,14 +374,14 @@ class ZmqTransport:
     def _wait(self, timeout_s: float | None, now: float) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a ready descriptor or the timeout, polling the acceptor meanwhile."""
         until_s = inf if timeout_s is None else now + timeout_s
-        while (look_at := self._acceptor.look_at) < until_s:
-            if ready := self._sleep.until(max(0.0, look_at - now)):
+        while (poll_at := self._acceptor.poll_at) < until_s:
+            if ready := self._sleep.until(max(0.0, poll_at - now)):
                 return ready
             now = monotonic()
-            self._acceptor.look(now)
+            self._acceptor.poll(now)
         return self._sleep.until(None if until_s == inf else max(0.0, until_s - now))
 
-    def _retry(self, out: list[Happening]) -> None:
+    def _retry(self, out: list[TransportEvent]) -> None:
         """Close the links whose handshake failed, and redial those that are due."""
         while self._failed:
             link, event, value = self._failed.pop(0)
@@ -402,7 +408,7 @@ class ZmqTransport:
         """See `Transport`."""
         self._inbound.take_back()
 
-    def receive(self, out: list[Happening], bytes_max: int) -> bool:
+    def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
         """See `Transport`."""
         self._check_usable()
         return self._inbound.receive(out, bytes_max)
@@ -411,14 +417,14 @@ class ZmqTransport:
         """See `Transport`."""
         return self._inbound.has_frames()
 
-    def _on_monitor(self, link: Link, out: list[Happening]) -> None:
-        for event, value in news(link.monitor):
+    def _on_monitor(self, link: Link, out: list[TransportEvent]) -> None:
+        for event, value in monitor_events(link.monitor):
             try:
                 self._on_event(link, event, value, out)
             except Exception as error:  # noqa: BLE001 - unread events are not signalled again
                 out.append(Failed(error, link.endpoint))
 
-    def _on_event(self, link: Link, event: int, value: int, out: list[Happening]) -> None:
+    def _on_event(self, link: Link, event: int, value: int, out: list[TransportEvent]) -> None:
         if event == HANDSHAKE_SUCCEEDED:
             self._on_connected(link, out)
         elif event == DISCONNECTED:
@@ -435,7 +441,7 @@ class ZmqTransport:
         if event != SILENT or self._security.keys > 0:  # else ZeroMQ redials as well as we could
             self._failed.append((link, event, value))
 
-    def _on_connected(self, link: Link, out: list[Happening]) -> None:
+    def _on_connected(self, link: Link, out: list[TransportEvent]) -> None:
         self._checks.cancel(link.endpoint)
         if link.connected:
             return
@@ -448,10 +454,10 @@ class ZmqTransport:
             else:
                 self._watch(link)
 
-    def _on_disconnected(self, link: Link, out: list[Happening]) -> None:
+    def _on_disconnected(self, link: Link, out: list[TransportEvent]) -> None:
         if not link.connected:
             if not link.announced:  # ZeroMQ gives up for good, with no other event
-                self._on_failed(link, NONSENSE, 0)
+                self._on_failed(link, NOT_ZMTP, 0)
             link.announced = False
             return
         link.connected = False
@@ -460,7 +466,7 @@ class ZmqTransport:
         link.checked = False
         self._check(link, out)
 
-    def _check(self, link: Link, out: list[Happening]) -> None:
+    def _check(self, link: Link, out: list[TransportEvent]) -> None:
         """Start a refusal check, at most once per dial and once per disconnection."""
         if link.address is not None and not link.checked:
             link.checked = True

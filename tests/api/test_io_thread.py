@@ -17,7 +17,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime import Mailbox, Runtime
 from crdtpubsub.runtime import io_thread as loop
 from crdtpubsub.runtime.io_thread import IOThread
-from crdtpubsub.transport.base import Connected, FrameIn, Happening, Writable
+from crdtpubsub.transport.base import Connected, FrameIn, TransportEvent, Writable
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import Decoder, Encoder, cluster_tag, frame
 
@@ -67,7 +67,7 @@ class Turns:
     """A node whose I/O loop the test runs step by step, with a fake network and one peer."""
 
     def __init__(self) -> None:
-        self.happened: list[Happening] = []
+        self.happened: list[TransportEvent] = []
         self.sent: list[msg.Message] = []
         self.room = True
         self.stats: dict[str, int] = {}
@@ -101,12 +101,12 @@ class Turns:
         encoder = Encoder()
         return FrameIn(frame(encoder.header(header), list(map(encoder.message, messages))))
 
-    def turn(self, *happened: Happening) -> None:
+    def turn(self, *happened: TransportEvent) -> None:
         """Run one loop iteration with these transport events."""
         self.happened += happened
         self.loop.turn()
 
-    def finish(self, *happened: Happening) -> None:
+    def finish(self, *happened: TransportEvent) -> None:
         """Run iterations until these events are handled: a slow one leaves work for the next."""
         self.turn(*happened)
         while self.left() or self.happened:
@@ -116,7 +116,7 @@ class Turns:
         """Return whether the last iteration left work for the next."""
         return self.loop._leftover is not None
 
-    def poll(self, _timeout_s: float) -> list[Happening]:
+    def poll(self, _timeout_s: float) -> list[TransportEvent]:
         happened, self.happened = self.happened, []
         return happened
 

@@ -30,7 +30,7 @@ from crdtpubsub import (
     SyncNode,
     UnreachableError,
 )
-from crdtpubsub.api.waits import wait_until_told
+from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime import PendingRequest, To, requests
@@ -562,7 +562,7 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
             ask = partial(table.ask, asked, to, b"\x01", {}, WAIT_S)
             broken = interrupted(place, ask, spared=SPARED)
             if not broken:
-                await wait_until_told(asked, WAIT_S)
+                await wait_for_outcome(asked, WAIT_S)
                 assert asked.reply is not None
             table.forget(asked)
             assert not table._open

@@ -129,12 +129,12 @@ def test_hanging_name_delays_no_other_and_is_resolved_once(
 
     monkeypatch.setattr(names, "resolve", resolve)
     known = Names(["quick", "slow"], 5.0, woken.set)
-    known.look(0.0)
+    known.poll(0.0)
     assert woken.wait(10)
-    known.look(1.0)
+    known.poll(1.0)
     assert known.addresses == {"quick": ("10.0.0.1",)}
     woken.clear()
-    known.look(100.0)
+    known.poll(100.0)
     assert woken.wait(10)
     assert sorted(asked) == ["quick", "quick", "slow"]
     woken.clear()
@@ -155,11 +155,11 @@ def test_failing_names_are_resolved_less_often(monkeypatch: pytest.MonkeyPatch) 
     known = Names(["nowhere"], 1.0, woken.set)
     while now_s < 40:
         before = len(known._running)
-        known.look(now_s)
+        known.poll(now_s)
         if len(known._running) > before:
             assert woken.wait(10)
             woken.clear()
-            known.look(now_s)
+            known.poll(now_s)
         now_s += 1.0
     assert asked == [0.0, 2.0, 6.0, 14.0, 22.0, 30.0, 38.0]
 
@@ -178,17 +178,17 @@ def test_hanging_names_do_not_delay_others_and_are_limited(
     slow = [f"slow{n:03}" for n in range(200)]
     known = Names([*slow[:20], "zebra", *slow[20:]], 5.0, answered.set)
     try:
-        known.look(0.0)
+        known.poll(0.0)
         assert len(known._running) == names.LOOKUPS_MAX
         assert not answered.is_set()  # all resolver threads are blocked
-        known.look(names.HUNG_AFTER_S)
+        known.poll(names.HUNG_AFTER_S)
         assert known.hung == names.LOOKUPS_MAX
         assert known.failed["slow000"] == "no answer within 5 s"
         assert answered.wait(20)
-        known.look(names.HUNG_AFTER_S)
+        known.poll(names.HUNG_AFTER_S)
         assert known.addresses == {"zebra": ("10.0.0.1",)}
         for n in range(2, 20):
-            known.look(n * names.HUNG_AFTER_S)
+            known.poll(n * names.HUNG_AFTER_S)
         assert len(known._running) == names.THREADS_MAX  # never more, whatever is asked
     finally:
         hangs.set()

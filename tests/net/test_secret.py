@@ -20,12 +20,12 @@ from crdtpubsub.transport import (
     Disconnected,
     FrameIn,
     HandshakeFailed,
-    Happening,
     Security,
+    TransportEvent,
     ZmqTransport,
 )
 from crdtpubsub.transport.handshakes import RETRY_MAX_S
-from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, news, open_monitor
+from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, monitor_events, open_monitor
 from crdtpubsub.transport.security import ZapRequest
 from tests.net.test_transport import ANY, STRANGE, WAIT_S, port_of, pump, quiet, until
 
@@ -256,8 +256,8 @@ def test_nodes_without_a_shared_secret_learn_why(
     there = b.bind(ANY)
     a.connect(there)
     assert not a.try_send(there, b"let me in")
-    seen: list[Happening] = []
-    seen_there: list[Happening] = []
+    seen: list[TransportEvent] = []
+    seen_there: list[TransportEvent] = []
     deadline_s = time.monotonic() + WAIT_S
     # Of two mechanisms that differ, the slower reader may never get to see the other's.
     differ = not (listens and dials)
@@ -370,7 +370,7 @@ def stranger() -> Iterator[Callable[[str, Callable[[zmq.Socket[bytes]], None]], 
         dealer.connect(endpoint)
         dealer.send(b"I am one of you", zmq.NOBLOCK)
         assert monitor.poll(round(WAIT_S * 1000)), "neither in nor out"
-        event, _value = next(news(monitor))
+        event, _value = next(monitor_events(monitor))
         dealer.monitor(None, 0)
         return event == HANDSHAKE_SUCCEEDED
 

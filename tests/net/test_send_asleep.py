@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from crdtpubsub.transport import FRAME_BYTES_MAX, Connected, FrameIn, Happening, ZmqTransport
+from crdtpubsub.transport import FRAME_BYTES_MAX, Connected, FrameIn, TransportEvent, ZmqTransport
 from tests.api.helpers import WAIT_S, nodes, story, until
 from tests.internals import core_of
 from tests.net.test_transport import ANY, Make, fill, make
@@ -23,9 +23,9 @@ pytestmark = pytest.mark.net
 
 
 @contextmanager
-def polled(transport: ZmqTransport) -> Iterator[list[Happening]]:
+def polled(transport: ZmqTransport) -> Iterator[list[TransportEvent]]:
     """Poll the transport from another thread with long timeouts, and collect its events."""
-    seen: list[Happening] = []
+    seen: list[TransportEvent] = []
     over = threading.Event()
 
     def live() -> None:

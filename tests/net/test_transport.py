@@ -31,9 +31,9 @@ from crdtpubsub.transport import (
     Disconnected,
     FrameIn,
     HandshakeFailed,
-    Happening,
     Refused,
     Transport,
+    TransportEvent,
     Writable,
     ZmqTransport,
     is_endpoint,
@@ -65,9 +65,11 @@ def make() -> Iterator[Make]:
         transport.close()
 
 
-def until(transport: Transport, *awaited: Happening, wait_s: float = WAIT_S) -> list[Happening]:
+def until(
+    transport: Transport, *awaited: TransportEvent, wait_s: float = WAIT_S
+) -> list[TransportEvent]:
     """Poll until all of `awaited` happened, in that order; return everything that did."""
-    seen: list[Happening] = []
+    seen: list[TransportEvent] = []
     left = list(awaited)
     deadline_s = time.monotonic() + wait_s
     while left:
@@ -93,9 +95,9 @@ def fill(transport: Transport, endpoint: str, frame: bytes, wait_s: float = WAIT
     raise AssertionError(f"never full: {sent} frames taken")
 
 
-def quiet(transport: Transport, for_s: float) -> list[Happening]:
+def quiet(transport: Transport, for_s: float) -> list[TransportEvent]:
     """Everything that happens within `for_s`."""
-    seen: list[Happening] = []
+    seen: list[TransportEvent] = []
     deadline_s = time.monotonic() + for_s
     while (left_s := deadline_s - time.monotonic()) > 0:
         seen += transport.poll(left_s)
@@ -425,7 +427,7 @@ def test_a_check_that_is_reset_at_once_does_not_end_the_poll(make: Make) -> None
     checks = a._checks
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = (socket.AF_INET, listener.getsockname())
-        out: list[Happening] = []
+        out: list[TransportEvent] = []
         checks.start("tcp://127.0.0.1:1", address, out)
         client, _address = listener.accept()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -456,7 +458,7 @@ def test_peer_that_never_reads_costs_bounded_memory(make: Make) -> None:
 
     got = 0
     deadline_s = time.monotonic() + WAIT_S
-    happened: list[Happening] = []
+    happened: list[TransportEvent] = []
     while (got < taken or Writable(there) not in happened) and time.monotonic() < deadline_s:
         got += len(lazy.poll(0.01))
         happened += a.poll(0)

@@ -16,7 +16,7 @@ from weakref import ref
 
 from crdtpubsub import fast
 from crdtpubsub.native import RLock
-from crdtpubsub.transport.base import Happening
+from crdtpubsub.transport.base import TransportEvent
 
 if TYPE_CHECKING:
     from crdtpubsub.runtime.core import Core
@@ -86,7 +86,7 @@ class LoopReceiver:
     thread may be in a log handler that waits for the loop.
     """
 
-    def __init__(self, core: Core, take: Callable[[Happening], None]) -> None:
+    def __init__(self, core: Core, take: Callable[[TransportEvent], None]) -> None:
         """Create a receiver that passes each frame to `take`."""
         self._core = core
         self._take = take
@@ -96,7 +96,9 @@ class LoopReceiver:
         self.held_here: Callable[[], bool] = self._receive_lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
         """Return whether the calling thread is handling received frames."""
         self._loop_reader: _LoopReader | None = None
-        self._received: list[Happening] = []  # read by the loop; leftovers go to the I/O thread
+        self._received: list[
+            TransportEvent
+        ] = []  # read by the loop; leftovers go to the I/O thread
         self._single_frames = 0
         self._served = self._served_before = 0  # reads that woke a waiter during this loan
         self._idle_checks = 0
@@ -122,24 +124,24 @@ class LoopReceiver:
 
     # ---------------------------------------------------------------- the I/O thread
 
-    def poll(self, timeout_s: float) -> list[Happening]:
+    def poll(self, timeout_s: float) -> list[TransportEvent]:
         """Wait up to `timeout_s` for transport events, and return them."""
         poll = self._core.transport.poll
         if self._loop_reader is None:
             return poll(timeout_s)
         self._receive_lock.release()
         try:
-            happened = poll(min(timeout_s, CHECK_INTERVAL_S))
+            events = poll(min(timeout_s, CHECK_INTERVAL_S))
         finally:
             self._receive_lock.acquire()
         left, self._received = self._received, []
-        return left + happened
+        return left + events
 
-    def choose_thread(self, now: float, *, happened: int, woke: bool) -> None:
-        """Decide which thread receives next, after an iteration with `happened` events."""
+    def choose_thread(self, now: float, *, events: int, woke: bool) -> None:
+        """Decide which thread receives next, after an iteration with `events` events."""
         if self._loop_reader is None:
-            if happened:
-                self._single_frames = self._single_frames + 1 if woke and happened == 1 else 0
+            if events:
+                self._single_frames = self._single_frames + 1 if woke and events == 1 else 0
                 if self._single_frames >= SINGLE_FRAMES_MIN and now >= self._lend_at:
                     self._lent_at = now
                     self._lend()
@@ -233,7 +235,7 @@ class LoopReceiver:
                 pass
         self._core.run_deferred(wake=self._declined)
 
-    def _process_frames(self, frames: list[Happening]) -> None:
+    def _process_frames(self, frames: list[TransportEvent]) -> None:
         """Handle `frames` as `IOThread.turn` does."""
         try:
             while True:  # the condition is within, as in `Mailbox._take_some`
