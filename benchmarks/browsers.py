@@ -76,9 +76,9 @@ async def server(pipe: Pipe, *, bare: bool) -> None:
         serving = asyncio.create_task(site.serve())
         while not site.started:  # noqa: ASYNC110  (it has no event to wait for)
             await asyncio.sleep(0.01)
-        pipe.tell(site.servers[0].sockets[0].getsockname()[1])
-        while await pipe.heard() is not None:
-            pipe.tell(rss_bytes())
+        pipe.send(site.servers[0].sockets[0].getsockname()[1])
+        while await pipe.receive_async() is not None:
+            pipe.send(rss_bytes())
         site.should_exit = True
         await serving
 
@@ -143,7 +143,7 @@ class Site:
     def __init__(self, child: Child, *, bare: bool) -> None:
         self.child = child
         self.bare = bare
-        self.port = child.hear()
+        self.port = child.receive()
         self.browsers: list[Browser] = []
 
     def connect(self, count: int) -> None:

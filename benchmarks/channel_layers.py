@@ -75,12 +75,12 @@ async def consumers(pipe: Pipe, name: str, where: str, count: int) -> None:
     for channel in channels:
         await layer.group_add(GROUP, channel)
     tasks = [asyncio.create_task(consume(channel)) for channel in channels]
-    pipe.tell("joined")
-    while (expected := await pipe.heard()) is not None:
+    pipe.send("joined")
+    while (expected := await pipe.receive_async()) is not None:
         last_at = monotonic()
         while len(late_s) < expected and monotonic() - last_at < QUIET_S:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
-        pipe.tell((len(late_s), last_at, median(late_s)))
+        pipe.send((len(late_s), last_at, median(late_s)))
         late_s.clear()
     for task in tasks:
         task.cancel()
@@ -98,12 +98,12 @@ async def sender(pipe: Pipe, name: str, where: str) -> None:
                 await asyncio.sleep(max(0.0, began_at + number / per_s - monotonic()))
             await layer.group_send(GROUP, {"type": "x", "at": monotonic(), "text": "x" * 100})
 
-    while (task := await pipe.heard()) is not None:
+    while (task := await pipe.receive_async()) is not None:
         messages, per_s = task
         began_at = monotonic()
         senders = 1 if per_s else SENDERS
         await asyncio.gather(*[send(messages // senders, per_s) for _ in range(senders)])
-        pipe.tell(began_at)
+        pipe.send(began_at)
 
 
 async def view(pipe: Pipe, name: str, where: str, calls: int) -> None:
@@ -118,29 +118,29 @@ async def view(pipe: Pipe, name: str, where: str, calls: int) -> None:
         return monotonic() - began_at
 
     first_s = await asyncio.to_thread(call)
-    pipe.tell((first_s, await asyncio.to_thread(lambda: median([call() for _ in range(calls)]))))
-    await pipe.heard()
+    pipe.send((first_s, await asyncio.to_thread(lambda: median([call() for _ in range(calls)]))))
+    await pipe.receive_async()
 
 
 def measured(name: str, where: str, count: int, messages: int, calls: int) -> dict[str, float]:
     """Return the figures of one layer."""
     with Children() as children:
         receiving = children.start(consumers, name, where, count)
-        receiving.hear()
+        receiving.receive()
         sending = children.start(sender, name, where)
 
         def sent(messages: int, per_s: int) -> tuple[float, float, float]:
-            receiving.tell(messages * count)
+            receiving.send(messages * count)
             began_at = sending.ask((messages, per_s))
-            got, last_at, p50_s = receiving.hear()
+            got, last_at, p50_s = receiving.receive()
             return got / (last_at - began_at), p50_s, messages * count - got
 
         sent(SENDERS, 0)
         rate, _, lost = sent(-(-messages // SENDERS) * SENDERS, 0)
         _, late_s, lost_too = sent(max(10, messages // 20), PER_S)
-        receiving.tell(2 * count * (1 + calls))
-        first_s, call_s = children.start(view, name, where, calls).hear()
-        receiving.hear()
+        receiving.send(2 * count * (1 + calls))
+        first_s, call_s = children.start(view, name, where, calls).receive()
+        receiving.receive()
     return {
         "deliveries_per_s": round(rate),
         "latency_p50_ms": round(late_s * 1000, 2),

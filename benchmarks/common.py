@@ -33,7 +33,7 @@ from crdtpubsub import Node
 from crdtpubsub.concurrency.waits import wait_until
 
 __all__ = [
-    "HEAR_S",
+    "RECEIVE_S",
     "Child",
     "Children",
     "Pipe",
@@ -50,7 +50,7 @@ __all__ = [
     "spread_us",
 ]
 
-HEAR_S: Final = 120.0
+RECEIVE_S: Final = 120.0
 """A child that is silent for this long has hung, and fails the benchmark."""
 
 _FRESH: Final = multiprocessing.get_context("forkserver")
@@ -70,21 +70,21 @@ class Pipe:
         self._connection = connection
         self._what = what
 
-    def tell(self, said: object) -> None:
-        self._connection.send(said)
+    def send(self, reply: object) -> None:
+        self._connection.send(reply)
 
-    def hear(self, timeout_s: float = HEAR_S) -> Any:
+    def receive(self, timeout_s: float = RECEIVE_S) -> Any:
         """Return the next value; raise the child's exception, or TimeoutError."""
         if not self._connection.poll(timeout_s):
             raise TimeoutError(f"{self._what} said nothing for {timeout_s} s")
-        said = self._connection.recv()
-        if isinstance(said, _Died):
-            raise RuntimeError(f"{self._what} failed:\n{said.trace}")  # noqa: TRY004
-        return said
+        reply = self._connection.recv()
+        if isinstance(reply, _Died):
+            raise RuntimeError(f"{self._what} failed:\n{reply.trace}")  # noqa: TRY004
+        return reply
 
-    async def heard(self, timeout_s: float = HEAR_S) -> Any:
+    async def receive_async(self, timeout_s: float = RECEIVE_S) -> Any:
         """Return the next value without blocking the event loop."""
-        return await asyncio.to_thread(self.hear, timeout_s)
+        return await asyncio.to_thread(self.receive, timeout_s)
 
 
 class _Died:
@@ -103,7 +103,7 @@ def _main(role: Role, connection: Connection, args: tuple[Any, ...], loop: str) 
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.run(_run(role, pipe, args))
     except BaseException:  # noqa: BLE001  (whatever it is, the parent must hear of it)
-        pipe.tell(_Died(traceback.format_exc()))
+        pipe.send(_Died(traceback.format_exc()))
 
 
 async def _run(role: Role, pipe: Pipe, args: tuple[Any, ...]) -> None:
@@ -127,15 +127,15 @@ class Child(Pipe):
         assert self.process.pid is not None
         return self.process.pid
 
-    def ask(self, said: object, timeout_s: float = HEAR_S) -> Any:
+    def ask(self, reply: object, timeout_s: float = RECEIVE_S) -> Any:
         """Send a value, and return the answer."""
-        self.tell(said)
-        return self.hear(timeout_s)
+        self.send(reply)
+        return self.receive(timeout_s)
 
     def stop(self) -> None:
         """Send None, which ends every role; kill the child if it keeps running."""
         with suppress(OSError):
-            self.tell(None)
+            self.send(None)
         self.process.join(5.0)
         if self.process.is_alive():
             self.process.kill()
@@ -252,7 +252,7 @@ def _commit() -> str:
     if given:
         return given
     try:
-        said = subprocess.run(
+        reply = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--abbrev=10", "--exclude=*"],
             cwd=_ROOT,
             capture_output=True,
@@ -262,7 +262,7 @@ def _commit() -> str:
         )
     except (OSError, subprocess.SubprocessError):
         return "unknown"
-    return said.stdout.strip()
+    return reply.stdout.strip()
 
 
 def _cpu() -> str:

@@ -59,13 +59,13 @@ async def receiver(pipe: Pipe, port: int, advertise: str, seeds: list[str]) -> N
                 got[LOOSE] += 1
 
         readers = [asyncio.create_task(read_sure()), asyncio.create_task(read_loose())]
-        pipe.tell(node.id)
-        while (asked := await pipe.heard(1e6)) is not None:
+        pipe.send(node.id)
+        while (asked := await pipe.receive_async(1e6)) is not None:
             counters = node.stats().counters
             if asked == "account":
-                pipe.tell((counters["publications_received"], counters.get("publications_lost", 0)))
+                pipe.send((counters["publications_received"], counters.get("publications_lost", 0)))
             else:
-                pipe.tell((dict(seen), got[LOOSE], dict(counters)))
+                pipe.send((dict(seen), got[LOOSE], dict(counters)))
         for reader in readers:
             reader.cancel()
 
@@ -73,12 +73,12 @@ async def receiver(pipe: Pipe, port: int, advertise: str, seeds: list[str]) -> N
 async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> None:
     """Publish, and record the receipts."""
     async with Node(f"tcp://{HOST}:{port}", advertise=advertise) as node:
-        pipe.tell(node.id)
+        pipe.send(node.id)
         await linked(node, receivers)
         await node.wait_for(SURE, receivers, timeout=20)
         await node.wait_for(LOOSE, receivers, timeout=20)
-        pipe.tell("ready")
-        messages: int = await pipe.heard()
+        pipe.send("ready")
+        messages: int = await pipe.receive_async()
         told: dict[str, bytearray] = {}  # owner -> by number, what its receipt says
         numbers = iter(range(messages))
         began = monotonic()
@@ -95,8 +95,8 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
                 receipt = await confirmed(number)
                 for owner, outcome in receipt.owners.items():
                     word = "refused" if outcome.refused else str(outcome)
-                    said = told.setdefault(owner, bytearray(messages))
-                    said[number] = OUTCOMES.index(word)
+                    reply = told.setdefault(owner, bytearray(messages))
+                    reply[number] = OUTCOMES.index(word)
 
         async def stream() -> None:
             while True:
@@ -107,9 +107,9 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
         await asyncio.gather(*(worker() for _ in range(WORKERS)))
         took_s = monotonic() - began
         streaming.cancel()
-        pipe.tell((took_s, {owner: bytes(said) for owner, said in told.items()}))
-        while await pipe.heard(1e6) is not None:
-            pipe.tell(dict(node.stats().counters))
+        pipe.send((took_s, {owner: bytes(reply) for owner, reply in told.items()}))
+        while await pipe.receive_async(1e6) is not None:
+            pipe.send(dict(node.stats().counters))
 
 
 # ---------------------------------------------------------------- the network
@@ -231,17 +231,17 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
     seen: Counter[str] = Counter()
     with Children() as children:
         talker = children.start(publisher, proxies[0].target_port, proxies[0].endpoint, receivers)
-        await talker.heard()
+        await talker.receive_async()
         listeners: dict[str, Child] = {}
         for proxy in proxies[1:]:
             child = children.start(
                 receiver, proxy.target_port, proxy.endpoint, [proxies[0].endpoint]
             )
-            listeners[await child.heard()] = child
-        await talker.heard()
+            listeners[await child.receive_async()] = child
+        await talker.receive_async()
         breaking = asyncio.create_task(faults(proxies, every_s, seed, seen))
-        talker.tell(messages)
-        took_s, told = await talker.heard(3600.0)
+        talker.send(messages)
+        took_s, told = await talker.receive_async(3600.0)
         breaking.cancel()
         await asyncio.wait([breaking])
         for proxy in proxies:
@@ -251,13 +251,13 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
         unsettled = await settled(talker, list(listeners.values()))
         verdict: Counter[str] = Counter(unaccounted=unsettled)
         for owner, listener in listeners.items():
-            listener.tell("all")
-            counts, loose, counters = await listener.heard()
+            listener.send("all")
+            counts, loose, counters = await listener.receive_async()
             judge(verdict, told.get(owner, bytes(messages)), counts)
             verdict["loose_received"] += loose
             verdict["loose_lost_reported"] += counters.get("publications_lost", 0)
-        talker.tell("stats")
-        stats = await talker.heard()
+        talker.send("stats")
+        stats = await talker.receive_async()
     for proxy in proxies:
         await proxy.close()
     return {
@@ -282,18 +282,18 @@ async def settled(talker: Child, listeners: list[Child]) -> int:
         await asyncio.sleep(0.2)
         accounted = 0
         for listener in listeners:
-            listener.tell("account")
-            accounted += sum(await listener.heard())
-        talker.tell("stats")
-        missing = (await talker.heard())["publications_sent"] - accounted
+            listener.send("account")
+            accounted += sum(await listener.receive_async())
+        talker.send("stats")
+        missing = (await talker.receive_async())["publications_sent"] - accounted
     return missing
 
 
 def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:
     """Compare the deliveries at one receiver with the receipts."""
-    for number, said in enumerate(told):
+    for number, reply in enumerate(told):
         came = counts.get(number, 0)
-        word = OUTCOMES[said] or "not_asked"  # it was down then: its members were not listed
+        word = OUTCOMES[reply] or "not_asked"  # it was down then: its members were not listed
         verdict[word] += 1
         verdict["received"] += came
         verdict["duplicated"] += max(came - 1, 0)

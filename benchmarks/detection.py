@@ -44,43 +44,43 @@ async def owner(pipe: Pipe, seeds: list[str]) -> None:
         for n in range(MEMBERS):
             await client.join(f"room-{n % 10}/{n // 10}")
         await client.join("owner")
-        pipe.tell((node.endpoint, os.getpid()))
-        await pipe.heard(1e6)
+        pipe.send((node.endpoint, os.getpid()))
+        await pipe.receive_async(1e6)
 
 
 async def watcher(pipe: Pipe, seeds: list[str]) -> None:
     """Run a survivor, which reports when the owner disappeared and when it returned."""
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
-        pipe.tell(node.endpoint)
-        while (said := await pipe.heard(1e6)) is not None:
-            what, wanted, peers = said
+        pipe.send(node.endpoint)
+        while (reply := await pipe.receive_async(1e6)) is not None:
+            what, wanted, peers = reply
             if peers:
                 await linked(node, peers, 60.0)
             if what == "there":
                 await counted(node, "owner", partial(eq, wanted), 60.0)
                 await counted(node, "room-9/99", partial(eq, wanted), 60.0)
             elif what == "gone":
-                pipe.tell("watching")
+                pipe.send("watching")
                 await counted(node, "owner", partial(eq, 0), 60.0)
             down = sum(peer.state == "down" for peer in node.peers())
-            pipe.tell((monotonic(), down))
+            pipe.send((monotonic(), down))
 
 
-def _all(watchers: Sequence[Child], *said: object) -> list[tuple[float, int]]:
+def _all(watchers: Sequence[Child], *reply: object) -> list[tuple[float, int]]:
     for child in watchers:
-        child.tell(said)
-    return [child.hear() for child in watchers]
+        child.send(reply)
+    return [child.receive() for child in watchers]
 
 
 def _until_gone(watchers: Sequence[Child], pid: int, number: int) -> tuple[float, int]:
     """Return the seconds until the last watcher noticed, and the count of other down peers."""
     for child in watchers:
-        child.tell(("gone", 0, 0))
+        child.send(("gone", 0, 0))
     for child in watchers:
-        child.hear()
+        child.receive()
     start = monotonic()
     os.kill(pid, number)
-    seen = [child.hear() for child in watchers]
+    seen = [child.receive() for child in watchers]
     return max(at for at, _ in seen) - start, sum(down for _, down in seen) - len(watchers)
 
 
@@ -89,13 +89,13 @@ def kills(nodes: int, times: int) -> None:
     false = earlier = 0
     with Children() as children:
         first = children.start(watcher, [])
-        seeds = [first.hear()]
+        seeds = [first.receive()]
         watchers = [first, *(children.start(watcher, seeds) for _ in range(nodes - 2))]
         for child in watchers[1:]:
-            child.hear()
+            child.receive()
         for _ in range(times):
             victim = children.start(owner, seeds)
-            _, pid = victim.hear()
+            _, pid = victim.receive()
             _all(watchers, "there", 1, nodes - 1)
             seconds, others = _until_gone(watchers, pid, signal.SIGKILL)
             took.append(seconds)
@@ -122,12 +122,12 @@ def _silenced(nodes: int, times: int, seed: int) -> tuple[list[float], int]:
     rng = Random(seed)
     with Children() as children:
         first = children.start(watcher, [])
-        seeds = [first.hear()]
+        seeds = [first.receive()]
         watchers = [first, *(children.start(watcher, seeds) for _ in range(nodes - 2))]
         for child in watchers[1:]:
-            child.hear()
+            child.receive()
         victim = children.start(owner, seeds)
-        _, pid = victim.hear()
+        _, pid = victim.receive()
         for _ in range(times):
             _all(watchers, "there", 1, nodes - 1)
             # Round trips are known then, and no two silences begin at one phase of the probing.

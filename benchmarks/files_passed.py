@@ -80,17 +80,17 @@ async def far(pipe: Pipe, seed: str, repeat: int) -> None:
         sys.settrace(None)  # for joins the I/O thread alone counts: this one only asks
         for number in range(repeat):
             with recorder.record(joins):
-                pipe.tell("ready")
+                pipe.send("ready")
                 await counted(node, CHANNEL, partial(le, number + 2), 20)
-            pipe.tell("seen")
+            pipe.send("seen")
         sys.settrace(recorder._called)  # noqa: SLF001
         for _ in range(repeat):
             with recorder.record(publications):
-                pipe.tell("ready")
+                pipe.send("ready")
                 await messages.get(timeout=20)
-            pipe.tell("seen")
-        pipe.tell((await recorder.files(node, joins), await recorder.files(node, publications)))
-        await pipe.heard()
+            pipe.send("seen")
+        pipe.send((await recorder.files(node, joins), await recorder.files(node, publications)))
+        await pipe.receive_async()
 
 
 async def near(repeat: int) -> dict[str, set[str]]:
@@ -103,16 +103,16 @@ async def near(repeat: int) -> dict[str, set[str]]:
             child = children.start(far, node.endpoint, repeat)
             clients = [node.client(f"client-{number}") for number in range(repeat)]
             for client in clients:
-                await child.heard()
+                await child.receive_async()
                 with recorder.record(joins):
                     await client.join(CHANNEL)
-                    await child.heard()
+                    await child.receive_async()
             for number in range(repeat):
-                await child.heard()
+                await child.receive_async()
                 with recorder.record(publications):
                     await node.publish(CHANNEL, number)
-                    await child.heard()
-            join_there, publication_there = await child.heard()
+                    await child.receive_async()
+            join_there, publication_there = await child.receive_async()
         return {
             "join, here": await recorder.files(node, joins),
             "join, there": join_there,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from time import monotonic
 
-from benchmarks.common import HEAR_S, Children, Pipe, emit, medians, parser
+from benchmarks.common import RECEIVE_S, Children, Pipe, emit, medians, parser
 from crdtpubsub import Node
 
 CHANNEL = "room"
@@ -24,12 +24,12 @@ CHANNEL = "room"
 async def subscriber(pipe: Pipe, cluster: str, subscribers: int, repeat: int) -> None:
     """Report the time at which each message is read."""
     async with Node(cluster=cluster) as node, node.subscribe(CHANNEL) as messages:
-        await node.wait_for(CHANNEL, subscribers, timeout=HEAR_S)
-        pipe.tell("ready")
+        await node.wait_for(CHANNEL, subscribers, timeout=RECEIVE_S)
+        pipe.send("ready")
         for _ in range(repeat):
-            await messages.get(timeout=HEAR_S)
-            pipe.tell(monotonic())
-        await pipe.heard()
+            await messages.get(timeout=RECEIVE_S)
+            pipe.send(monotonic())
+        await pipe.receive_async()
 
 
 async def script(pipe: Pipe, cluster: str) -> None:
@@ -37,11 +37,11 @@ async def script(pipe: Pipe, cluster: str) -> None:
     began_at = monotonic()
     async with Node(cluster=cluster) as node:
         times = {"started": monotonic()}
-        await node.met(timeout=HEAR_S)
+        await node.met(timeout=RECEIVE_S)
         times["met"] = monotonic()
         await node.publish(CHANNEL, "hello")
         times["published"] = monotonic()
-    pipe.tell((began_at, times))
+    pipe.send((began_at, times))
 
 
 def main() -> None:
@@ -56,11 +56,11 @@ def main() -> None:
             for _ in range(args.subscribers)
         ]
         for reader in readers:
-            reader.hear()
+            reader.receive()
         for _ in range(args.repeat):
             with Children() as scripts:
-                began_at, times = scripts.start(script, cluster).hear()
-            times["read"] = max(reader.hear() for reader in readers)
+                began_at, times = scripts.start(script, cluster).receive()
+            times["read"] = max(reader.receive() for reader in readers)
             runs.append({f"{step}_ms": (at - began_at) * 1e3 for step, at in times.items()})
     emit("first_message", f"{args.subscribers} subscribers", **medians(runs))
 

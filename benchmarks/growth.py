@@ -72,14 +72,14 @@ async def grower(pipe: Pipe, seeds: list[str], nodes: int) -> None:
     """Run a node that executes commands and reports its resource use."""
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         await node.client("me").join("all")
-        pipe.tell((node.endpoint, os.getpid()))
+        pipe.send((node.endpoint, os.getpid()))
         await linked(node, nodes - 1, 60.0)
         await node.wait_for("all", nodes, timeout=60)
-        pipe.tell("met")
-        while (said := await pipe.heard(LONG_S)) is not None:
-            what, number = said
+        pipe.send("met")
+        while (reply := await pipe.receive_async(LONG_S)) is not None:
+            what, number = reply
             await _do(node, what, number)
-            pipe.tell(
+            pipe.send(
                 {
                     "at": monotonic(),
                     "cpu_s": process_time(),
@@ -163,19 +163,19 @@ class Cluster:
 
     def __init__(self, children: Children, nodes: int) -> None:
         first = children.start(grower, [], nodes)
-        endpoint, pid = first.hear()
+        endpoint, pid = first.receive()
         self.all: list[Child] = [first]
         self.all += [children.start(grower, [endpoint], nodes) for _ in range(nodes - 1)]
-        self.pids = [pid] + [child.hear()[1] for child in self.all[1:]]
+        self.pids = [pid] + [child.receive()[1] for child in self.all[1:]]
         for child in self.all:
-            child.hear()
+            child.receive()
 
     def cost(self) -> dict[str, float]:
         """Return the total resource use of all nodes so far."""
-        said = [child.ask(("say", 0)) for child in self.all]
+        reply = [child.ask(("say", 0)) for child in self.all]
         return {
-            "bytes": sum(row["bytes"] for row in said),
-            "cpu_s": sum(row["cpu_s"] for row in said),
+            "bytes": sum(row["bytes"] for row in reply),
+            "cpu_s": sum(row["cpu_s"] for row in reply),
             "at": monotonic(),
         }
 

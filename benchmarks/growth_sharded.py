@@ -62,7 +62,7 @@ async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) ->
         began_s = process_time()
         members.merge(Delta(_node(number), (1, each + 1), entries))
         cpu_s += process_time() - began_s
-    pipe.tell({"bytes": rss_bytes() - before, "cpu_s": cpu_s, "look_up_us": 0.0})
+    pipe.send({"bytes": rss_bytes() - before, "cpu_s": cpu_s, "look_up_us": 0.0})
 
 
 async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -> None:
@@ -84,7 +84,7 @@ async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -
     for mark in marks:
         known.owners(mark)
     look_up_us = (process_time() - began_s) / LOOKED_UP * 1e6
-    pipe.tell({"bytes": held_bytes, "cpu_s": taken_s, "look_up_us": look_up_us})
+    pipe.send({"bytes": held_bytes, "cpu_s": taken_s, "look_up_us": look_up_us})
 
 
 def held(sizes: Sequence[tuple[int, int, int]]) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -93,8 +93,8 @@ def held(sizes: Sequence[tuple[int, int, int]]) -> Iterator[tuple[str, dict[str,
         part = min(1.0, FULL_MAX / memberships)
         with Children() as children:
             size = nodes, channels, int(memberships * part)
-            full = children.start(_hold_full, *size).hear(600.0)
-            marks = children.start(_hold_marks, nodes, channels, memberships).hear(600.0)
+            full = children.start(_hold_full, *size).receive(600.0)
+            marks = children.start(_hold_marks, nodes, channels, memberships).receive(600.0)
         row = {
             "memberships_elsewhere": memberships,
             "nodes": nodes,

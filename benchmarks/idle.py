@@ -33,27 +33,27 @@ async def sleeper(pipe: Pipe, seeds: list[str], nodes: int, seconds: float, dead
     nobody = [f"tcp://127.1.{n // 250}.{n % 250 + 1}:9" for n in range(dead)]
     async with Node("tcp://127.0.0.1:*", seeds=[*seeds, *nobody]) as node:
         await node.client("me").join("all")
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await linked(node, nodes - 1, timeout_s=30)
         await node.wait_for("all", nodes, timeout=30)
-        await pipe.heard()
+        await pipe.receive_async()
         await node.converged(timeout=30)
-        pipe.tell("agreed")
-        await pipe.heard()
+        pipe.send("agreed")
+        await pipe.receive_async()
         if dead:  # wait until the redial backoff has reached its maximum
             await asyncio.sleep(SETTLED_S)
         before, cpu_at, at = node.stats().counters, process_time(), monotonic()
         await asyncio.sleep(seconds)  # the thing measured
         cpu_s, took_s = process_time() - cpu_at, monotonic() - at
         after = node.stats().counters
-        pipe.tell(
+        pipe.send(
             {
                 "cpu_percent": 100 * cpu_s / took_s,
                 "bytes_per_s": _grown(before, after, "transport_bytes_out") / took_s,
                 "frames_per_s": _grown(before, after, "transport_frames_out") / took_s,
             }
         )
-        await pipe.heard()
+        await pipe.receive_async()
 
 
 def _grown(before: Mapping[str, int], after: Mapping[str, int], key: str) -> int:
@@ -70,20 +70,20 @@ def main() -> None:
     args = cli.parse_args()
     with Children() as children:
         nodes = [children.start(sleeper, [], args.nodes, args.seconds, args.dead)]
-        seeds = [nodes[0].hear()]
+        seeds = [nodes[0].receive()]
         nodes += [
             children.start(sleeper, seeds, args.nodes, args.seconds, 0)
             for _ in range(args.nodes - 1)
         ]
         for child in nodes[1:]:
-            child.hear()
+            child.receive()
         for child in nodes:
-            child.tell("agree")
+            child.send("agree")
         for child in nodes:
-            child.hear()
+            child.receive()
         for child in nodes:
-            child.tell("sleep")
-        rows = [child.hear() for child in nodes]
+            child.send("sleep")
+        rows = [child.receive() for child in nodes]
     percents = [row["cpu_percent"] for row in rows]
     bytes_per_s = median(row["bytes_per_s"] for row in rows)
     emit(

@@ -51,8 +51,8 @@ async def holder(pipe: Pipe, memberships: int) -> None:
                 mine = core.engine.set_of(DEFAULT_SCOPE)
                 for client in clients:
                     mine.join(f"channel-{channel:06}", client)
-        pipe.tell((node.endpoint, monotonic() - started_at))
-        await pipe.heard(ARRIVED_S)
+        pipe.send((node.endpoint, monotonic() - started_at))
+        await pipe.receive_async(ARRIVED_S)
 
 
 class MembershipWriter:
@@ -128,7 +128,7 @@ async def newcomer(pipe: Pipe, endpoint: str, memberships: int, switch_ms: float
         for _ in range(500):
             await quiet.join()
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-        pipe.tell(
+        pipe.send(
             {
                 "bootstrap_s": round(full_at - started_at, 2),
                 "cpu_s": round(cpu_s, 2),
@@ -143,12 +143,12 @@ async def newcomer(pipe: Pipe, endpoint: str, memberships: int, switch_ms: float
                 "counters": dict(node.stats().counters),
             }
         )
-        await pipe.heard()
+        await pipe.receive_async()
 
 
 async def bystander(pipe: Pipe) -> None:
     """Wakes every 2 ms; tells how much longer than it should 0.2 ms of its own work took."""
-    stop = asyncio.ensure_future(pipe.heard(ARRIVED_S))
+    stop = asyncio.ensure_future(pipe.receive_async(ARRIVED_S))
     took_s: list[float] = []
     while not stop.done():
         await asyncio.sleep(EVERY_S)
@@ -156,8 +156,8 @@ async def bystander(pipe: Pipe) -> None:
         while thread_time() - cpu_at < WORK_S:
             pass
         took_s.append(monotonic() - start - WORK_S)
-    pipe.tell(took_s)
-    await pipe.heard()
+    pipe.send(took_s)
+    await pipe.receive_async()
 
 
 def main() -> None:
@@ -169,14 +169,14 @@ def main() -> None:
     args = cli.parse_args()
     with Children() as children:
         a = children.start(holder, args.memberships)
-        endpoint, made_s = a.hear(ARRIVED_S)
+        endpoint, made_s = a.receive(ARRIVED_S)
         b = children.start(newcomer, endpoint, args.memberships, args.switch_ms)
         c = children.start(bystander)
-        said = b.hear(ARRIVED_S)
+        reply = b.receive(ARRIVED_S)
         machine = spread_us(c.ask("stop"))
-    join = spread_us(said["took_s"])
-    quiet = spread_us(said["quiet_s"])
-    over = sum(took > TARGET_MS / 1000 for took in said["took_s"])
+    join = spread_us(reply["took_s"])
+    quiet = spread_us(reply["quiet_s"])
+    over = sum(took > TARGET_MS / 1000 for took in reply["took_s"])
     emit(
         "join_under_load",
         f"{args.memberships} memberships arrive",
@@ -187,25 +187,25 @@ def main() -> None:
         joins=join["samples"],
         joins_over_target=over,
         met=join["p99_us"] < TARGET_MS * 1000,
-        stall_p50_ms=round(percentile(said["late_s"], 50) * 1000, 3),
-        stall_p99_ms=round(percentile(said["late_s"], 99) * 1000, 3),
-        stall_max_ms=round(max(said["late_s"]) * 1000, 3),
-        io_turn_p99_ms=round(percentile(said["turns_s"], 99) * 1000, 3),
-        io_turn_max_ms=round(max(said["turns_s"]) * 1000, 3),
-        io_turn_cpu_max_ms=round(max(said["turns_cpu_s"]) * 1000, 3),
+        stall_p50_ms=round(percentile(reply["late_s"], 50) * 1000, 3),
+        stall_p99_ms=round(percentile(reply["late_s"], 99) * 1000, 3),
+        stall_max_ms=round(max(reply["late_s"]) * 1000, 3),
+        io_turn_p99_ms=round(percentile(reply["turns_s"], 99) * 1000, 3),
+        io_turn_max_ms=round(max(reply["turns_s"]) * 1000, 3),
+        io_turn_cpu_max_ms=round(max(reply["turns_cpu_s"]) * 1000, 3),
         machine_p99_ms=round(machine["p99_us"] / 1000, 3),
         machine_max_ms=round(machine["max_us"] / 1000, 3),
         quiet_p50_us=quiet["p50_us"],
         quiet_p99_us=quiet["p99_us"],
-        bootstrap_s=said["bootstrap_s"],
-        bootstrap_cpu_s=said["cpu_s"],
-        first_s=said["first_s"],
-        rss_mb=said["rss_mb"],
-        peak_rss_mb=said["peak_rss_mb"],
+        bootstrap_s=reply["bootstrap_s"],
+        bootstrap_cpu_s=reply["cpu_s"],
+        first_s=reply["first_s"],
+        rss_mb=reply["rss_mb"],
+        peak_rss_mb=reply["peak_rss_mb"],
         made_s=round(made_s, 2),
         counters={
             key: value
-            for key, value in sorted(said["counters"].items())
+            for key, value in sorted(reply["counters"].items())
             if value and not key.startswith("noted")
         },
     )

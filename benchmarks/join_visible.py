@@ -98,7 +98,7 @@ class BareSide:
 
 async def play(pipe: Pipe, side: Side, *, first: bool) -> None:
     """Join and leave until stopped; report the times of writes and observations."""
-    while (order := await pipe.heard()) is not None:
+    while (order := await pipe.receive_async()) is not None:
         rounds, pace_s = order
         stamps: Stamps = {
             f"{verb} {what}": [] for verb in ("join", "leave") for what in ("at", "seen")
@@ -114,23 +114,23 @@ async def play(pipe: Pipe, side: Side, *, first: bool) -> None:
                     await side.seen(count)
                     stamps[f"{verb} seen"].append(monotonic())
                     await asyncio.sleep(pace_s)
-        pipe.tell(stamps)
+        pipe.send(stamps)
 
 
 async def node_side(pipe: Pipe, name: str, seeds: list[str]) -> None:
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await linked(node, 1)
-        pipe.tell("ready")
+        pipe.send("ready")
         other = "b" if name == "a" else "a"
         await play(pipe, NodeSide(node, name, other), first=name == "a")
 
 
 async def bare_side(pipe: Pipe, name: str, _seeds: list[str]) -> None:
     side = BareSide(name, "b" if name == "a" else "a")
-    pipe.tell(side.endpoint)
-    side.dial(await pipe.heard())
-    pipe.tell("ready")
+    pipe.send(side.endpoint)
+    side.dial(await pipe.receive_async())
+    pipe.send("ready")
     await play(pipe, side, first=name == "a")
 
 
@@ -138,20 +138,20 @@ def measure(role: Role, rounds: int, pace_s: float) -> dict[str, list[float]]:
     """`join` and `leave`: every latency, in both directions, in seconds."""
     with Children() as children:
         a = children.start(role, "a", [])
-        endpoint = a.hear()
+        endpoint = a.receive()
         b = children.start(role, "b", [endpoint])
         if role is bare_side:
-            a.tell(b.hear())
-            b.tell(endpoint)
+            a.send(b.receive())
+            b.send(endpoint)
         else:
-            b.hear()
-        a.hear(), b.hear()
+            b.receive()
+        a.receive(), b.receive()
         of_a: Stamps = {}
         of_b: Stamps = {}
         for n in (rounds // 10 + 1, rounds):
-            b.tell((n, pace_s))
+            b.send((n, pace_s))
             of_a = a.ask((n, pace_s))
-            of_b = b.hear()
+            of_b = b.receive()
         return {
             verb: [
                 seen - at

@@ -88,10 +88,10 @@ async def node_joiner(pipe: Pipe, case: str, joins: int, many: bool) -> None:
         clients_s = monotonic() - started_at
         pairs = [(channel, clients[name]) for channel, name in rows]
         gc.collect()
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await linked(node, 1)
-        pipe.tell("ready")
-        await pipe.heard()
+        pipe.send("ready")
+        await pipe.receive_async()
         beating = Beating()
         started_at, cpu_at = monotonic(), process_time()
         if many:
@@ -101,10 +101,10 @@ async def node_joiner(pipe: Pipe, case: str, joins: int, many: bool) -> None:
                 await node.join(channel, client)
         took_s = monotonic() - started_at
         pause_s = beating.stop()
-        pipe.tell({"at": started_at, "took_s": took_s, "clients_s": clients_s, "pause_s": pause_s})
-        await pipe.heard()
-        pipe.tell(process_time() - cpu_at)
-        await pipe.heard()
+        pipe.send({"at": started_at, "took_s": took_s, "clients_s": clients_s, "pause_s": pause_s})
+        await pipe.receive_async()
+        pipe.send(process_time() - cpu_at)
+        await pipe.receive_async()
 
 
 async def node_watcher(pipe: Pipe, endpoint: str, case: str, joins: int, traced: bool) -> None:
@@ -115,37 +115,37 @@ async def node_watcher(pipe: Pipe, endpoint: str, case: str, joins: int, traced:
         if traced:
             tracemalloc.start()
         before, cpu_at = allocated(traced=traced), process_time()
-        pipe.tell("ready")
+        pipe.send("ready")
         await counted(node, last, lambda n: n >= counts[last], VISIBLE_S)
         at = monotonic()
         cpu_s = process_time() - cpu_at
         missing = sum(n - node.count(channel) for channel, n in counts.items())
         grown = allocated(traced=traced) - before
-        pipe.tell({"at": at, "missing": missing, "cpu_s": cpu_s, "bytes": grown / joins})
-        await pipe.heard()
+        pipe.send({"at": at, "missing": missing, "cpu_s": cpu_s, "bytes": grown / joins})
+        await pipe.receive_async()
 
 
 async def bare_joiner(pipe: Pipe, endpoint: str, case: str, joins: int, many: bool) -> None:
     socket, batch = dialled(endpoint), BATCH if many else 1
     rows = [(*row, seq) for seq, row in enumerate(memberships(case, joins))]
-    pipe.tell("ready")
-    pipe.hear()
+    pipe.send("ready")
+    pipe.receive()
     started_at = monotonic()
     for at in range(0, joins, batch):
         socket.send(pack(rows[at : at + batch]))
     took_s = monotonic() - started_at
-    pipe.tell({"at": started_at, "took_s": took_s, "clients_s": 0.0, "pause_s": took_s})
-    pipe.hear()
+    pipe.send({"at": started_at, "took_s": took_s, "clients_s": 0.0, "pause_s": took_s})
+    pipe.receive()
 
 
 async def bare_watcher(pipe: Pipe, case: str, joins: int, traced: bool) -> None:
     socket, endpoint = bound()
-    pipe.tell(endpoint)
+    pipe.send(endpoint)
     counts = full(case, joins)
     if traced:
         tracemalloc.start()
     before, cpu_at = allocated(traced=traced), process_time()
-    pipe.tell("ready")
+    pipe.send("ready")
     members: dict[str, dict[str, int]] = {}
     left = joins
     while left:
@@ -156,21 +156,21 @@ async def bare_watcher(pipe: Pipe, case: str, joins: int, traced: bool) -> None:
     at, cpu_s = monotonic(), process_time() - cpu_at
     missing = sum(n - len(members[channel]) for channel, n in counts.items())
     grown = allocated(traced=traced) - before
-    pipe.tell({"at": at, "missing": missing, "cpu_s": cpu_s, "bytes": grown / joins})
-    pipe.hear()
+    pipe.send({"at": at, "missing": missing, "cpu_s": cpu_s, "bytes": grown / joins})
+    pipe.receive()
 
 
 def measure(kind: str, case: str, joins: int, *, many: bool, traced: bool) -> dict[str, float]:
     with Children() as children:
         if kind == "ours":
             membership_writer = children.start(node_joiner, case, joins, many)
-            watcher = children.start(node_watcher, membership_writer.hear(), case, joins, traced)
+            watcher = children.start(node_watcher, membership_writer.receive(), case, joins, traced)
         else:
             watcher = children.start(bare_watcher, case, joins, traced)
-            membership_writer = children.start(bare_joiner, watcher.hear(), case, joins, many)
-        membership_writer.hear(), watcher.hear()
+            membership_writer = children.start(bare_joiner, watcher.receive(), case, joins, many)
+        membership_writer.receive(), watcher.receive()
         made = membership_writer.ask("go")
-        seen = watcher.hear()
+        seen = watcher.receive()
         joiner_cpu_s = membership_writer.ask("cpu") if kind == "ours" else 0.0
         return {
             "seconds": round(seen["at"] - made["at"], 6),  # never 0: a ratio is made of it

@@ -28,7 +28,7 @@ CHANNEL = "ticks"
 QUIET_S = 5.0
 
 
-class Ear:
+class Reception:
     """The latencies of the messages 0 .. expected - 1."""
 
     def __init__(self, expected: int) -> None:
@@ -59,33 +59,33 @@ async def on_time(
 async def node_ear(pipe: Pipe, seeds: list[str], expected: int) -> None:
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         messages = await node.subscribe(CHANNEL)
-        pipe.tell("joined")
-        ear = Ear(expected)
+        pipe.send("joined")
+        subscriber = Reception(expected)
         while True:
             try:
                 message = await messages.get(timeout=QUIET_S)
             except TimeoutError:
                 break
             data = message.data
-            if ear.note(data):
+            if subscriber.note(data):
                 break
-        pipe.tell(ear.latencies_s)
-        await pipe.heard()
+        pipe.send(subscriber.latencies_s)
+        await pipe.receive_async()
 
 
 async def node_mouth(pipe: Pipe, messages: int, per_s: float, size_bytes: int) -> None:
     async with Node("tcp://127.0.0.1:*") as node:
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await node.wait_for(CHANNEL, 1, timeout=20)
         await linked(node, 1)
         await on_time(lambda data: node.publish(CHANNEL, data), messages, per_s, size_bytes)
-        await pipe.heard()
+        await pipe.receive_async()
 
 
 async def bare_ear(pipe: Pipe, expected: int) -> None:
-    ear = Ear(expected)
+    subscriber = Reception(expected)
     done = asyncio.Event()
-    members = {CHANNEL: ear.note}
+    members = {CHANNEL: subscriber.note}
 
     def on_frame(frame: bytes) -> None:
         channel, data = unpack(frame)
@@ -93,10 +93,10 @@ async def bare_ear(pipe: Pipe, expected: int) -> None:
             done.set()
 
     inbox = Inbox(on_frame)
-    pipe.tell(inbox.endpoint)
+    pipe.send(inbox.endpoint)
     await done.wait()
-    pipe.tell(ear.latencies_s)
-    await pipe.heard()
+    pipe.send(subscriber.latencies_s)
+    await pipe.receive_async()
 
 
 async def bare_mouth(
@@ -109,20 +109,20 @@ async def bare_mouth(
             socket.send(pack((CHANNEL, data)))
 
     await on_time(publish, messages, per_s, size_bytes)
-    await pipe.heard()
+    await pipe.receive_async()
 
 
 def measure(kind: str, messages: int, per_s: float, size_bytes: int) -> list[float]:
     """Return the latencies of the messages that arrived."""
     with Children() as children:
         if kind == "ours":
-            mouth = children.start(node_mouth, messages, per_s, size_bytes)
-            ear = children.start(node_ear, [mouth.hear()], messages)
-            ear.hear()
+            publisher = children.start(node_mouth, messages, per_s, size_bytes)
+            subscriber = children.start(node_ear, [publisher.receive()], messages)
+            subscriber.receive()
         else:
-            ear = children.start(bare_ear, messages)
-            children.start(bare_mouth, ear.hear(), messages, per_s, size_bytes)
-        latencies_s: list[float] = ear.hear()
+            subscriber = children.start(bare_ear, messages)
+            children.start(bare_mouth, subscriber.receive(), messages, per_s, size_bytes)
+        latencies_s: list[float] = subscriber.receive()
         return latencies_s
 
 

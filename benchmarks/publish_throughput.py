@@ -82,8 +82,8 @@ def sent(started_at: float, cpu_at: float, messages: int, refused: int) -> dict[
 async def node_receiver(pipe: Pipe, seeds: list[str]) -> None:
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         messages = await node.subscribe(CHANNEL)
-        pipe.tell(node.endpoint)
-        while (expected := await pipe.heard()) is not None:
+        pipe.send(node.endpoint)
+        while (expected := await pipe.receive_async()) is not None:
             tally = Tally(expected)
             try:
                 async with asyncio.timeout(STALLED_S):
@@ -93,25 +93,25 @@ async def node_receiver(pipe: Pipe, seeds: list[str]) -> None:
                             break
             except TimeoutError:
                 pass
-            pipe.tell(tally.report())
+            pipe.send(tally.report())
 
 
 async def node_publisher(pipe: Pipe, receivers: int, size_bytes: int, stall_s: float) -> None:
     patient = Config(publish_stall_s=stall_s, publish_wait_max_s=max(1.0, 2 * stall_s))
     async with Node("tcp://127.0.0.1:*", config=patient) as node:
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await linked(node, receivers)
         await node.wait_for(CHANNEL, receivers, timeout=20)
-        pipe.tell("ready")
+        pipe.send("ready")
         pad = padding(size_bytes)
-        while (messages := await pipe.heard()) is not None:
+        while (messages := await pipe.receive_async()) is not None:
             refused = 0
             started_at, cpu_at = monotonic(), process_time()
             for number in range(messages):
                 receipt = await node.publish(CHANNEL, {"n": number, "pad": pad})
                 refused += receivers - receipt.members
             await node.converged(timeout=STALLED_S)  # so that its CPU time covers the I/O too
-            pipe.tell(sent(started_at, cpu_at, messages, refused))
+            pipe.send(sent(started_at, cpu_at, messages, refused))
 
 
 # ---------------------------------------------------------------- bare
@@ -119,8 +119,8 @@ async def node_publisher(pipe: Pipe, receivers: int, size_bytes: int, stall_s: f
 
 async def bare_receiver(pipe: Pipe, _seeds: list[str]) -> None:
     socket, endpoint = bound()
-    pipe.tell(endpoint)
-    while (expected := pipe.hear()) is not None:
+    pipe.send(endpoint)
+    while (expected := pipe.receive()) is not None:
         tally = Tally(expected)
         members = {CHANNEL: tally.note}  # look up the handler by name, as an application would
         done = False
@@ -129,15 +129,15 @@ async def bare_receiver(pipe: Pipe, _seeds: list[str]) -> None:
             unpacker.feed(socket.recv())
             for channel, data in unpacker:
                 done = members[channel](data["n"])
-        pipe.tell(tally.report())
+        pipe.send(tally.report())
 
 
 async def bare_publisher(pipe: Pipe, endpoints: list[str], size_bytes: int, batch: int) -> None:
     members = {CHANNEL: [dialled(endpoint) for endpoint in endpoints]}
     pack = Packer()
     pad = padding(size_bytes)
-    pipe.tell("ready")
-    while (messages := pipe.hear()) is not None:
+    pipe.send("ready")
+    while (messages := pipe.receive()) is not None:
         started_at, cpu_at = monotonic(), process_time()
         waiting: list[bytes] = []
         waiting_bytes = 0
@@ -149,7 +149,7 @@ async def bare_publisher(pipe: Pipe, endpoints: list[str], size_bytes: int, batc
                 _send(members[CHANNEL], waiting)
                 waiting, waiting_bytes = [], 0
         _send(members[CHANNEL], waiting)
-        pipe.tell(sent(started_at, cpu_at, messages, 0))
+        pipe.send(sent(started_at, cpu_at, messages, 0))
 
 
 def _send(sockets: list[Any], records: list[bytes]) -> None:
@@ -170,32 +170,32 @@ def measure(
         receive: Role = node_receiver if kind == "ours" else bare_receiver
         if kind == "ours":
             publisher = children.start(node_publisher, receivers, size_bytes, stall_s)
-            seeds = [publisher.hear()]
-            ears = [children.start(receive, seeds) for _ in range(receivers)]
-            for ear in ears:
-                ear.hear()
+            seeds = [publisher.receive()]
+            subscriber_processes = [children.start(receive, seeds) for _ in range(receivers)]
+            for subscriber in subscriber_processes:
+                subscriber.receive()
         else:
-            ears = [children.start(receive, []) for _ in range(receivers)]
-            endpoints = [ear.hear() for ear in ears]
+            subscriber_processes = [children.start(receive, []) for _ in range(receivers)]
+            endpoints = [subscriber.receive() for subscriber in subscriber_processes]
             batch = 1 if kind == "one" else BATCH_MESSAGES
             publisher = children.start(bare_publisher, endpoints, size_bytes, batch)
-        publisher.hear()
+        publisher.receive()
         rows = []
         for turn in range(repeat + 1):
             n = messages if turn else max(100, messages // 10)
-            for ear in ears:
-                ear.tell(n)
-            said = publisher.ask(n)
-            heard = [ear.hear() for ear in ears]
-            took_s = max(row["at"] for row in heard) - said["at"]
+            for subscriber in subscriber_processes:
+                subscriber.send(n)
+            reply = publisher.ask(n)
+            heard = [subscriber.receive() for subscriber in subscriber_processes]
+            took_s = max(row["at"] for row in heard) - reply["at"]
             lost = sum(row["lost"] for row in heard)
             rows.append(
                 {
                     "deliveries_per_s": round((n * receivers - lost) / took_s),
-                    "publisher_cpu_us": round(said["cpu_us"], 2),
+                    "publisher_cpu_us": round(reply["cpu_us"], 2),
                     "receiver_cpu_us": round(median(row["cpu_us"] for row in heard), 2),
                     "lost": lost,
-                    "refused": said["refused"],
+                    "refused": reply["refused"],
                     "disordered": sum(row["disordered"] for row in heard),
                 }
             )

@@ -39,8 +39,8 @@ LONG_BYTES = 1_000_000
 async def deaf(pipe: Pipe, seeds: list[str], channel: str) -> None:
     async with Node("tcp://127.0.0.1:*", seeds=seeds) as node:
         await node.client().join(channel)
-        pipe.tell(os.getpid())
-        await pipe.heard()
+        pipe.send(os.getpid())
+        await pipe.receive_async()
 
 
 async def flood(node: Node, channel: Callable[[int], str]) -> None:
@@ -52,14 +52,14 @@ async def flood(node: Node, channel: Callable[[int], str]) -> None:
         await asyncio.sleep(1 / LONG_PER_S)
 
 
-async def mouth(pipe: Pipe, messages: int) -> None:
+async def publisher(pipe: Pipe, messages: int) -> None:
     async with Node("tcp://127.0.0.1:*") as node:
-        pipe.tell(node.endpoint)
+        pipe.send(node.endpoint)
         await node.wait_for(CHANNEL, 1, timeout=20)
         for n in range(STOPPED):
             await node.wait_for(f"deaf-{n}", 1, timeout=20)
         await linked(node, STOPPED + 1)
-        pipe.tell("ready")
+        pipe.send("ready")
         start = 0
         grown, channels = 0, (lambda _n: "nobody", lambda n: f"deaf-{n % STOPPED}")
         for phase in ("quiet", "making", "stopped"):
@@ -67,7 +67,7 @@ async def mouth(pipe: Pipe, messages: int) -> None:
             if phase != "quiet":
                 beside = asyncio.create_task(flood(node, channels[phase == "stopped"]))
             if phase == "stopped":
-                await pipe.heard()
+                await pipe.receive_async()
                 grown = rss_bytes()
 
             async def say(data: dict[str, Any], start: int = start) -> None:
@@ -77,16 +77,16 @@ async def mouth(pipe: Pipe, messages: int) -> None:
             start += messages
             if beside is not None:
                 beside.cancel()
-            pipe.tell(phase)
+            pipe.send(phase)
         counters = node.stats().counters
-        pipe.tell(
+        pipe.send(
             {
                 "grown_mib": round((rss_bytes() - grown) / 2**20, 1),
                 "outbox_mib": round(counters["outboxes_bytes"] / 2**20, 1),
                 "refused": counters.get("publications_refused", 0),
             }
         )
-        await pipe.heard()
+        await pipe.receive_async()
 
 
 def main() -> None:
@@ -95,26 +95,26 @@ def main() -> None:
     cli.add_argument("--messages", type=int, default=1500, help="small ones, in each part")
     options = cli.parse_args()
     with Children() as children:
-        speaker = children.start(mouth, options.messages)
-        endpoint = speaker.hear()
+        speaker = children.start(publisher, options.messages)
+        endpoint = speaker.receive()
         reader = children.start(node_ear, [endpoint], 3 * options.messages)
-        reader.hear()
+        reader.receive()
         sleepers = [children.start(deaf, [endpoint], f"deaf-{n}") for n in range(STOPPED)]
-        pids = [sleeper.hear() for sleeper in sleepers]
-        assert speaker.hear() == "ready"
-        assert (speaker.hear(), speaker.hear()) == ("quiet", "making")
+        pids = [sleeper.receive() for sleeper in sleepers]
+        assert speaker.receive() == "ready"
+        assert (speaker.receive(), speaker.receive()) == ("quiet", "making")
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
         try:
-            speaker.tell("go")
-            assert speaker.hear() == "stopped"
-            cost = speaker.hear()
-            latencies = reader.hear()
+            speaker.send("go")
+            assert speaker.receive() == "stopped"
+            cost = speaker.receive()
+            latencies = reader.receive()
         finally:
             for pid in pids:
                 os.kill(pid, signal.SIGCONT)
         for child in (speaker, reader, *sleepers):
-            child.tell("end")
+            child.send("end")
     n = options.messages
     parts = {"quiet": latencies[:n], "making": latencies[n : 2 * n], "stopped": latencies[2 * n :]}
     told = {part: spread_us(seconds) for part, seconds in parts.items()}

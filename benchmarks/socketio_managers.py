@@ -85,14 +85,14 @@ async def receiver(pipe: Pipe, where: str) -> None:
 
     server.on_event = note
     await server.open()
-    pipe.tell("listens")
-    while (quiet_s := await pipe.heard()) is not None:
+    pipe.send("listens")
+    while (quiet_s := await pipe.receive_async()) is not None:
         cpu_s = process_time()
         with suppress(TimeoutError):
             while not last:
                 came.clear()
                 await asyncio.wait_for(came.wait(), quiet_s)
-        pipe.tell(Heard(monotonic() if last else 0.0, latencies_s[:], process_time() - cpu_s))
+        pipe.send(Heard(monotonic() if last else 0.0, latencies_s[:], process_time() - cpu_s))
         last = False
         latencies_s.clear()
 
@@ -101,8 +101,8 @@ async def emitter(pipe: Pipe, where: str) -> None:
     """Emit events at the requested interval; report the start time and the CPU time."""
     server = Server(where)
     await server.open()
-    pipe.tell("listens")
-    while (asked := await pipe.heard()) is not None:
+    pipe.send("listens")
+    while (asked := await pipe.receive_async()) is not None:
         emits, pause_s = asked
         start, cpu_s = monotonic(), process_time()
         for n in range(emits):
@@ -110,14 +110,14 @@ async def emitter(pipe: Pipe, where: str) -> None:
                 await asyncio.sleep(left_s)
             event = {"n": n, "at": monotonic(), "last": n == emits - 1}
             await server.emit("tick", event)
-        pipe.tell((start, process_time() - cpu_s))
+        pipe.send((start, process_time() - cpu_s))
 
 
 async def script(pipe: Pipe, where: str) -> None:
     """Emit once; `Manager` blocks, as in a script."""
     at, cpu_s = monotonic(), process_time()
     manager(where, script=True).emit("tick", {"n": 0, "at": at, "last": True})
-    pipe.tell((monotonic() - at, process_time() - cpu_s))
+    pipe.send((monotonic() - at, process_time() - cpu_s))
 
 
 def measure(where: str, emits: int, servers: int) -> dict[str, list[float]]:
@@ -127,12 +127,12 @@ def measure(where: str, emits: int, servers: int) -> dict[str, list[float]]:
         source = children.start(emitter, where)
 
         for server in [source, *others]:
-            server.hear()
+            server.receive()
 
         def after(act: Callable[[], Any], quiet_s: float = QUIET_S) -> tuple[Any, list[Heard]]:
             for other in others:
-                other.tell(quiet_s)
-            return act(), [other.hear() for other in others]
+                other.send(quiet_s)
+            return act(), [other.receive() for other in others]
 
         for _ in range(100):  # warm-up, until all have subscribed
             _, heard = after(lambda: source.ask((max(emits // 10, 10), 0.0)), 0.3)
@@ -143,7 +143,7 @@ def measure(where: str, emits: int, servers: int) -> dict[str, list[float]]:
         got = sum(len(one.latencies_s) for one in heard)
         rate = got / (max(one.last_at for one in heard) - start) if got else 0.0
         _, paced = after(lambda: source.ask((max(emits // 10, 20), 1 / PER_S)))
-        (returned_s, first_cpu_s), first = after(lambda: children.start(script, where).hear())
+        (returned_s, first_cpu_s), first = after(lambda: children.start(script, where).receive())
     return {
         "rate": [rate],
         "lost": [emits * len(others) - got],

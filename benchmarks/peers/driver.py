@@ -85,7 +85,7 @@ class Driver:
         """Subscribe as most programs do, with a loop that awaits one message at a time."""
         await self.subscribe(channel, note)
 
-    async def heard_by(self, channel: str, subscribers: int) -> None:
+    async def wait_for_subscribers(self, channel: str, subscribers: int) -> None:
         """Wait until publications on `channel` reach that many subscribers."""
 
     async def publish_all(self, channel: str, messages: int, pad: bytes) -> None:
@@ -141,10 +141,10 @@ class Driver:
 
     async def members_times(self, channel: str, times: int) -> int:
         """List the members `times` times; return the last count."""
-        said = 0
+        reply = 0
         for _ in range(times):
-            said = await self.members(channel)
-        return said
+            reply = await self.members(channel)
+        return reply
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = WAIT_S) -> bool:
         """Wait until `holds()`, checking after each `ring`; return False on timeout."""

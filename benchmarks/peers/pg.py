@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Self
 
-from benchmarks.common import HEAR_S
+from benchmarks.common import RECEIVE_S
 from benchmarks.peers.systems import program
 
 __all__ = ["Erlang", "term"]
@@ -88,7 +88,7 @@ class Erlang:
             *("+P", "1000000", "+Q", "65536", "+K", "true", "+zdbbl", "131072"),
         ]
         node = ErlangNode(command, self._env, name)
-        node.tell([role, seeds, list(args)])
+        node.send([role, seeds, list(args)])
         return node
 
 
@@ -113,12 +113,12 @@ class ErlangNode:
     def pid(self) -> int:
         return self._process.pid
 
-    def tell(self, said: object) -> None:
-        data = (term(said) + ".\n").encode()
+    def send(self, reply: object) -> None:
+        data = (term(reply) + ".\n").encode()
         while data:
             data = data[os.write(self._down, data) :]
 
-    def hear(self, timeout_s: float = HEAR_S) -> Any:
+    def receive(self, timeout_s: float = RECEIVE_S) -> Any:
         end = monotonic() + timeout_s
         while b"\n" not in self._buffer:
             if not select.select([self._up], [], [], max(0.0, end - monotonic()))[0]:
@@ -128,14 +128,14 @@ class ErlangNode:
                 raise RuntimeError(f"{self._name} died")
             self._buffer += more
         line, _, self._buffer = self._buffer.partition(b"\n")
-        said = json.loads(line)
-        if isinstance(said, dict) and "died" in said:
-            raise RuntimeError(f"{self._name}: {said['died']}")
-        return said
+        reply = json.loads(line)
+        if isinstance(reply, dict) and "died" in reply:
+            raise RuntimeError(f"{self._name}: {reply['died']}")
+        return reply
 
-    def ask(self, said: object, timeout_s: float = HEAR_S) -> Any:
-        self.tell(said)
-        return self.hear(timeout_s)
+    def ask(self, reply: object, timeout_s: float = RECEIVE_S) -> Any:
+        self.send(reply)
+        return self.receive(timeout_s)
 
     def stop(self) -> None:
         self._process.kill()

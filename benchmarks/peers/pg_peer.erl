@@ -23,7 +23,7 @@ start() ->
                      [binary, stream, out_in(), eof]),
     put(port, Port), put(buffer, <<>>),
     persistent_term:put(port, Port),
-    [Role, Seeds, Args] = hear(),
+    [Role, Seeds, Args] = read_order(),
     case Role of
         <<"former">> -> former(Seeds, Args);
         _ ->
@@ -37,10 +37,10 @@ out_in() -> {line, 1 bsl 20}.
 
 %% ---------------------------------------------------------------- pipe
 
-hear() ->
+read_order() ->
     Port = get(port),
     receive
-        {Port, {data, {noeol, Part}}} -> put(buffer, <<(get(buffer))/binary, Part/binary>>), hear();
+        {Port, {data, {noeol, Part}}} -> put(buffer, <<(get(buffer))/binary, Part/binary>>), read_order();
         {Port, {data, {eol, Part}}} ->
             Line = <<(get(buffer))/binary, Part/binary>>,
             put(buffer, <<>>),
@@ -104,19 +104,19 @@ channel(N) -> list_to_binary(io_lib:format("channel-~5..0b", [N])).
 
 %% ---------------------------------------------------------------- messages
 
-role(<<"ear">>, [Timed]) ->
+role(<<"subscriber">>, [Timed]) ->
     Main = self(),
     %% Off heap: what a process that is written to fast is told in the manual.
-    Ear = spawn_opt(fun() -> ear(Main) end, [link, {message_queue_data, off_heap}]),
-    ok = pg:join(<<"prices">>, Ear),
+    Subscriber = spawn_opt(fun() -> subscriber(Main) end, [link, {message_queue_data, off_heap}]),
+    ok = pg:join(<<"prices">>, Subscriber),
     say(subscribed),
-    ear_orders(Ear, Timed);
+    subscriber_orders(Subscriber, Timed);
 
-role(<<"mouth">>, [Receivers, Size]) ->
+role(<<"publisher">>, [Receivers, Size]) ->
     met(Receivers),
     true = saw(<<"prices">>, Receivers),
     say(ready),
-    mouth(pad(Size));
+    publisher(pad(Size));
 
 role(<<"clock">>, [PerS, Size]) ->
     met(1),
@@ -143,11 +143,11 @@ role(<<"joiner">>, [[Channels, Members]]) ->
     Rows = [{channel(N div Members), idle_client()} || N <- lists:seq(0, Channels * Members - 1)],
     met(1),
     say(ready),
-    hear(),
+    read_order(),
     At = now_s(),
     [ok = pg:join(Channel, Pid) || {Channel, Pid} <- Rows],
     say(#{at => At, took_s => now_s() - At}),
-    hear();
+    read_order();
 
 role(<<"watcher">>, [[Channels, Members], LimitS]) ->
     met(1),
@@ -157,47 +157,47 @@ role(<<"watcher">>, [[Channels, Members], LimitS]) ->
     saw(Last, fun(M) -> M >= Members end, round(LimitS * 1000)),
     Names = [channel(N) || N <- lists:seq(0, Channels - 1)],
     say(#{there => settled(Names, Channels * Members, End), at => now_s()}),
-    hear();
+    read_order();
 
 role(<<"holder">>, [Rows]) ->
     met(1),
     [ok = pg:join(Channel, idle_client()) || [Channel, _] <- Rows],
     say(joined),
-    hear();
+    read_order();
 
 role(<<"reader">>, [Sizes, Seconds]) ->
     met(1),
     [true = saw(Channel, Size) || {Channel, Size} <- Sizes],
     say(maps:from_list([{Channel, reads(Channel, Size, Seconds)} || {Channel, Size} <- Sizes])),
-    hear();
+    read_order();
 
-role(<<"mourner">>, [Channel, Members]) ->
+role(<<"survivor">>, [Channel, Members]) ->
     met(1),
     true = saw(Channel, Members),
     {Ref, Pids} = pg:monitor(Channel),
     say(watching),
-    LimitS = hear(),
+    LimitS = read_order(),
     erlang:send_after(round(LimitS * 1000), self(), {late, Ref}),
     Gone = saw_more(Ref, Channel, length(Pids), fun(N) -> N =:= 0 end),
     say(#{at => now_s(), left => case Gone of true -> 0; false -> count(Channel) end}),
-    hear();
+    read_order();
 
 role(<<"sleeper">>, [Nodes]) ->
     met(Nodes - 1),
     ok = pg:join(<<"prices">>, idle_client()),
     true = saw(<<"prices">>, Nodes),
     say(settled),
-    hear().
+    read_order().
 
 former(Seeds, [Nodes]) ->
     say(waiting),
-    hear(),
+    read_order(),
     {ok, _} = pg:start_link(),
     ok = pg:join(<<"all">>, idle_client()),
     [dialled(binary_to_atom(S)) || S <- Seeds],
     true = saw(<<"all">>, Nodes),
     say(now_s()),
-    hear().
+    read_order().
 
 dialled(Node) ->
     case net_kernel:connect_node(Node) of
@@ -212,7 +212,7 @@ settled(Names, Wanted, End) ->
         false -> timer:sleep(5), settled(Names, Wanted, End)
     end.
 
-ear(Main) ->
+subscriber(Main) ->
     receive
         {expect, 0, Expected} ->
             Main ! listening,
@@ -220,11 +220,11 @@ ear(Main) ->
             {Received, Disordered} = counted(Expected, 0, 0, 0),
             Main ! {told, #{at => now_s(), cpu_us => (cpu_s() - At) / Expected * 1.0e6,
                             lost => Expected - Received, disordered => Disordered}},
-            ear(Main);
+            subscriber(Main);
         {expect, _, Expected} ->
             Main ! listening,
             Main ! {told, timed(Expected, [])},
-            ear(Main)
+            subscriber(Main)
     end.
 
 counted(Expected, Next, Received, Disordered) ->
@@ -246,24 +246,24 @@ timed(Expected, Late) ->
     after 20000 -> lists:reverse(Late)
     end.
 
-ear_orders(Ear, Timed) ->
-    case hear() of
+subscriber_orders(Subscriber, Timed) ->
+    case read_order() of
         none -> ok;
         Expected ->
-            Ear ! {expect, Timed, Expected},
+            Subscriber ! {expect, Timed, Expected},
             receive listening -> say(listening) end,
             receive {told, Report} -> say(Report) end,
-            ear_orders(Ear, Timed)
+            subscriber_orders(Subscriber, Timed)
     end.
 
-mouth(Pad) ->
-    case hear() of
+publisher(Pad) ->
+    case read_order() of
         none -> ok;
         Messages ->
             At = now_s(), Cpu = cpu_s(),
             publish(0, Messages, Pad),
             say(#{at => At, cpu_us => (cpu_s() - Cpu) / Messages * 1.0e6}),
-            mouth(Pad)
+            publisher(Pad)
     end.
 
 publish(N, N, _) -> ok;
@@ -273,7 +273,7 @@ publish(N, Messages, Pad) ->
     publish(N + 1, Messages, Pad).
 
 clock(PerS, Pad) ->
-    case hear() of
+    case read_order() of
         none -> ok;
         Messages ->
             ticks(now_s(), 0, Messages, PerS, Pad),
@@ -301,7 +301,7 @@ local(Main, Next, Wrong, Burst) ->
     end.
 
 fan(Subscribers, Burst, First) ->
-    case hear() of
+    case read_order() of
         none -> ok;
         Messages ->
             At = now_s(),
@@ -320,7 +320,7 @@ heard(0, Wrong) -> Wrong;
 heard(Left, Wrong) -> receive {heard, Bad} -> heard(Left - 1, Wrong + Bad) end.
 
 turns(First, Mine, Theirs, Ref) ->
-    case hear() of
+    case read_order() of
         none -> ok;
         [Rounds, PaceS] ->
             Stamps = rounds(Rounds, First, Mine, Theirs, Ref, round(PaceS * 1000), #{}),

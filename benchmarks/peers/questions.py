@@ -65,23 +65,25 @@ class Question:
 def throughput(system: str, receivers: int, size_bytes: int, *, in_loop: bool = False) -> Numbers:
     """1 process to `receivers`; deliveries a second, every message numbered and checked."""
     with Arena(system) as arena:
-        ears = [arena.start("ear", 0, *([1] if in_loop else [])) for _ in range(receivers)]
-        seeds = [ear.hear() for ear in ears]
-        for ear in ears:
-            ear.hear()
-        mouth = arena.start("mouth", receivers, size_bytes, seeds=seeds)
-        mouth.hear(), mouth.hear()
+        subscriber_processes = [
+            arena.start("subscriber", 0, *([1] if in_loop else [])) for _ in range(receivers)
+        ]
+        seeds = [subscriber.receive() for subscriber in subscriber_processes]
+        for subscriber in subscriber_processes:
+            subscriber.receive()
+        publisher = arena.start("publisher", receivers, size_bytes, seeds=seeds)
+        publisher.receive(), publisher.receive()
 
         def run(messages: int) -> Numbers:
-            for ear in ears:
-                ear.ask(messages)
-            said = mouth.ask(messages)
-            heard = [ear.hear() for ear in ears]
-            took_s = max(row["at"] for row in heard) - said["at"]
+            for subscriber in subscriber_processes:
+                subscriber.ask(messages)
+            reply = publisher.ask(messages)
+            heard = [subscriber.receive() for subscriber in subscriber_processes]
+            took_s = max(row["at"] for row in heard) - reply["at"]
             lost = sum(row["lost"] for row in heard)
             return {
                 "per_s": (messages * receivers - lost) / took_s,
-                "publisher_cpu_us": said["cpu_us"],
+                "publisher_cpu_us": reply["cpu_us"],
                 "receiver_cpu_us": median(row["cpu_us"] for row in heard),
                 "lost": lost,
                 "disordered": sum(row["disordered"] for row in heard),
@@ -104,16 +106,16 @@ def plain_loop(system: str, receivers: int, size_bytes: int) -> Numbers:
 def latency(system: str, per_s: float, size_bytes: int, messages: int) -> Numbers:
     """One way at a fixed rate, from before `publish` to the decoded message in the reader."""
     with Arena(system) as arena:
-        ear = arena.start("ear", 1)
-        seeds = [ear.hear()]
-        ear.hear()
+        subscriber = arena.start("subscriber", 1)
+        seeds = [subscriber.receive()]
+        subscriber.receive()
         clock = arena.start("clock", per_s, size_bytes, seeds=seeds)
-        clock.hear(), clock.hear()
+        clock.receive(), clock.receive()
         late_s: list[float] = []
         for n in (200, messages):
-            ear.ask(n)
+            subscriber.ask(n)
             clock.ask(n)
-            late_s = ear.hear()
+            late_s = subscriber.receive()
         return {**_spread("", late_s), "lost": messages - len(late_s)}
 
 
@@ -121,15 +123,15 @@ def fan_out(system: str, subscribers: int, burst: int) -> Numbers:
     """Deliveries a second inside one process, `burst` messages a wake-up."""
     with Arena(system) as arena:
         fan = arena.start("fan", subscribers, burst)
-        fan.hear(), fan.hear()
+        fan.receive(), fan.receive()
         took_s = fan.ask(burst * 2)["took_s"] / 2
         bursts = max(2, min(200, int(RUN_S / took_s)))
-        said = fan.ask(bursts * burst)
+        reply = fan.ask(bursts * burst)
         deliveries = bursts * burst * subscribers
         return {
-            "per_s": (deliveries - said["lost"]) / said["took_s"],
-            "lost": said["lost"],
-            "disordered": said["disordered"],
+            "per_s": (deliveries - reply["lost"]) / reply["took_s"],
+            "lost": reply["lost"],
+            "disordered": reply["disordered"],
         }
 
 
@@ -137,17 +139,17 @@ def join_seen(system: str, rounds: int, pace_s: float) -> Numbers:
     """From before `join` (and `leave`) until a reader on another node has seen it."""
     with Arena(system) as arena:
         a = arena.start("turns", 1, "a", "b")
-        address = a.hear()
+        address = a.receive()
         b = arena.start("turns", 0, "b", "a", seeds=[address])
-        b.hear(), a.hear(), b.hear()
+        b.receive(), a.receive(), b.receive()
         of_a: dict[str, list[float]] = {}
         of_b: dict[str, list[float]] = {}
         sent = 0
         for n in (rounds // 10 + 1, rounds):
             sent = wire_bytes()
-            b.tell([n, pace_s])
+            b.send([n, pace_s])
             of_a = a.ask([n, pace_s])
-            of_b = b.hear()
+            of_b = b.receive()
         numbers: Numbers = {}
         if _alone():  # a join and a leave of each, a round
             numbers["wire_bytes"] = (wire_bytes() - sent) / rounds / 4
@@ -166,19 +168,19 @@ def memberships(system: str, channels: int, members: int, *, arriving: bool = Fa
     shape = [channels, members]
     with Arena(system) as arena:
         watcher = arena.start("watcher", shape, LIMITS.joins_s)
-        seeds = [watcher.hear()]
+        seeds = [watcher.receive()]
         joiner = arena.start("joiner", shape, *([1] if arriving else []), seeds=seeds)
-        joiner.hear(), watcher.hear(), joiner.hear()
+        joiner.receive(), watcher.receive(), joiner.receive()
         before, sent = _rss(watcher.pid), wire_bytes()
         start = monotonic()
-        joiner.tell("go")
-        seen = watcher.hear(LIMITS.joins_s + 60.0)
+        joiner.send("go")
+        seen = watcher.receive(LIMITS.joins_s + 60.0)
         grown, sent = _rss(watcher.pid) - before, wire_bytes() - sent
         wire: Numbers = {"wire_bytes": sent / (channels * members)} if _alone() else {}
         if seen["there"] < channels * members:
             undone: Numbers = dict.fromkeys(("seconds", "bytes_each", "joins_s", *wire))
             return {**undone, "there": seen["there"]}
-        made = joiner.hear()
+        made = joiner.receive()
         assert made["at"] >= start
         return {
             "seconds": seen["at"] - made["at"],
@@ -199,26 +201,26 @@ def members_read(system: str, seconds: float) -> Numbers:
     rows = [("ten", f"c-{n}") for n in range(10)] + [("thousand", f"c-{n}") for n in range(1000)]
     with Arena(system) as arena:
         reader = arena.start("reader", {"ten": 10, "thousand": 1000}, seconds)
-        holder = arena.start("holder", rows, seeds=[reader.hear()])
-        holder.hear(), holder.hear()
-        said = reader.hear()
-        return {"ten_per_s": said["ten"], "thousand_per_s": said["thousand"]}
+        holder = arena.start("holder", rows, seeds=[reader.receive()])
+        holder.receive(), holder.receive()
+        reply = reader.receive()
+        return {"ten_per_s": reply["ten"], "thousand_per_s": reply["thousand"]}
 
 
 def read_while_joined(system: str, members: int, joins_per_s: float, reads: int) -> Numbers:
     """Time `members()` every 20 ms while clients of another node join the channel."""
     rows = [("room", f"c-{n}") for n in range(members)]
     with Arena(system) as arena:
-        surveyor = arena.start("surveyor", "room", members, reads)
-        joiner = arena.start("trickler", rows, joins_per_s, seeds=[surveyor.hear()])
-        joiner.hear()
+        lister = arena.start("lister", "room", members, reads)
+        joiner = arena.start("trickler", rows, joins_per_s, seeds=[lister.receive()])
+        joiner.receive()
         try:
-            surveyor.hear(LIMITS.joins_s + 60.0)
+            lister.receive(LIMITS.joins_s + 60.0)
         except TimeoutError:
             return {"read_p50_ms": None, "read_p99_ms": None, "grown": None}
-        joiner.tell("go")
-        took_s, grown = surveyor.ask("go")
-        joiner.tell("enough")
+        joiner.send("go")
+        took_s, grown = lister.ask("go")
+        joiner.send("enough")
         assert grown > 0, "nobody joined meanwhile"
         return {
             "read_p50_ms": percentile(took_s, 50) * 1e3,
@@ -237,11 +239,11 @@ def formation(system: str, nodes: int) -> Numbers:
             for n, port in enumerate(ports)
         ]
         for former in formers:
-            former.hear()
+            former.receive()
         start = monotonic()
         for former in formers:
-            former.tell("go")
-        return {"ms": (max(former.hear() for former in formers) - start) * 1e3}
+            former.send("go")
+        return {"ms": (max(former.receive() for former in formers) - start) * 1e3}
 
 
 def kill(system: str, members: int, times: int) -> Numbers:
@@ -267,19 +269,19 @@ def stop(system: str, members: int) -> Numbers:
 def _gone(system: str, members: int, number: int, limit_s: float) -> tuple[float, int]:
     rows = [("room", f"c-{n}") for n in range(members)]
     with Arena(system) as arena:
-        mourner = arena.start("mourner", "room", members)
-        holder = arena.start("holder", rows, seeds=[mourner.hear()])
-        holder.hear(), mourner.hear()
+        survivor = arena.start("survivor", "room", members)
+        holder = arena.start("holder", rows, seeds=[survivor.receive()])
+        holder.receive(), survivor.receive()
         if number == signal.SIGSTOP:
             sleep(SETTLED_S)  # let the nodes measure round trips, as in a running cluster
         start = monotonic()
         os.kill(holder.pid, number)
         try:
-            said = mourner.ask(limit_s, limit_s + 30.0)
+            reply = survivor.ask(limit_s, limit_s + 30.0)
         finally:
             if number == signal.SIGSTOP:
                 os.kill(holder.pid, signal.SIGCONT)
-        return said["at"] - start, said["left"]
+        return reply["at"] - start, reply["left"]
 
 
 def idle(system: str, nodes: int, seconds: float) -> Numbers:
@@ -288,12 +290,12 @@ def idle(system: str, nodes: int, seconds: float) -> Numbers:
         raise Unasked("bytes are counted in a network namespace of its own, and there is none")
     with Arena(system) as arena:
         first = arena.start("sleeper", nodes)
-        seeds = [first.hear()]
+        seeds = [first.receive()]
         sleepers = [first] + [arena.start("sleeper", nodes, seeds=seeds) for _ in range(nodes - 1)]
         for sleeper in sleepers[1:]:
-            sleeper.hear()
+            sleeper.receive()
         for sleeper in sleepers:
-            sleeper.hear()
+            sleeper.receive()
         pids = [sleeper.pid for sleeper in sleepers] + arena.servers
         sleep(IDLE_AFTER_S)
         cpu, sent, at = sum(map(cpu_seconds, pids)), wire_bytes(), monotonic()

@@ -29,7 +29,7 @@ async def play(pipe: Pipe, system: str, where: dict[str, Any], role: str, args: 
         return
     address = await driver.open()
     try:
-        pipe.tell(address)
+        pipe.send(address)
         await ROLES[role](pipe, driver, *args)
     finally:
         await driver.close()
@@ -43,7 +43,7 @@ def padding(size_bytes: int) -> bytes:
 # ---------------------------------------------------------------- throughput and latency
 
 
-class Ear:
+class Reception:
     """What one receiver saw of the messages 0 .. expected - 1."""
 
     def __init__(self, expected: int) -> None:
@@ -74,7 +74,7 @@ class Ear:
             self.done.set()
 
 
-class Timed(Ear):
+class Timed(Reception):
     def __init__(self, expected: int) -> None:
         super().__init__(expected)
         self.late_s: list[float] = []
@@ -85,22 +85,22 @@ class Timed(Ear):
             self.end()
 
 
-async def ear(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
+async def subscriber(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
     """Receive numbered messages, one run for each count that the parent sends."""
-    current = Ear(0)
+    current = Reception(0)
     subscribe = driver.subscribe_in_loop if in_loop else driver.subscribe
     await subscribe(CHANNEL, lambda data: current.note(data))  # noqa: PLW0108  (another, later)
-    pipe.tell("subscribed")
-    while (expected := await pipe.heard()) is not None:
-        current = (Timed if timed else Ear)(expected)
-        pipe.tell("listening")
+    pipe.send("subscribed")
+    while (expected := await pipe.receive_async()) is not None:
+        current = (Timed if timed else Reception)(expected)
+        pipe.send("listening")
         cpu_at = process_time()
         await driver.drained(current.done, STALLED_S)
         at, cpu_s = monotonic(), process_time() - cpu_at
         if isinstance(current, Timed):
-            pipe.tell(current.late_s)
+            pipe.send(current.late_s)
         else:
-            pipe.tell(
+            pipe.send(
                 {
                     "at": at,
                     "cpu_us": cpu_s / expected * 1e6,
@@ -110,32 +110,32 @@ async def ear(pipe: Pipe, driver: Driver, timed: int, in_loop: int = 0) -> None:
             )
 
 
-async def mouth(pipe: Pipe, driver: Driver, receivers: int, size_bytes: int) -> None:
+async def publisher(pipe: Pipe, driver: Driver, receivers: int, size_bytes: int) -> None:
     """Publish the requested number of messages as fast as possible."""
     await driver.met(receivers)
-    await driver.heard_by(CHANNEL, receivers)
-    pipe.tell("ready")
+    await driver.wait_for_subscribers(CHANNEL, receivers)
+    pipe.send("ready")
     pad = padding(size_bytes)
-    while (messages := await pipe.heard()) is not None:
+    while (messages := await pipe.receive_async()) is not None:
         at, cpu_at = monotonic(), process_time()
         await driver.publish_all(CHANNEL, messages, pad)
-        pipe.tell({"at": at, "cpu_us": (process_time() - cpu_at) / messages * 1e6})
+        pipe.send({"at": at, "cpu_us": (process_time() - cpu_at) / messages * 1e6})
 
 
 async def clock(pipe: Pipe, driver: Driver, per_s: float, size_bytes: int) -> None:
     """Publish at a fixed rate; send overdue messages at once."""
     await driver.met(1)
-    await driver.heard_by(CHANNEL, 1)
-    pipe.tell("ready")
+    await driver.wait_for_subscribers(CHANNEL, 1)
+    pipe.send("ready")
     pad = b"x" * max(0, size_bytes - 30)
-    while (messages := await pipe.heard()) is not None:
+    while (messages := await pipe.receive_async()) is not None:
         start = monotonic()
         for n in range(messages):
             left_s = start + n / per_s - monotonic()
             if left_s > 0:
                 await asyncio.sleep(left_s)
             await driver.publish(CHANNEL, {"n": n, "at": monotonic(), "pad": pad})
-        pipe.tell("published")
+        pipe.send("published")
 
 
 async def fan(pipe: Pipe, driver: Driver, subscribers: int, burst: int) -> None:
@@ -160,10 +160,10 @@ async def fan(pipe: Pipe, driver: Driver, subscribers: int, burst: int) -> None:
 
     for n in range(subscribers):
         await driver.subscribe(CHANNEL, note_of(n))
-    await driver.heard_by(CHANNEL, subscribers)
-    pipe.tell("ready")
+    await driver.wait_for_subscribers(CHANNEL, subscribers)
+    pipe.send("ready")
     first = 0
-    while (messages := await pipe.heard()) is not None:
+    while (messages := await pipe.receive_async()) is not None:
         start = monotonic()
         heard = lost = 0
         for sent in range(0, messages, burst):
@@ -174,7 +174,7 @@ async def fan(pipe: Pipe, driver: Driver, subscribers: int, burst: int) -> None:
             if heard < target:
                 await driver.drained(done, STALLED_S)
         expected = messages * subscribers
-        pipe.tell({"took_s": monotonic() - start, "lost": expected - heard, "disordered": lost})
+        pipe.send({"took_s": monotonic() - start, "lost": expected - heard, "disordered": lost})
 
 
 # ---------------------------------------------------------------- memberships
@@ -185,8 +185,8 @@ async def turns(pipe: Pipe, driver: Driver, first: int, mine: str, theirs: str) 
     await driver.met(1)
     await driver.watch([theirs])
     await driver.prepare(["me"])
-    pipe.tell("ready")
-    while (order := await pipe.heard()) is not None:
+    pipe.send("ready")
+    while (order := await pipe.receive_async()) is not None:
         rounds, pace_s = order
         stamps: dict[str, list[float]] = {
             f"{verb}_{what}": [] for verb in ("join", "leave") for what in ("at", "seen")
@@ -202,7 +202,7 @@ async def turns(pipe: Pipe, driver: Driver, first: int, mine: str, theirs: str) 
                     await _saw(driver, theirs, count)
                     stamps[f"{verb}_seen"].append(monotonic())
                     await asyncio.sleep(pace_s)
-        pipe.tell(stamps)
+        pipe.send(stamps)
 
 
 async def _saw(driver: Driver, channel: str, count: int) -> None:
@@ -226,20 +226,20 @@ async def joiner(pipe: Pipe, driver: Driver, shape: list[int], arriving: int = 0
     if not arriving:
         await driver.prepare(name for _, name in rows)
     await driver.met(1)
-    pipe.tell("ready")
-    await pipe.heard()
+    pipe.send("ready")
+    await pipe.receive_async()
     at = monotonic()
     # A rival that cannot do it in time may sit in one call: the benchmark ends the process.
     await (driver.arrive_all if arriving else driver.join_all)(rows)
-    pipe.tell({"at": at, "took_s": monotonic() - at})
-    await pipe.heard()
+    pipe.send({"at": at, "took_s": monotonic() - at})
+    await pipe.receive_async()
 
 
 async def watcher(pipe: Pipe, driver: Driver, shape: list[int], timeout_s: float) -> None:
     channels, members = channels_of(shape), shape[1]
     await driver.met(1)
     await driver.watch(channels)
-    pipe.tell("ready")
+    pipe.send("ready")
     last = channels[-1]
     end = monotonic() + timeout_s
     done = await driver.until(lambda: driver.count(last) >= members, timeout_s)
@@ -247,8 +247,8 @@ async def watcher(pipe: Pipe, driver: Driver, shape: list[int], timeout_s: float
     while done and there < shape[0] * members and monotonic() < end:
         await asyncio.sleep(0.005)
         there = sum(driver.count(channel) for channel in channels)
-    pipe.tell({"at": monotonic(), "there": there})
-    await pipe.heard()
+    pipe.send({"at": monotonic(), "there": there})
+    await pipe.receive_async()
 
 
 async def holder(pipe: Pipe, driver: Driver, rows: list[list[str]]) -> None:
@@ -256,8 +256,8 @@ async def holder(pipe: Pipe, driver: Driver, rows: list[list[str]]) -> None:
     await driver.prepare(dict.fromkeys(name for _, name in rows))
     await driver.met(1)
     await driver.join_all([(channel, name) for channel, name in rows])
-    pipe.tell("joined")
-    await pipe.heard(1e6)
+    pipe.send("joined")
+    await pipe.receive_async(1e6)
 
 
 async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: float) -> None:
@@ -270,14 +270,14 @@ async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: flo
     for channel, size in sizes.items():
         calls, times, start = 0, 1, monotonic()
         while (took_s := monotonic() - start) < seconds:
-            said = await driver.members_times(channel, times)
-            assert said == size, f"{channel}: {said} and not {size}"
+            reply = await driver.members_times(channel, times)
+            assert reply == size, f"{channel}: {reply} and not {size}"
             calls += times
             if took_s < seconds / 10:
                 times *= 2
         rates[channel] = calls / took_s
-    pipe.tell(rates)
-    await pipe.heard()
+    pipe.send(rates)
+    await pipe.receive_async()
 
 
 async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: float) -> None:
@@ -286,9 +286,9 @@ async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: flo
     await driver.prepare(name for _, name in rows)
     await driver.met(1)
     await driver.join_all([(channel, name) for channel, name in rows])
-    pipe.tell("joined")
-    await pipe.heard()
-    enough = asyncio.ensure_future(pipe.heard())
+    pipe.send("joined")
+    await pipe.receive_async()
+    enough = asyncio.ensure_future(pipe.receive_async())
     start, more = monotonic(), 0
     while not enough.done():
         await driver.prepare([f"late-{more}"])
@@ -297,25 +297,25 @@ async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: flo
         await asyncio.sleep(max(0.0, start + more / per_s - monotonic()))
 
 
-async def surveyor(pipe: Pipe, driver: Driver, channel: str, members: int, reads: int) -> None:
+async def lister(pipe: Pipe, driver: Driver, channel: str, members: int, reads: int) -> None:
     """List a large channel repeatedly; report each duration, and the channel's growth."""
     await driver.watch([channel])
     await driver.met(1)
     await _saw(driver, channel, members)
-    pipe.tell("there")
-    await pipe.heard()
+    pipe.send("there")
+    await pipe.receive_async()
     took_s: list[float] = []
-    said = 0
+    reply = 0
     for _ in range(reads):
         await asyncio.sleep(0.02)
         start = monotonic()
-        said = await driver.members(channel)
+        reply = await driver.members(channel)
         took_s.append(monotonic() - start)
-    pipe.tell((took_s, said - members))
-    await pipe.heard()
+    pipe.send((took_s, reply - members))
+    await pipe.receive_async()
 
 
-async def mourner(pipe: Pipe, driver: Driver, channel: str, members: int) -> None:
+async def survivor(pipe: Pipe, driver: Driver, channel: str, members: int) -> None:
     """Wait for a peer's members to appear, and to disappear after the peer is killed."""
     await driver.watch([channel])
     await driver.met(1)
@@ -323,26 +323,26 @@ async def mourner(pipe: Pipe, driver: Driver, channel: str, members: int) -> Non
     forget = getattr(driver, "forget_the_dead", None)
     if forget is not None:
         forget()
-    pipe.tell("watching")
-    limit_s = await pipe.heard()
+    pipe.send("watching")
+    limit_s = await pipe.receive_async()
     gone = await driver.until(lambda: driver.count(channel) == 0, limit_s)
-    pipe.tell({"at": monotonic(), "left": 0 if gone else driver.count(channel)})
-    await pipe.heard()
+    pipe.send({"at": monotonic(), "left": 0 if gone else driver.count(channel)})
+    await pipe.receive_async()
 
 
 async def former(pipe: Pipe, driver: Driver, nodes: int) -> None:
     """Start on command, join one channel, and wait until all other nodes have joined."""
     name = f"node-{driver.where.port}"
-    pipe.tell("waiting")
-    await pipe.heard()
+    pipe.send("waiting")
+    await pipe.receive_async()
     await driver.open()
     try:
         await driver.prepare([name])
         await driver.watch(["all"])
         await driver.join("all", name)
         await _saw(driver, "all", nodes - (not driver.SEES_ITSELF))
-        pipe.tell(monotonic())
-        await pipe.heard()
+        pipe.send(monotonic())
+        await pipe.receive_async()
     finally:
         await driver.close()
 
@@ -353,14 +353,14 @@ async def sleeper(pipe: Pipe, driver: Driver, nodes: int) -> None:
     await driver.prepare([name])
     await driver.met(nodes - 1)
     await driver.subscribe(CHANNEL, lambda data: None)
-    pipe.tell("settled")
-    await pipe.heard(1e6)
+    pipe.send("settled")
+    await pipe.receive_async(1e6)
 
 
 ROLES: dict[str, Any] = {
     role.__name__: role
     for role in (
-        *(ear, mouth, clock, fan, turns, joiner, watcher, holder),
-        *(reader, trickler, surveyor, mourner, sleeper),
+        *(subscriber, publisher, clock, fan, turns, joiner, watcher, holder),
+        *(reader, trickler, lister, survivor, sleeper),
     )
 }

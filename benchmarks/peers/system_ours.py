@@ -38,17 +38,17 @@ class Ours(Driver):
     async def subscribe(self, channel: str, note: Note) -> None:
         messages = await self._node.subscribe(channel)
 
-        def hear(heard: list[Message]) -> None:
+        def receive(heard: list[Message]) -> None:
             for message in heard:
                 data = message.data
                 note(data)
 
         async def read() -> None:
             while True:
-                hear(await messages.get_many())
+                receive(await messages.get_many())
 
         # One reader of a stream is a task; of many in a process each is a function.
-        reading = messages.handle(hear) if self._tasks else read()
+        reading = messages.handle(receive) if self._tasks else read()
         self._tasks.append(asyncio.create_task(reading))
 
     async def subscribe_in_loop(self, channel: str, note: Note) -> None:
@@ -59,7 +59,7 @@ class Ours(Driver):
         messages = await self._node.subscribe(channel)
         self._tasks.append(asyncio.create_task(read()))
 
-    async def heard_by(self, channel: str, subscribers: int) -> None:
+    async def wait_for_subscribers(self, channel: str, subscribers: int) -> None:
         await self._node.wait_for(channel, subscribers, timeout=WAIT_S)
 
     async def publish_all(self, channel: str, messages: int, pad: bytes) -> None:
@@ -103,10 +103,10 @@ class Ours(Driver):
 
     async def members_times(self, channel: str, times: int) -> int:
         members = self._node.members
-        said = 0
+        reply = 0
         for _ in range(times):
-            said = len(members(channel))
-        return said
+            reply = len(members(channel))
+        return reply
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = WAIT_S) -> bool:
         try:

@@ -95,7 +95,7 @@ class Pyre(Driver):
         self._notes[channel] = note
         self._node.join(channel)
 
-    async def heard_by(self, channel: str, subscribers: int) -> None:
+    async def wait_for_subscribers(self, channel: str, subscribers: int) -> None:
         assert await self.until(
             lambda: len(self._members.get(channel, {}).get("", ())) >= subscribers
         ), "pyre groups did not appear"

@@ -66,7 +66,7 @@ class Redis(Driver):
         ((_, n),) = await self._redis.pubsub_numsub(channel)
         return int(n)
 
-    async def heard_by(self, channel: str, subscribers: int) -> None:
+    async def wait_for_subscribers(self, channel: str, subscribers: int) -> None:
         async with asyncio.timeout(WAIT_S):
             while await self._subscribers(channel) < subscribers:  # noqa: ASYNC110
                 await asyncio.sleep(0.002)

@@ -58,7 +58,7 @@ class Zenoh(Driver):
 
         self._kept.append(self._session.declare_subscriber(f"c/{channel}", heard))
 
-    async def heard_by(self, channel: str, subscribers: int) -> None:
+    async def wait_for_subscribers(self, channel: str, subscribers: int) -> None:
         publisher = self._publisher(channel)
         end = monotonic() + WAIT_S
         while not publisher.matching_status.matching:

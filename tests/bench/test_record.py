@@ -96,7 +96,7 @@ def test_record_runs_the_parts_in_order_and_names_a_failed_one(
     argv = ["record", "--quick", "--only", "peers,growth", "--into", str(tmp_path / "new")]
     monkeypatch.setattr("sys.argv", argv)
     assert record.main() == 1
-    said = capsys.readouterr()
+    reply = capsys.readouterr()
     assert asked == [("well", True)]
-    assert "failed: growth" in said.err
-    assert "| 50 |" in said.out
+    assert "failed: growth" in reply.err
+    assert "| 50 |" in reply.out

@@ -71,6 +71,6 @@ def test_a_release_is_measured_beside_the_floor(monkeypatch: pytest.MonkeyPatch)
 
     figures = {"rate": (ask, (1, 100), "bare-batched", "per_s", "higher")}
     monkeypatch.setattr(regress, "FIGURES", figures)
-    said = regress.measured(2)
-    assert said["figures"]["rate"]["ratio"] == 0.5
+    reply = regress.measured(2)
+    assert reply["figures"]["rate"]["ratio"] == 0.5
     assert asked == ["ours", "bare-batched"] * 2
