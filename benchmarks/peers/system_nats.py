@@ -31,7 +31,7 @@ class Nats(Driver):
         await self._nc.close()
 
     async def subscribe(self, channel: str, note: Note) -> None:
-        async def receive_async(message: Any) -> None:
+        async def heard(message: Any) -> None:
             note(unpack(message.data))
 
         await self._nc.subscribe(channel, cb=heard, pending_msgs_limit=-1, pending_bytes_limit=-1)

@@ -10,28 +10,16 @@ import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
-from functools import wraps
 from pathlib import Path
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 
 from crdtpubsub import Client, Exit, Message, Node
 from crdtpubsub.engine.membership.peers import Sign
 from tests.internals import cluster_of, core_of, runtime_of
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 WAIT_S: Final = 10.0
-
-
-def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Turn a coroutine function into a synchronous test."""
-
-    @wraps(test)
-    def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        asyncio.run(test(*args, **kwargs))
-
-    return run
 
 
 async def until(holds: Callable[[], object], *, timeout: float = WAIT_S) -> None:

@@ -34,8 +34,8 @@ from crdtpubsub import (
 )
 from crdtpubsub.errors import shown
 from tests.api.helpers import WAIT_S, until
-from tests.house.surface import CALLS, CLASSES, Called
 from tests.internals import node_of
+from tests.project.surface import CALLS, CLASSES, Called
 
 __all__ = ["ASKED", "NONSENSE", "SOON_S", "SPARED", "World", "parameters", "world"]
 

@@ -20,7 +20,7 @@ from crdtpubsub import (
     SyncScope,
     SyncSubscription,
 )
-from tests.api.helpers import story
+from tests.coroutines import async_test
 
 CLOSED: Final = "raises ClosedError"
 Call = Callable[[Any, Any], object]
@@ -108,7 +108,7 @@ async def outcomes(table: dict[str, tuple[Call, object]], of: object, client: ob
     assert said == {name: expected for name, (_, expected) in table.items()}
 
 
-@story
+@async_test
 async def test_asyncio() -> None:
     node = Node("tcp://127.0.0.1:*", name="n")
     async with node:
@@ -124,7 +124,7 @@ async def test_asyncio() -> None:
     assert [item async for item in messages] == []
 
 
-@story
+@async_test
 async def test_blocking() -> None:
     with SyncNode("tcp://127.0.0.1:*", name="n") as node:
         ann, other = node.client("ann"), node.scope("other")

@@ -10,7 +10,8 @@ import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub.runtime import message as message_module
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, engine_of
 
 pytestmark = pytest.mark.net
@@ -49,7 +50,7 @@ def hold(node: Node, to: Node, *, held: bool) -> None:
 
 @pytest.mark.parametrize("remote", [False, True])
 def test_a_message_grows_old_in_the_queue(later: Callable[[float], None], remote: bool) -> None:
-    @story
+    @async_test
     async def run() -> None:
         async with nodes(2) as (here, there):
             room = await here.subscribe("room")
@@ -67,7 +68,7 @@ def test_a_message_grows_old_in_the_queue(later: Callable[[float], None], remote
     run()
 
 
-@story
+@async_test
 async def test_the_time_in_the_outbox_of_the_publisher_counts() -> None:
     async with nodes(2) as (here, there):
         room = await here.subscribe("room")
@@ -85,7 +86,7 @@ async def test_the_time_in_the_outbox_of_the_publisher_counts() -> None:
         assert ages["new"] < ages["old"] - WAITED_S / 2
 
 
-@story
+@async_test
 async def test_expired_messages_are_not_sent() -> None:
     async with nodes(2) as (here, there):
         room = await here.subscribe("room")
@@ -108,7 +109,7 @@ async def test_expired_messages_are_not_sent() -> None:
 def test_a_message_with_a_limit_expires_in_the_queue(
     later: Callable[[float], None], remote: bool
 ) -> None:
-    @story
+    @async_test
     async def run() -> None:
         async with nodes(2) as (here, there):
             client, worker = here.client(), here.client()
@@ -133,7 +134,7 @@ def test_a_message_with_a_limit_expires_in_the_queue(
     run()
 
 
-@story
+@async_test
 async def test_a_reader_with_a_limit_gets_young_messages_only(
     later: Callable[[float], None],
 ) -> None:
@@ -159,7 +160,7 @@ async def test_a_reader_with_a_limit_gets_young_messages_only(
 def test_expired_messages_leave_room_in_a_full_queue(
     later: Callable[[float], None], confirm: float | None
 ) -> None:
-    @story
+    @async_test
     async def run() -> None:
         async with nodes(1) as (node,):
             client = node.client(max_pending=3, overflow="drop_newest", max_age_s=60)

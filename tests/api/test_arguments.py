@@ -33,7 +33,8 @@ from crdtpubsub.api.validation import check_headers
 from crdtpubsub.names import check_channel, check_client, check_group, check_label, is_name
 from crdtpubsub.wire.headers import read_headers
 from tests import strategies
-from tests.api.helpers import WAIT_S, at_once, nodes, story
+from tests.api.helpers import WAIT_S, at_once, nodes
+from tests.coroutines import async_test
 
 CHECKS = [check_channel, check_client, check_group, check_label]
 
@@ -248,7 +249,7 @@ def test_an_error_goes_from_one_process_to_another(error: CrdtPubSubError) -> No
         assert (str(there), there.args, vars(there)) == (str(error), error.args, vars(error))
 
 
-@story
+@async_test
 async def test_stats_can_be_pickled_and_copied() -> None:
     async with Node() as node:
         stats = node.stats()
@@ -258,7 +259,7 @@ async def test_stats_can_be_pickled_and_copied() -> None:
         there.counters["frames"] = 0
 
 
-@story
+@async_test
 async def test_name_instead_of_a_client_or_member_is_refused() -> None:
     """It raises a `ConfigError` that names the argument, not an `AttributeError` from inside."""
     async with nodes(1) as [node]:
@@ -307,7 +308,7 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any], str]] = [
 ]
 
 
-@story
+@async_test
 async def test_arguments_of_the_wrong_type_are_refused() -> None:
     """Reads refuse them too, instead of returning no members."""
     async with nodes(1) as [node]:
@@ -326,7 +327,7 @@ async def test_arguments_of_the_wrong_type_are_refused() -> None:
         assert (await node.publish("room", 1, headers={}, confirm=1)).members == 0
 
 
-@story
+@async_test
 async def test_converged_names_an_owner_with_too_many_members() -> None:
     async with nodes(2, config=Config(owner_members_max=2)) as [here, there]:
         clients = [there.client(f"c{n}") for n in range(3)]
@@ -353,7 +354,7 @@ def test_unreadable_address_and_empty_name_are_refused() -> None:
 
 
 # A01 of Phoenix.PubSub
-@story
+@async_test
 async def test_node_has_a_name_and_an_id() -> None:
     async with Node(name="web-1") as node:
         assert (node.name, len(node.id), isinstance(node.id, str)) == ("web-1", 32, True)

@@ -14,7 +14,8 @@ from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
-from tests.api.helpers import WAIT_S, story
+from tests.api.helpers import WAIT_S
+from tests.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
@@ -34,7 +35,7 @@ async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
             await (await Node.shared(name=name)).close()
 
 
-@story
+@async_test
 async def test_messages_reach_subscribers_in_other_processes() -> None:
     async with broadcasts("a", "b") as (a, b):
         for name in NAMES:
@@ -47,7 +48,7 @@ async def test_messages_reach_subscribers_in_other_processes() -> None:
                         assert (event.channel, event.message) == (name, text)
 
 
-@story
+@async_test
 async def test_first_message_arrives_although_its_process_disconnects() -> None:
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for number in range(3):
@@ -57,7 +58,7 @@ async def test_first_message_arrives_although_its_process_disconnects() -> None:
             assert event.message == f"{number}"
 
 
-@story
+@async_test
 async def test_removed_subscriber_joins_again() -> None:
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         scope = (await Node.shared(name="a")).scope("broadcaster")
@@ -67,7 +68,7 @@ async def test_removed_subscriber_joins_again() -> None:
         assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "still here"
 
 
-@story
+@async_test
 async def test_given_node_or_scope_is_used_and_stays_open() -> None:
     async with Node() as node:
         mine = node.scope("mine")

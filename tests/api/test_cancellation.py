@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Change, Client, ClosedError, Config, Member, Message, Node, PeerLeft, PeerUp
-from tests.api.helpers import WAIT_S, expecting, held, message, nodes, story, until
+from tests.api.helpers import WAIT_S, expecting, held, message, nodes, until
 from tests.cancelling import Outcome, cancelled_everywhere
+from tests.coroutines import async_test
 from tests.internals import core_of, engine_of, feed_of, mailbox_of, reader_of, runtime_of
 
 pytestmark = pytest.mark.net
@@ -35,7 +36,7 @@ async def whole(call: Coroutine[Any, Any, Any]) -> Outcome:
     return outcome
 
 
-@story
+@async_test
 async def test_start_and_close() -> None:
     async def start(cancelling: Cancelling) -> None:
         node = Node()
@@ -66,7 +67,7 @@ async def test_start_and_close() -> None:
     assert held()[2] <= before[2]
 
 
-@story
+@async_test
 async def test_calls_that_do_not_wait_cannot_be_cancelled() -> None:
     async with nodes(1) as (node,):
         client = node.client("c")
@@ -97,7 +98,7 @@ async def test_calls_that_do_not_wait_cannot_be_cancelled() -> None:
             assert await cancelled_everywhere(attempt) == 0
 
 
-@story
+@async_test
 async def test_get_and_both_ways_to_iterate() -> None:
     async with nodes(2) as (node, other):
         client = node.client("c")
@@ -141,7 +142,7 @@ async def test_get_and_both_ways_to_iterate() -> None:
         nobody_waits(node, other)
 
 
-@story
+@async_test
 async def test_a_subscription_that_is_entered_and_left() -> None:
     async with nodes(1) as (node,):
 
@@ -168,7 +169,7 @@ async def test_a_subscription_that_is_entered_and_left() -> None:
         nobody_waits(node)
 
 
-@story
+@async_test
 async def test_wait_for_converged_and_events() -> None:
     async with nodes(2) as (node, other):
         client = other.client("c")
@@ -220,7 +221,7 @@ async def stalled(node: Node) -> AsyncIterator[None]:
         yield
 
 
-@story
+@async_test
 async def test_a_publication_that_waits_for_room_was_queued() -> None:
     config = Config(outbox_high_water_bytes=1024, publish_wait_max_s=0.05, publish_stall_s=0.2)
     async with nodes(2, config=config) as (node, other):
@@ -258,7 +259,7 @@ async def test_a_publication_that_waits_for_room_was_queued() -> None:
         nobody_waits(node, other)
 
 
-@story
+@async_test
 async def test_cancelled_confirmed_message_is_delivered_at_most_once() -> None:
     async with nodes(2) as (node, other):
         client = other.client("c")
@@ -294,7 +295,7 @@ async def test_cancelled_confirmed_message_is_delivered_at_most_once() -> None:
         nobody_waits(node, other)
 
 
-@story
+@async_test
 async def test_cancelled_waits_for_peers_leave_no_open_question() -> None:
     async with nodes(2) as (node, other):
         client, theirs = node.client("c"), other.client("ears")
@@ -341,7 +342,7 @@ async def test_cancelled_waits_for_peers_leave_no_open_question() -> None:
         nobody_waits(node, other)
 
 
-@story
+@async_test
 async def test_a_watcher_loses_no_change() -> None:
     async with nodes(1) as (node,):
         client, watch = node.client("c"), node.watch("room")

@@ -10,7 +10,8 @@ import pytest
 from crdtpubsub import Client, Member, Node
 from crdtpubsub.crdt.owner import Clients
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import at_once, exits, nodes, story, until
+from tests.api.helpers import at_once, exits, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, engine_of
 
 pytestmark = pytest.mark.net
@@ -67,7 +68,7 @@ async def in_many(node: Node) -> Client:
     return client
 
 
-@story
+@async_test
 async def test_closing_a_client_costs_as_much_as_its_channels() -> None:
     async with nodes(1) as (node,):
         everywhere = await in_many(node)
@@ -83,7 +84,7 @@ async def test_closing_a_client_costs_as_much_as_its_channels() -> None:
         assert len(everywhere.channels) == CHANNELS
 
 
-@story
+@async_test
 async def test_closing_by_a_full_queue_costs_as_much_as_its_channels() -> None:
     async with nodes(1) as (node,):
         await in_many(node)
@@ -98,7 +99,7 @@ async def test_closing_by_a_full_queue_costs_as_much_as_its_channels() -> None:
         assert node.members("room") == ()
 
 
-@story
+@async_test
 async def test_client_channels_follow_joins_and_leaves_of_any_origin() -> None:
     async with nodes(2) as (node, other):
         client, next_door = node.client("ann"), node.client("bob")
@@ -119,7 +120,7 @@ async def test_client_channels_follow_joins_and_leaves_of_any_origin() -> None:
         assert [*next_door.channels] == ["next door"]
 
 
-@story
+@async_test
 async def test_closing_a_scope_clears_the_channels_of_its_clients() -> None:
     async with nodes(1) as (node,):
         scope = node.scope("games")
@@ -136,7 +137,7 @@ async def test_closing_a_scope_clears_the_channels_of_its_clients() -> None:
         assert again.members("go") == ()
 
 
-@story
+@async_test
 async def test_closed_client_does_not_report_the_channels_of_its_successor() -> None:
     async with Node() as node:
         old = node.client("ann")

@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 
 from crdtpubsub import Change, Codec, ConfigError, Node, PayloadError, SyncNode, Watch
 from crdtpubsub.wire.payload import pack, unpack
-from tests.api.helpers import WAIT_S, message, story
+from tests.api.helpers import WAIT_S, message
+from tests.coroutines import async_test
 from tests.internals import reader_of
 from tests.strategies import plain_data
 
@@ -127,7 +128,7 @@ def test_programs_of_two_releases_understand_each_other() -> None:
     assert unpack(packed, Codec.standard(Order_).object_hook) == Order_(ID, "new")
 
 
-@story
+@async_test
 async def test_nodes_with_and_without_a_codec_exchange_messages() -> None:
     async with (
         Node("tcp://127.0.0.1:*", codec=STANDARD) as here,

@@ -22,7 +22,8 @@ from crdtpubsub import (
     Receipt,
 )
 from crdtpubsub.engine.messaging.confirmed_sender import OPEN_MAX
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 
 
@@ -33,7 +34,7 @@ def deaf(node: Node) -> Iterator[None]:
         yield
 
 
-@story
+@async_test
 async def test_receipt_counts_the_clients_of_each_owner() -> None:
     async with nodes(3) as [a, b, c]:
         clients = {node: [node.client(f"c{n}") for n in range(2)] for node in (a, b)}
@@ -57,7 +58,7 @@ async def test_receipt_counts_the_clients_of_each_owner() -> None:
         assert await a.publish("empty", 1, confirm=1) == Receipt(0, {})
 
 
-@story
+@async_test
 async def test_confirmed_message_to_a_full_queue_is_refused() -> None:
     async with nodes(2) as [a, b]:
         small = b.client("small", max_pending=1)
@@ -77,7 +78,7 @@ async def test_confirmed_message_to_a_full_queue_is_refused() -> None:
         assert [(await message(large)).data for _ in range(2)] == [3, 4]
 
 
-@story
+@async_test
 async def test_confirmed_message_closes_no_client_with_a_full_queue() -> None:
     async with nodes(2) as [a, b]:
         client = b.client("strict", max_pending=1, overflow="close")
@@ -89,7 +90,7 @@ async def test_confirmed_message_closes_no_client_with_a_full_queue() -> None:
 
 
 @pytest.mark.parametrize("confirm", [None, 10.0])
-@story
+@async_test
 async def test_a_message_to_one_client(confirm: float | None) -> None:
     async with nodes(2) as [a, b]:
         ann, bob = b.client("ann"), b.client("bob")
@@ -114,7 +115,7 @@ async def test_a_message_to_one_client(confirm: float | None) -> None:
         assert (await message(ann)).data == "mine"
 
 
-@story
+@async_test
 async def test_confirmed_message_to_a_former_member_is_refused() -> None:
     async with nodes(2) as [a, b]:
         ann = b.client("ann")
@@ -134,7 +135,7 @@ async def test_confirmed_message_to_a_former_member_is_refused() -> None:
             assert receipt == Receipt(0, {stranger.node: Outcome.REFUSED_NO_LINK})
 
 
-@story
+@async_test
 async def test_an_exit_and_a_confirmed_message_keep_their_order() -> None:
     async with nodes(2) as [a, b]:
         ann = b.client("ann")
@@ -147,7 +148,7 @@ async def test_an_exit_and_a_confirmed_message_keep_their_order() -> None:
         assert items[1] == Exit("room", "removed")
 
 
-@story
+@async_test
 async def test_too_many_unacknowledged_confirmed_messages_are_refused() -> None:
     async with nodes(2) as [a, b]:
         client = b.client("ann")
@@ -169,7 +170,7 @@ async def test_too_many_unacknowledged_confirmed_messages_are_refused() -> None:
         assert not core_of(a).tickets
 
 
-@story
+@async_test
 async def test_missing_acknowledgement_is_unknown_and_frees_its_ticket() -> None:
     async with nodes(2) as [a, b]:
         await b.client("ann").join("room")
@@ -189,7 +190,7 @@ async def test_missing_acknowledgement_is_unknown_and_frees_its_ticket() -> None
             assert (await last).owners == {b.id: Outcome.UNKNOWN}
 
 
-@story
+@async_test
 async def test_invalid_confirm_arguments_are_refused_before_sending() -> None:
     async with nodes(1) as [node]:
         for confirm in (0, -1, float("nan"), float("inf")):
@@ -204,7 +205,7 @@ async def test_invalid_confirm_arguments_are_refused_before_sending() -> None:
         assert Address.parse(str(tricky)) == tricky
 
 
-@story
+@async_test
 async def test_confirmed_publish_while_the_node_closes_is_refused() -> None:
     """The call finds an open node, but takes the lock after all tickets were settled."""
     async with nodes(2) as [a, b]:
@@ -236,7 +237,7 @@ async def test_confirmed_publish_while_the_node_closes_is_refused() -> None:
         assert "closed" in str(raised[0])
 
 
-@story
+@async_test
 async def test_message_read_before_close_is_reported_as_delivered() -> None:
     """The acknowledgement leaves before the goodbye of the closing reader."""
 

@@ -26,7 +26,8 @@ from crdtpubsub import (
     SyncNode,
 )
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import WAIT_S, exits, message, nodes, story, until
+from tests.api.helpers import WAIT_S, exits, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, views_of
 
 pytestmark = pytest.mark.net
@@ -48,7 +49,7 @@ def fresh(node: Node, channel: str) -> tuple[Member, ...]:
             return kept
 
 
-@story
+@async_test
 async def test_my_own_writes_are_visible_when_the_call_returns() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -65,7 +66,7 @@ async def test_my_own_writes_are_visible_when_the_call_returns() -> None:
         assert node.channels() == ()
 
 
-@story
+@async_test
 async def test_a_channel_exists_while_declared_or_joined() -> None:
     async with nodes(2) as (a, b):
         await a.add_channel("room")
@@ -82,7 +83,7 @@ async def test_a_channel_exists_while_declared_or_joined() -> None:
         await until(lambda: b.channels() == ("room",))
 
 
-@story
+@async_test
 async def test_channels_by_prefix() -> None:
     async with Node() as node:
         client = node.client()
@@ -94,7 +95,7 @@ async def test_channels_by_prefix() -> None:
         assert node.channels("z") == ()
 
 
-@story
+@async_test
 async def test_del_channel_counts_members_and_sends_each_one_exit() -> None:
     async with nodes(3) as (a, b, c):
         clients = [node.client(f"c{n}") for node in (a, b, c) for n in range(3)]
@@ -115,13 +116,13 @@ async def test_del_channel_counts_members_and_sends_each_one_exit() -> None:
         assert [client.pending for client in clients] == [0] * 9
 
 
-@story
+@async_test
 async def test_del_channel_of_an_unknown_channel_returns_0() -> None:
     async with Node() as node:
         assert await node.del_channel("never") == 0
 
 
-@story
+@async_test
 async def test_removed_client_gets_one_exit_and_may_join_again() -> None:
     async with nodes(2) as (a, b):
         client = a.client("c")
@@ -139,7 +140,7 @@ async def test_removed_client_gets_one_exit_and_may_join_again() -> None:
         assert client.pending == 0
 
 
-@story
+@async_test
 async def test_leave_by_client_sends_no_exit_and_by_member_sends_one() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -152,7 +153,7 @@ async def test_leave_by_client_sends_no_exit_and_by_member_sends_one() -> None:
         assert await exits(client) == Exit("room", "removed")
 
 
-@story
+@async_test
 async def test_metadata() -> None:
     async with nodes(2) as (a, b):
         client = a.client("c")
@@ -173,7 +174,7 @@ async def test_metadata() -> None:
         assert client.pending == 0
 
 
-@story
+@async_test
 async def test_a_client_reads_and_merges_its_own_metadata() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -210,7 +211,7 @@ def test_threads_that_merge_at_the_same_time_lose_no_key() -> None:
         assert len(client.meta("room")) == 200
 
 
-@story
+@async_test
 async def test_member_ref_is_equal_on_all_nodes_and_changes_on_update() -> None:
     async with nodes(2) as (a, b):
         watch = b.watch("room")
@@ -235,7 +236,7 @@ async def test_member_ref_is_equal_on_all_nodes_and_changes_on_update() -> None:
         assert len(set(known)) == 5
 
 
-@story
+@async_test
 async def test_metadata_that_cannot_be() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -251,7 +252,7 @@ async def test_metadata_that_cannot_be() -> None:
         assert node.members("room")[0].meta == "x" * 4093
 
 
-@story
+@async_test
 async def test_names_are_checked_before_anything_happens() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -273,7 +274,7 @@ async def test_names_are_checked_before_anything_happens() -> None:
         assert node.channels() == ()
 
 
-@story
+@async_test
 async def test_clients() -> None:
     async with nodes(2) as (a, b):
         client = a.client("c")
@@ -298,7 +299,7 @@ async def test_clients() -> None:
             a.subscribe()
 
 
-@story
+@async_test
 async def test_closing_a_client_ends_its_memberships_without_an_exit() -> None:
     async with nodes(2) as (a, b):
         client = a.client("c")
@@ -323,7 +324,7 @@ async def test_closing_a_client_ends_its_memberships_without_an_exit() -> None:
         assert a.count("one") == 1
 
 
-@story
+@async_test
 async def test_a_node_that_leaves_takes_its_members_along() -> None:
     async with nodes(2) as (a, b):
         await a.client("c").join("room")
@@ -337,7 +338,7 @@ async def test_a_node_that_leaves_takes_its_members_along() -> None:
         assert b.members("room", include_down=True) == ()  # it left; it is not down
 
 
-@story
+@async_test
 async def test_cached_members_are_never_stale() -> None:
     """A walk through every kind of change, both nodes checked against what was done."""
     rng = random.Random(5)
@@ -378,7 +379,7 @@ async def test_cached_members_are_never_stale() -> None:
                 )
 
 
-@story
+@async_test
 async def test_waiting_for_members() -> None:
     async with nodes(2) as (a, b):
         with pytest.raises(TimeoutError, match=r"'room' has 0 members after 0\.02 s, not 1"):
@@ -390,7 +391,7 @@ async def test_waiting_for_members() -> None:
             await a.wait_for("room", 2, timeout=0)
 
 
-@story
+@async_test
 async def test_converged_alone_and_together() -> None:
     async with Node() as node:
         await node.converged(timeout=WAIT_S)
@@ -403,7 +404,7 @@ async def test_converged_alone_and_together() -> None:
             assert len(node.channels()) == 50
 
 
-@story
+@async_test
 async def test_stats_and_peers() -> None:
     async with nodes(2) as (a, b):
         (peer,) = a.peers()

@@ -12,13 +12,14 @@ from crdtpubsub import LIMITS, Node
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.links.outbox import URGENT_MAX
 from crdtpubsub.runtime.mailbox import Mailbox
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import cluster_of, core_of, views_of
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
     """Prometheus takes a counter that falls for a restart, which spoils its rates."""
     async with nodes(2) as [here, there]:
@@ -38,7 +39,7 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
         assert all(after[counter] >= before[counter] for counter in dropped)
 
 
-@story
+@async_test
 async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
     """The I/O thread adds counters without the lock."""
     switch_s = sys.getswitchinterval()
@@ -64,7 +65,7 @@ async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
         assert node.stats().counters["noted_0"] == 1
 
 
-@story
+@async_test
 async def test_the_figures_of_stats_are_of_one_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer that fails during the call must not count as `down` while its members still count."""
     async with nodes(2) as [here, there]:
@@ -89,7 +90,7 @@ async def test_the_figures_of_stats_are_of_one_moment(monkeypatch: pytest.Monkey
         assert (stats.members, dict(stats.peers)) == (1, {"alive": 1})
 
 
-@story
+@async_test
 async def test_counters_of_events_that_never_happened_are_0() -> None:
     """An alarm on the growth of a missing counter would miss its first event."""
     async with Node() as node:
@@ -99,7 +100,7 @@ async def test_counters_of_events_that_never_happened_are_0() -> None:
         assert counters.keys() >= {*metrics.COUNTERS, *metrics.GAUGES}
 
 
-@story
+@async_test
 async def test_the_queues_of_all_clients_are_added_up_without_the_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -11,15 +11,16 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, DrainError, Exit, Message, Node, UnreachableError
-from tests.api.helpers import WAIT_S, held, message, nodes, story, until
+from tests.api.helpers import WAIT_S, held, message, nodes, until
 from tests.api.test_cancellation import stalled
 from tests.cancelling import Outcome, cancelled_everywhere
+from tests.coroutines import async_test
 from tests.internals import mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_drain_delivers_earlier_messages_and_refuses_new_ones() -> None:
     async with nodes(2) as (node, other):
         theirs = other.client("theirs")
@@ -53,7 +54,7 @@ async def test_drain_delivers_earlier_messages_and_refuses_new_ones() -> None:
             await node.drain()
 
 
-@story
+@async_test
 async def test_restart_of_workers_loses_no_message_of_a_queue_group() -> None:
     """Messages are on their way to a worker when it begins to drain; it still does these jobs."""
     done: list[int] = []
@@ -81,7 +82,7 @@ async def test_restart_of_workers_loses_no_message_of_a_queue_group() -> None:
         await workers[0].close()
 
 
-@story
+@async_test
 async def test_a_peer_that_takes_nothing_is_named_after_the_timeout() -> None:
     async with nodes(3) as (node, stalls, reads):
         clients = [other.client(other.name, max_pending_bytes=2**30) for other in (stalls, reads)]
@@ -100,7 +101,7 @@ async def test_a_peer_that_takes_nothing_is_named_after_the_timeout() -> None:
         assert clients[1].pending == 100
 
 
-@story
+@async_test
 async def test_drain_reports_unacknowledged_replies_and_messages() -> None:
     async with nodes(2) as (node, stalls):
         worker, asker = node.client(), stalls.client()
@@ -121,7 +122,7 @@ async def test_drain_reports_unacknowledged_replies_and_messages() -> None:
             await asking
 
 
-@story
+@async_test
 async def test_drain_of_a_single_node_and_of_one_that_does_not_run() -> None:
     node = Node()
     with pytest.raises(ClosedError, match="not started"):
@@ -141,7 +142,7 @@ async def test_drain_of_a_single_node_and_of_one_that_does_not_run() -> None:
         await drained.drain()  # in its own block: closing it once more is nothing
 
 
-@story
+@async_test
 async def test_close_ends_two_drains_with_an_error() -> None:
     async with nodes(2) as (node, other):
         await other.client("c").join("room")
@@ -156,7 +157,7 @@ async def test_close_ends_two_drains_with_an_error() -> None:
         assert [type(outcome) for outcome in outcomes] == [ClosedError, ClosedError]
 
 
-@story
+@async_test
 async def test_a_drain_that_is_cancelled_anywhere_closes() -> None:
     async with Node(name="other") as other:
         await other.client("c").join("room")
@@ -178,7 +179,7 @@ async def test_a_drain_that_is_cancelled_anywhere_closes() -> None:
         assert held()[0] == before
 
 
-@story
+@async_test
 async def test_drain_ends_many_memberships_without_exits() -> None:
     async with nodes(2) as (node, other):
         clients = [node.client(f"c{number}") for number in range(300)]
@@ -194,7 +195,7 @@ async def test_drain_ends_many_memberships_without_exits() -> None:
         assert not isinstance(mailbox_of(watched).take(), Exit)
 
 
-@story
+@async_test
 async def test_a_drain_without_an_end_is_refused_and_the_node_goes_on() -> None:
     """`timeout=None` must be rejected before the node stops accepting new work."""
     async with nodes(1) as [node]:

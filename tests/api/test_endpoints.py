@@ -23,7 +23,8 @@ from crdtpubsub.transport.endpoints import (
     read_endpoint,
     with_port_of,
 )
-from tests.api.helpers import story, until
+from tests.api.helpers import until
+from tests.coroutines import async_test
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -187,7 +188,7 @@ def test_seeds_of_a_node() -> None:
 
 
 @pytest.mark.net
-@story
+@async_test
 async def test_nodes_connect_by_shorthand_endpoints() -> None:
     async with Node("127.0.0.1:*", name="there") as there:
         port = there.endpoint.rpartition(":")[2]
@@ -244,7 +245,7 @@ def test_a_node_at_the_name_of_its_host_on_debian_warns(
 
 @pytest.mark.net
 def test_an_interface_that_is_the_loopback_warns_too(caplog: pytest.LogCaptureFixture) -> None:
-    @story
+    @async_test
     async def listen() -> None:
         async with Node("tcp://lo:*", insecure=True) as node:
             assert f"leads to {node.endpoint}" in caplog.text

@@ -30,7 +30,8 @@ from crdtpubsub.api.watch import Events
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.runtime.notices import FEED_MAX, NoticeBoard, Tallies, claimed, slow_consumer
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import cluster_of, core_of, feed_of, runtime_of
 
 NOBODY: Final = NodeId("0" * 32)
@@ -41,7 +42,7 @@ async def next_notice(events: Events) -> Notice:
         return await anext(events)
 
 
-@story
+@async_test
 async def test_a_node_that_comes_and_leaves_is_told() -> None:
     here = Node(name="here")
     events = here.events()
@@ -52,7 +53,7 @@ async def test_a_node_that_comes_and_leaves_is_told() -> None:
     assert [notice async for notice in events] == []
 
 
-@story
+@async_test
 async def test_an_iterator_of_a_node_that_cannot_start_ends() -> None:
     async with Node() as node:
         second = Node(node.endpoint)
@@ -63,7 +64,7 @@ async def test_an_iterator_of_a_node_that_cannot_start_ends() -> None:
         assert [notice async for notice in second.events()] == []
 
 
-@story
+@async_test
 async def test_task_without_a_reference_keeps_receiving_events() -> None:
     """An event loop holds its tasks weakly, so the node must hold those that wait."""
     told: list[object] = []
@@ -86,7 +87,7 @@ async def test_task_without_a_reference_keeps_receiving_events() -> None:
     await until(lambda: not runtime_of(here).waited_for)
 
 
-@story
+@async_test
 async def test_reader_in_a_closed_loop_is_forgotten_at_the_next_event() -> None:
     async with Node(name="here") as here:
         loop = asyncio.new_event_loop()
@@ -103,7 +104,7 @@ async def test_reader_in_a_closed_loop_is_forgotten_at_the_next_event() -> None:
             await until(lambda: not runtime_of(here).waited_for)
 
 
-@story
+@async_test
 async def test_events_of_a_node_that_never_started_end_at_close() -> None:
     node = Node()
     events = node.events()
@@ -113,7 +114,7 @@ async def test_events_of_a_node_that_never_started_end_at_close() -> None:
         assert [notice async for notice in node.events()] == []
 
 
-@story
+@async_test
 async def test_slow_consumer_is_reported_once_a_second_with_its_count() -> None:
     async with nodes(1) as [node]:
         events = node.events()
@@ -183,7 +184,7 @@ def test_collected_events_iterator_costs_nothing() -> None:
     assert kept.take() == SlowConsumer("ann", 1)
 
 
-@story
+@async_test
 async def test_cancelled_reader_of_events_loses_nothing() -> None:
     async with nodes(1) as [node]:
         events = node.events()
@@ -200,7 +201,7 @@ async def test_cancelled_reader_of_events_loses_nothing() -> None:
         assert [notice async for notice in events] == []
 
 
-@story
+@async_test
 async def test_losses_are_reported_with_their_numbers() -> None:
     """The effects of the engine and of the outboxes, as they come in the I/O thread."""
     async with nodes(2) as [here, there]:
@@ -223,7 +224,7 @@ async def test_losses_are_reported_with_their_numbers() -> None:
         }
 
 
-@story
+@async_test
 async def test_refused_publications_are_reported_with_their_number() -> None:
     """The events count as many refusals as the receipts."""
     async with nodes(2) as [here, there]:

@@ -15,7 +15,8 @@ from crdtpubsub import ClosedError, Node, QueueFullError
 from crdtpubsub.engine import events as ev
 from crdtpubsub.runtime import Bell
 from crdtpubsub.runtime.io_thread import POLLS_FAILED_MAX
-from tests.api.helpers import message, nodes, story, until
+from tests.api.helpers import message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, engine_of, mailbox_of, runtime_of
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(60)]
@@ -85,7 +86,7 @@ async def all_hear(*fleet: Node) -> None:
 def test_work_that_fails_is_passed_over(
     what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @story
+    @async_test
     async def goes_on() -> None:
         async with nodes(2) as (a, b):
             await a.join("hall", a.client("reader"))
@@ -115,7 +116,7 @@ def test_work_that_fails_is_passed_over(
     assert str(record.exc_info[1]) == PLANTED
 
 
-@story
+@async_test
 async def test_a_waiter_that_cannot_be_woken_keeps_no_other_waiting() -> None:
     async with nodes(2) as (a, b):
         deaf = a.client("deaf")
@@ -143,7 +144,7 @@ async def test_a_waiter_that_cannot_be_woken_keeps_no_other_waiting() -> None:
 def test_permanent_errors_do_not_cause_a_busy_loop(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @story
+    @async_test
     async def goes_on() -> None:
         async with nodes(2) as (a, b):
             engine = engine_of(a)
@@ -166,7 +167,7 @@ def test_permanent_errors_do_not_cause_a_busy_loop(
 def test_node_closes_when_its_sockets_fail(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @story
+    @async_test
     async def ends() -> None:
         async with nodes(1) as [node]:
             polls = plant(monkeypatch, core_of(node).transport, "poll", times=float("inf"))
@@ -180,7 +181,7 @@ def test_node_closes_when_its_sockets_fail(
 
 
 @pytest.mark.parametrize("what", ["close_clients", "flush", "request_acks"])
-@story
+@async_test
 async def test_a_step_of_close_that_fails_costs_no_other(what: str) -> None:
     async with nodes(2) as (node, other), other.subscribe("room") as messages:
         await node.wait_for("room", timeout=20)

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, Exit, Message, Node
-from tests.api.helpers import WAIT_S, at_once, forked, message, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, forked, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, mailbox_of
 from tests.interrupts import interrupted
 
@@ -35,7 +36,7 @@ def numbers(client: Client) -> list[object]:
     return [item.data if isinstance(item, Message) else item.channel for item in items]
 
 
-@story
+@async_test
 async def test_message_is_readable_when_publish_returns() -> None:
     """Compared with one list for each client, with every other use of a queue in between."""
     rng = random.Random(5)
@@ -84,7 +85,7 @@ async def test_message_is_readable_when_publish_returns() -> None:
 
 
 @pytest.mark.parametrize("look", LOOKS)
-@story
+@async_test
 async def test_properties_of_a_client_count_pending_messages(look: Callable[[Client], Any]) -> None:
     async with Node() as node:
         client = node.client(max_pending=3, overflow="close")
@@ -97,7 +98,7 @@ async def test_properties_of_a_client_count_pending_messages(look: Callable[[Cli
 
 
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
-@story
+@async_test
 async def test_full_queues_among_others_drop_the_same_as_alone(overflow: Any) -> None:
     async with Node() as node:
         roomy = node.client(max_pending=1000)
@@ -118,7 +119,7 @@ async def test_full_queues_among_others_drop_the_same_as_alone(overflow: Any) ->
         assert node.stats().counters["delivered"] == (115 if closes else 300 if oldest else 115)
 
 
-@story
+@async_test
 async def test_unread_messages_cost_bounded_memory() -> None:
     async with Node() as node:
         client = node.client(max_pending=10)
@@ -132,7 +133,7 @@ async def test_unread_messages_cost_bounded_memory() -> None:
         assert client.dropped == 1010
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_loses_and_doubles_nothing() -> None:
     """An interrupt during one client's read must not lose another client's messages."""
     async with Node() as node:
@@ -153,7 +154,7 @@ async def test_an_interrupt_anywhere_loses_and_doubles_nothing() -> None:
 
 
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
-@story
+@async_test
 async def test_interrupt_with_full_queues_loses_only_counted_messages(
     overflow: Any,
 ) -> None:
@@ -176,7 +177,7 @@ async def test_interrupt_with_full_queues_loses_only_counted_messages(
 
 
 @pytest.mark.parametrize("first", [True, False])
-@story
+@async_test
 async def test_interrupt_anywhere_in_a_read_loses_and_repeats_nothing(first: bool) -> None:
     """An immediate read bypasses the queue, whether its client reads first or after another."""
     async with Node() as node:
@@ -206,7 +207,7 @@ async def test_interrupt_anywhere_in_a_read_loses_and_repeats_nothing(first: boo
 
 
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
-@story
+@async_test
 async def test_immediate_reader_gets_what_a_full_queue_would_keep(overflow: Any) -> None:
     async with Node() as node:
         clients = [
@@ -226,7 +227,7 @@ async def test_immediate_reader_gets_what_a_full_queue_would_keep(overflow: Any)
         ]
 
 
-@story
+@async_test
 async def test_waiting_readers_in_three_event_loops_miss_nothing() -> None:
     """One loop is the publisher's, which publishes without a pause."""
     count = 2000
@@ -262,7 +263,7 @@ async def test_waiting_readers_in_three_event_loops_miss_nothing() -> None:
         assert all(row == list(range(count)) for row in got.values())
 
 
-@story
+@async_test
 async def test_messages_before_close_can_still_be_read() -> None:
     async with nodes(1) as [node]:
         clients = [node.client() for _ in range(2)]
@@ -277,7 +278,7 @@ async def test_messages_before_close_can_still_be_read() -> None:
         assert clients[1].closed
 
 
-@story
+@async_test
 async def test_forked_child_does_not_wait_for_a_lock_of_its_parent() -> None:
     async with Node() as node:
         client = node.client()
@@ -292,7 +293,7 @@ async def test_forked_child_does_not_wait_for_a_lock_of_its_parent() -> None:
         assert client.pending == 0
 
 
-@story
+@async_test
 async def test_exit_comes_after_earlier_messages() -> None:
     async with Node() as node:
         client = node.client()

@@ -10,14 +10,15 @@ import threading
 import pytest
 
 from crdtpubsub import DrainError, Node, SyncNode
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of
 from tests.net.cluster import ROOT
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_flush_returns_when_messages_are_in_the_queues_of_peers() -> None:
     async with nodes(3) as (here, there, elsewhere):
         readers = [node.client(max_pending=100_000) for node in (there, elsewhere)]
@@ -33,7 +34,7 @@ async def test_flush_returns_when_messages_are_in_the_queues_of_peers() -> None:
             assert [reader.pending for reader in readers] == [number * 5_001] * 2
 
 
-@story
+@async_test
 async def test_a_flush_is_not_held_up_by_what_is_published_after_it() -> None:
     async with nodes(2) as (here, there):
         reader = await there.subscribe("room", max_pending=10_000_000)
@@ -55,7 +56,7 @@ async def test_a_flush_is_not_held_up_by_what_is_published_after_it() -> None:
         assert reader.client.pending
 
 
-@story
+@async_test
 async def test_flush_timeout_names_peers_and_missing_messages() -> None:
     async with nodes(2) as (here, there):
         await there.client().join("room")
@@ -70,7 +71,7 @@ async def test_flush_timeout_names_peers_and_missing_messages() -> None:
         assert here.healthy
 
 
-@story
+@async_test
 async def test_flush_timeout_counts_unanswered_confirmed_messages() -> None:
     async with nodes(2) as (here, there):
         await there.client().join("room")
@@ -109,7 +110,7 @@ def test_interpreter_exit_waits_for_a_stopped_node() -> None:
         assert got == list(range(1000))
 
 
-@story
+@async_test
 async def test_a_node_is_healthy_while_its_own_thread_keeps_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

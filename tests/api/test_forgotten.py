@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Message, Node, SyncNode
-from tests.api.helpers import WAIT_S, message, nodes, story, until, wait_until
+from tests.api.helpers import WAIT_S, message, nodes, until, wait_until
+from tests.coroutines import async_test
 from tests.internals import core_of
 
 pytestmark = pytest.mark.net
@@ -70,7 +71,7 @@ async def raises_in_a_handler(node: Node) -> None:
     "forget",
     [takes_one_and_returns, leaves_the_loop, returns_from_the_loop, raises, raises_in_a_handler],
 )
-@story
+@async_test
 async def test_a_forgotten_subscription_ends_with_a_warning(
     forget: Callable[[Node], Coroutine[Any, Any, object]],
 ) -> None:
@@ -103,7 +104,7 @@ def test_a_subscription_of_a_thread_that_ended_is_forgotten_too() -> None:
         wait_until(lambda: not node.count("room"))
 
 
-@story
+@async_test
 async def test_the_warning_knows_where_the_subscription_was_made() -> None:
     async with Node() as node:
         tracemalloc.start(10)
@@ -120,7 +121,7 @@ async def test_the_warning_knows_where_the_subscription_was_made() -> None:
         assert __file__ in [frame.filename for frame in trace]
 
 
-@story
+@async_test
 async def test_a_finalizer_may_run_while_its_own_thread_holds_the_lock() -> None:
     """The garbage collector runs in the middle of anything."""
     async with Node() as node:
@@ -130,7 +131,7 @@ async def test_a_finalizer_may_run_while_its_own_thread_holds_the_lock() -> None
         await until(lambda: not node.count("room"))
 
 
-@story
+@async_test
 async def test_thousands_of_memberships_end_and_the_id_is_free_at_once() -> None:
     async with Node() as node:
         rooms = [f"room-{n}" for n in range(2000)]
@@ -142,7 +143,7 @@ async def test_thousands_of_memberships_end_and_the_id_is_free_at_once() -> None
             assert (await messages.get(timeout=WAIT_S)).data == 1
 
 
-@story
+@async_test
 async def test_jobs_go_to_those_that_are_left() -> None:
     async with nodes(2) as (node, other), other.subscribe("jobs", queue="workers") as jobs:
         with forgetting(" to 'jobs'"):
@@ -157,7 +158,7 @@ async def test_jobs_go_to_those_that_are_left() -> None:
 # ---------------------------------------------------------------- subscriptions in use
 
 
-@story
+@async_test
 async def test_subscription_in_use_is_not_collected() -> None:
     """A waiting task or a part of the subscription holds it."""
     got: list[object] = []
@@ -188,7 +189,7 @@ async def test_subscription_in_use_is_not_collected() -> None:
         await node.del_channel("room")  # the tasks end
 
 
-@story
+@async_test
 async def test_collected_subscription_that_was_closed_gives_no_warning() -> None:
     async with Node() as node:
         with warnings.catch_warnings():
@@ -211,7 +212,7 @@ async def test_collected_subscription_that_was_closed_gives_no_warning() -> None
     gc.collect()
 
 
-@story
+@async_test
 async def test_client_stays_a_member_until_it_is_closed() -> None:
     async with Node() as node:
         await node.client("ann").join("online")
@@ -219,7 +220,7 @@ async def test_client_stays_a_member_until_it_is_closed() -> None:
         assert [member.id for member in node.members("online")] == ["ann"]
 
 
-@story
+@async_test
 async def test_full_queue_may_close_a_client_of_a_closed_scope() -> None:
     """The node takes this for no internal error, and runs on."""
     async with Node() as node:

@@ -13,7 +13,8 @@ import pytest
 
 from crdtpubsub import BindError, ConfigError, Node, SyncNode
 from crdtpubsub.api.environment import make_from_environment
-from tests.api.helpers import story, until
+from tests.api.helpers import until
+from tests.coroutines import async_test
 
 SECRET = "s" * 32
 
@@ -174,7 +175,7 @@ def test_workers_with_the_same_variables_share_a_host(
 ) -> None:
     """As in a pod: the first has the port to which the name of the service leads."""
 
-    @story
+    @async_test
     async def share() -> None:
         first = free_ports(4)
         for name, text in {
@@ -206,7 +207,7 @@ def test_a_pod_may_have_an_ipv6_address_only(monkeypatch: pytest.MonkeyPatch) ->
     except OSError:
         pytest.skip("this host has no IPv6")
 
-    @story
+    @async_test
     async def meet() -> None:
         monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://*:*")
         monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", "tcp://::1:*")
@@ -220,7 +221,7 @@ def test_a_pod_may_have_an_ipv6_address_only(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.net
 def test_nodes_from_the_environment_meet(monkeypatch: pytest.MonkeyPatch) -> None:
-    @story
+    @async_test
     async def meet() -> None:
         monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://127.0.0.1:*")
         monkeypatch.setenv("CRDTPUBSUB_SECRET", f"{SECRET}, {'t' * 32}")

@@ -18,7 +18,8 @@ from crdtpubsub import (
     QueueFullError,
     SyncNode,
 )
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
@@ -57,7 +58,7 @@ def assert_even(got: dict[tuple[NodeId, str], list[object]], each: int) -> None:
     assert 0.8 * each <= min(counts) <= max(counts) <= 1.2 * each, counts
 
 
-@story
+@async_test
 async def test_jobs_are_spread_evenly_over_the_workers() -> None:
     async with nodes(3) as (a, b, c):
         there = await workers(a, b, c, each=2)
@@ -74,7 +75,7 @@ async def test_jobs_are_spread_evenly_over_the_workers() -> None:
         assert all(mine == sorted(mine) for mine in got.values())  # type: ignore[type-var]
 
 
-@story
+@async_test
 async def test_several_publishers_spread_evenly_too() -> None:
     async with nodes(3) as (a, b, c):
         there = await workers(b, c, each=2)
@@ -88,7 +89,7 @@ async def test_several_publishers_spread_evenly_too() -> None:
         assert_even(got, 75)
 
 
-@story
+@async_test
 async def test_groups_and_plain_members_all_at_once() -> None:
     async with nodes(2) as (a, b):
         one = await workers(a, b)
@@ -110,7 +111,7 @@ async def test_groups_and_plain_members_all_at_once() -> None:
         assert not any(client.pending for client in (audit, *plain))
 
 
-@story
+@async_test
 async def test_receipts_of_confirmed_jobs_count_the_workers() -> None:
     async with nodes(3) as (a, b, c):
         there = await workers(a, b, c)
@@ -132,7 +133,7 @@ async def test_receipts_of_confirmed_jobs_count_the_workers() -> None:
         assert took == {a.id: mine[a.id], b.id: mine[b.id], c.id: mine[c.id] + 60}
 
 
-@story
+@async_test
 async def test_refused_confirmed_job_goes_to_another_worker() -> None:
     async with nodes(3) as (a, b, c):
         full, free = b.client("full", max_pending=1), c.client("free", max_pending=1000)
@@ -155,7 +156,7 @@ async def test_refused_confirmed_job_goes_to_another_worker() -> None:
         assert receipt.groups == {"workers": Outcome.REFUSED_FULL}
 
 
-@story
+@async_test
 async def test_a_full_worker_of_my_own_is_passed_over() -> None:
     async with nodes(2) as (a, b):
         mine, theirs = a.client("mine", max_pending=2), b.client("theirs", max_pending=1000)
@@ -171,7 +172,7 @@ async def test_a_full_worker_of_my_own_is_passed_over() -> None:
             assert confirmed.owners == {b.id: Outcome.DELIVERED}
 
 
-@story
+@async_test
 async def test_excluded_publisher_gets_no_job_of_its_own() -> None:
     async with nodes(2) as (a, b):
         mine, theirs = await workers(a, b)
@@ -189,7 +190,7 @@ async def test_excluded_publisher_gets_no_job_of_its_own() -> None:
             assert (receipt.members, receipt.owners, receipt.groups) == (0, {}, {})
 
 
-@story
+@async_test
 async def test_queue_groups_work_in_scopes_and_after_a_token() -> None:
     async with nodes(2) as (a, b):
         here, there = a.scope("floor"), b.scope("floor")
@@ -202,7 +203,7 @@ async def test_queue_groups_work_in_scopes_and_after_a_token() -> None:
             assert a.count("jobs") == 0
 
 
-@story
+@async_test
 async def test_a_worker_that_comes_or_goes_takes_part_or_not() -> None:
     async with nodes(2) as (a, b):
         first = a.client("first")
@@ -221,7 +222,7 @@ async def test_a_worker_that_comes_or_goes_takes_part_or_not() -> None:
         assert first.pending == 5 - theirs
 
 
-@story
+@async_test
 async def test_joining_again_changes_the_queue_group_if_given() -> None:
     async with nodes(1) as (a,):
         client = a.client("ann")
@@ -240,7 +241,7 @@ async def test_joining_again_changes_the_queue_group_if_given() -> None:
             a.subscribe(queue="workers")
 
 
-@story
+@async_test
 async def test_job_without_a_free_worker_is_refused() -> None:
     async with nodes(1) as (a,):
         client = a.client("ann", max_pending=1, overflow="close")
@@ -251,7 +252,7 @@ async def test_job_without_a_free_worker_is_refused() -> None:
         assert a.publish_nowait("jobs", 3) == 0
 
 
-@story
+@async_test
 async def test_a_cancelled_publisher_leaves_no_ticket_behind() -> None:
     async with nodes(2) as (a, b):
         worker = b.client("worker", max_pending=1000)
@@ -269,7 +270,7 @@ async def test_a_cancelled_publisher_leaves_no_ticket_behind() -> None:
         assert len(jobs) == len(set(jobs))
 
 
-@story
+@async_test
 async def test_too_many_open_are_refused_before_anything_is_sent() -> None:
     async with nodes(2) as (a, b):
         await workers(b)

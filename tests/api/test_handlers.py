@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import ClosedError, Exit, Message, Node, Subscription, SyncNode
-from tests.api.helpers import WAIT_S, nodes, story, until, wait_until
+from tests.api.helpers import WAIT_S, nodes, until, wait_until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of
 
 pytestmark = pytest.mark.net
@@ -25,7 +26,7 @@ async def asleep(*subscriptions: Subscription) -> None:
     await until(lambda: all(len(mailbox_of(s.client).bell) for s in subscriptions))
 
 
-@story
+@async_test
 async def test_handlers_run_in_order_in_their_own_loop_and_context() -> None:
     who = contextvars.ContextVar("who", default=-1)
     heard: list[list[int]] = [[] for _ in range(20)]
@@ -56,7 +57,7 @@ async def test_handlers_run_in_order_in_their_own_loop_and_context() -> None:
     await asyncio.wait_for(asyncio.gather(*tasks), WAIT_S)  # closed: they are at their end
 
 
-@story
+@async_test
 async def test_handler_is_called_without_waking_a_task() -> None:
     async with Node() as node:
         messages = await node.subscribe("room")
@@ -94,7 +95,7 @@ async def test_handler_is_called_without_waking_a_task() -> None:
         await asyncio.wait_for(task, WAIT_S)
 
 
-@story
+@async_test
 async def test_exception_in_a_handler_ends_only_that_handler() -> None:
     async with Node() as node:
         one, two = await node.subscribe("room"), await node.subscribe("room")
@@ -119,7 +120,7 @@ async def test_exception_in_a_handler_ends_only_that_handler() -> None:
         assert not one.client.closed
 
 
-@story
+@async_test
 async def test_cancelled_handler_gets_no_more_and_loses_nothing() -> None:
     """It is cancelled before it waits, while it waits, and with a message on its way."""
     async with Node() as node:
@@ -149,7 +150,7 @@ async def test_cancelled_handler_gets_no_more_and_loses_nothing() -> None:
         assert not len(mailbox_of(messages.client).bell)
 
 
-@story
+@async_test
 async def test_handler_ends_with_the_last_membership() -> None:
     async with Node() as node:
         messages = await node.subscribe("one", "two")
@@ -170,7 +171,7 @@ async def test_handler_ends_with_the_last_membership() -> None:
             await messages.get()
 
 
-@story
+@async_test
 async def test_client_handler_gets_messages_and_exits_in_order() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -199,7 +200,7 @@ async def test_client_handler_gets_messages_and_exits_in_order() -> None:
         assert heard == [*expected, ("one", 4)]
 
 
-@story
+@async_test
 async def test_a_handler_may_publish_and_its_loop_still_has_its_turn() -> None:
     """A handler that receives its own messages must not occupy the loop."""
     async with Node() as node:

@@ -25,7 +25,8 @@ from crdtpubsub import (
     WouldBlockError,
 )
 from crdtpubsub.engine.effects import Noted
-from tests.api.helpers import WAIT_S, nodes, story, wait_until
+from tests.api.helpers import WAIT_S, nodes, wait_until
+from tests.coroutines import async_test
 from tests.internals import core_of, mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
@@ -321,7 +322,7 @@ def test_log_handler_in_the_io_thread_may_publish_but_not_wait() -> None:
             log.removeHandler(handler)
 
 
-@story
+@async_test
 async def test_an_event_loop_that_receives_may_be_interrupted_anywhere() -> None:
     """For single messages, the event loop does the work of the I/O thread."""
     async with nodes(2) as (here, there), there.subscribe("room") as messages:

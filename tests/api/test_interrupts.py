@@ -18,7 +18,8 @@ from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.mailbox import Mailbox
-from tests.api.helpers import WAIT_S, at_once, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, engine_of, mailbox_of, replication_of, views_of
 from tests.interrupts import interrupted
 
@@ -122,7 +123,7 @@ async def everywhere(break_in: Callable[[int], Any]) -> int:
     return at
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_a_join() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -144,7 +145,7 @@ async def test_an_interrupt_anywhere_in_a_join() -> None:
         assert await exits(stage.mine) == 0
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_a_plain_join() -> None:
     """A join without metadata takes a fast path."""
     async with nodes(2) as (node, other):
@@ -166,7 +167,7 @@ async def test_an_interrupt_anywhere_in_a_plain_join() -> None:
         assert await exits(stage.mine) == 0
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_a_leave() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -184,7 +185,7 @@ async def test_an_interrupt_anywhere_in_a_leave() -> None:
         assert await exits(stage.mine) == 0
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_a_removal_reports_it_once() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -202,7 +203,7 @@ async def test_interrupt_anywhere_in_a_removal_reports_it_once() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_many_joins_and_leaves() -> None:
     """Some pairs are done, and the call can be repeated with all of them."""
     async with nodes(1) as (node,):
@@ -224,7 +225,7 @@ async def test_an_interrupt_anywhere_in_many_joins_and_leaves() -> None:
         assert [await exits(client) for client in clients] == [0, 0]
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_many_removals_reports_each_once() -> None:
     """Also when the second call names the members in another order."""
     async with nodes(1) as (node,):
@@ -243,7 +244,7 @@ async def test_interrupt_anywhere_in_many_removals_reports_each_once() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_del_channel_reports_each_once() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -276,7 +277,7 @@ async def test_interrupt_anywhere_in_del_channel_reports_each_once() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_client_close_allows_another_close() -> None:
     async with nodes(1) as (node,):
 
@@ -294,7 +295,7 @@ async def test_interrupt_anywhere_in_client_close_allows_another_close() -> None
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_scope_close_allows_another_close() -> None:
     """Each client gets one exit for each channel, and no sequence number is used twice."""
     async with nodes(2) as (node, other):
@@ -324,7 +325,7 @@ async def test_interrupt_anywhere_in_scope_close_allows_another_close() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_a_publication() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -352,7 +353,7 @@ async def test_an_interrupt_anywhere_in_a_publication() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_send_delivers_all_or_nothing() -> None:
     async with nodes(2) as (node, other):
         stage = Stage(node, other)
@@ -375,7 +376,7 @@ async def test_interrupt_anywhere_in_send_delivers_all_or_nothing() -> None:
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_a_confirmed_publish_delivers_once() -> None:
     """The client is on this node: for others the call only waits."""
     async with nodes(1) as (node,):
@@ -404,7 +405,7 @@ async def test_interrupt_anywhere_in_a_confirmed_publish_delivers_once() -> None
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_making_a_client_frees_its_id() -> None:
     async with nodes(1) as (node,):
         at, made = 0, []
@@ -417,7 +418,7 @@ async def test_interrupt_anywhere_in_making_a_client_frees_its_id() -> None:
         assert at > 10
 
 
-@story
+@async_test
 async def test_second_interrupt_during_recovery_does_no_harm(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -454,7 +455,7 @@ async def test_second_interrupt_during_recovery_does_no_harm(
         await everywhere(at)
 
 
-@story
+@async_test
 async def test_interrupted_call_still_wakes_waiting_readers() -> None:
     """A wake-up that is dequeued but never run would leave a message unread."""
     async with nodes(1) as (node,):

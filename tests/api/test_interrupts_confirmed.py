@@ -20,8 +20,9 @@ from crdtpubsub.concurrency.threads import run
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.ticket import Ticket
 from crdtpubsub.transport.zmq import ZmqTransport
-from tests.api.helpers import WAIT_S, at_once, story, wait_until
+from tests.api.helpers import WAIT_S, at_once, wait_until
 from tests.api.test_interrupts import PLACES_MIN, SPARED, check
+from tests.coroutines import async_test
 from tests.internals import confirmed_receiver_of, confirmed_sender_of, core_of, node_of
 from tests.interrupts import interrupted
 
@@ -169,7 +170,7 @@ def test_an_interrupt_anywhere_in_a_confirmed_message(what: str) -> None:
         stage.end()
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_a_confirmed_asyncio_call() -> None:
     """Until it suspends, and after it is resumed: in between the event loop runs."""
     with afar() as stage:

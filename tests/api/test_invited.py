@@ -20,8 +20,9 @@ from crdtpubsub import (
     SyncNode,
     UnreachableError,
 )
-from tests.api.helpers import WAIT_S, exits, message, nodes, story, until
+from tests.api.helpers import WAIT_S, exits, message, nodes, until
 from tests.cancelling import cancelled_everywhere
+from tests.coroutines import async_test
 from tests.internals import engine_of, runtime_of
 
 pytestmark = pytest.mark.net
@@ -35,7 +36,7 @@ async def ann_of(there: Node, here: Node) -> tuple[Client, Member]:
     return ann, member
 
 
-@story
+@async_test
 async def test_client_of_another_node_has_joined_when_the_call_returns() -> None:
     async with nodes(3) as (here, there, third):
         ann, member = await ann_of(there, here)
@@ -58,7 +59,7 @@ async def test_client_of_another_node_has_joined_when_the_call_returns() -> None
         assert third.count("room") == there.count("room") == 1
 
 
-@story
+@async_test
 async def test_an_address_names_the_client_too() -> None:
     async with nodes(2) as (here, there):
         ann, bob = here.client("ann"), there.client("bob")
@@ -79,7 +80,7 @@ async def test_an_address_names_the_client_too() -> None:
             await here.join("room", Address(NodeId("here"), "ann"))
 
 
-@story
+@async_test
 async def test_inviting_node_sees_the_group_and_accepts_other_metadata() -> None:
     """An earlier push delays the membership, so that the owner's answer arrives before it."""
     async with nodes(2) as (here, there):
@@ -98,7 +99,7 @@ async def test_inviting_node_sees_the_group_and_accepts_other_metadata() -> None
                 await joining
 
 
-@story
+@async_test
 async def test_local_client_can_be_invited_by_its_member() -> None:
     async with nodes(1) as (node,):
         ann = node.client("ann")
@@ -112,7 +113,7 @@ async def test_local_client_can_be_invited_by_its_member() -> None:
             await node.join("room", Member("lobby", "ann", node.id))
 
 
-@story
+@async_test
 async def test_inviting_an_absent_client_is_refused() -> None:
     async with nodes(2) as (here, there):
         ann, member = await ann_of(there, here)
@@ -140,7 +141,7 @@ async def test_inviting_an_absent_client_is_refused() -> None:
             await here.join("room", member)
 
 
-@story
+@async_test
 async def test_owner_with_its_maximum_of_members_refuses_invitations() -> None:
     async with nodes(2) as (here, there):
         _ann, member = await ann_of(there, here)
@@ -154,7 +155,7 @@ async def test_owner_with_its_maximum_of_members_refuses_invitations() -> None:
         await here.join("room", member)
 
 
-@story
+@async_test
 async def test_too_many_invitations_are_refused() -> None:
     async with nodes(2) as (here, there):
         _ann, member = await ann_of(there, here)
@@ -167,7 +168,7 @@ async def test_too_many_invitations_are_refused() -> None:
         assert there.count("room") == 1
 
 
-@story
+@async_test
 async def test_cancelled_invitation_can_be_repeated() -> None:
     async with nodes(2) as (here, there):
         _ann, member = await ann_of(there, here)
@@ -185,7 +186,7 @@ async def test_cancelled_invitation_can_be_repeated() -> None:
         assert len(runtime_of(here).bell) == 0
 
 
-@story
+@async_test
 async def test_of_many_at_once_each_joins_once() -> None:
     async with nodes(2) as (here, there):
         ann, member = await ann_of(there, here)

@@ -12,7 +12,8 @@ import pytest
 
 from crdtpubsub import Client, Exit, Message, Node, Subscription, SyncNode, SyncSubscription
 from crdtpubsub.runtime import Bell
-from tests.api.helpers import WAIT_S, story, until, wait_until
+from tests.api.helpers import WAIT_S, until, wait_until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of
 
 pytestmark = pytest.mark.net
@@ -21,7 +22,7 @@ READERS = 3
 MESSAGES = 30
 
 
-@story
+@async_test
 async def test_an_iterator_goes_on_after_a_timeout() -> None:
     async with Node() as node, node.subscribe("two") as messages:
         client = node.client()
@@ -38,7 +39,7 @@ async def test_an_iterator_goes_on_after_a_timeout() -> None:
                 assert item.data == n
 
 
-@story
+@async_test
 async def test_tasks_share_an_iterator_and_each_message_goes_to_one() -> None:
     async with Node() as node, node.subscribe("room") as messages:
         items, got = aiter(messages), list[object]()

@@ -8,12 +8,13 @@ import threading
 import pytest
 
 from crdtpubsub import Client, ClosedError, ConfigError, Exit, Node, SyncNode
-from tests.api.helpers import WAIT_S, at_once, joined, message, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, joined, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of, runtime_of
 
 
 # A02 of Phoenix.PubSub
-@story
+@async_test
 async def test_count_follows_join_and_leave() -> None:
     async with Node() as node:
         assert node.count("room") == 0
@@ -23,7 +24,7 @@ async def test_count_follows_join_and_leave() -> None:
         assert node.count("room") == 0
 
 
-@story
+@async_test
 async def test_client_closes_at_the_end_of_its_block() -> None:
     async with Node() as node:
         async with node.client("ann") as ann:
@@ -40,14 +41,14 @@ def test_blocking_client_closes_at_the_end_of_its_block() -> None:
 
 
 # A06 of Phoenix.PubSub
-@story
+@async_test
 async def test_leaving_a_channel_not_joined_returns_false() -> None:
     async with Node() as node:
         assert not await node.client("ann").leave("room")
 
 
 # T12 and T13 of Phoenix.Tracker
-@story
+@async_test
 async def test_update_without_membership_raises() -> None:
     """The update adds no member, also after another node removed the client."""
     async with nodes(2) as [here, there]:
@@ -94,7 +95,7 @@ async def _remove(node: Node) -> None:
     await node.del_channel("room")
 
 
-@story
+@async_test
 async def test_join_overtaken_by_a_close_leaves_no_member() -> None:
     """Another thread closes the client between the check and the write."""
     async with Node() as node:
@@ -108,7 +109,7 @@ async def test_join_overtaken_by_a_close_leaves_no_member() -> None:
         assert node.members("hall") == ()
 
 
-@story
+@async_test
 async def test_client_that_reuses_a_closing_id_stays_a_member() -> None:
     """Two threads close the old client; the slower one must not remove the new client."""
     async with nodes(1) as [node]:

@@ -37,17 +37,17 @@ from tests.api.helpers import (
     in_a_child,
     message,
     nodes,
-    story,
     until,
     wait_until,
 )
 from tests.api.test_cancellation import stalled
+from tests.coroutines import async_test
 from tests.internals import core_of, mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_start_and_close_are_shown_in_the_repr() -> None:
     node = Node(name="n")
     assert await node.start() is node
@@ -59,7 +59,7 @@ async def test_start_and_close_are_shown_in_the_repr() -> None:
     assert "closed" in repr(node)
 
 
-@story
+@async_test
 async def test_a_node_starts_once() -> None:
     async with Node() as node:
         with pytest.raises(ConfigError, match="create a new Node"):
@@ -69,7 +69,7 @@ async def test_a_node_starts_once() -> None:
         await node.start()
 
 
-@story
+@async_test
 async def test_every_call_on_a_closed_node_says_so() -> None:
     async with Node(name="gone") as node:
         client = node.client("c")
@@ -100,7 +100,7 @@ async def test_every_call_on_a_closed_node_says_so() -> None:
     await client.close()
 
 
-@story
+@async_test
 async def test_queued_messages_can_be_read_after_close() -> None:
     async with Node() as node:
         client = node.client()
@@ -111,7 +111,7 @@ async def test_queued_messages_can_be_read_after_close() -> None:
         await client.get()
 
 
-@story
+@async_test
 async def test_close_ends_what_waits() -> None:
     node = await Node().start()
     client = node.client()
@@ -134,7 +134,7 @@ async def test_close_ends_what_waits() -> None:
         assert await asyncio.gather(*ending) == [[], []]
 
 
-@story
+@async_test
 async def test_a_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
     async with Node("tcp://127.0.0.1:*") as first:
         before = held()
@@ -160,14 +160,14 @@ async def test_a_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
         ("ipc:///no/such/dir", ""),
     ],
 )
-@story
+@async_test
 async def test_a_bind_that_cannot_be(bind: str, why: str) -> None:
     node = Node(bind=bind)
     with pytest.raises(BindError, match=f"cannot listen on .*{why}"):
         await node.start()
 
 
-@story
+@async_test
 async def test_node_starts_although_its_seeds_are_down() -> None:
     async with Node("tcp://127.0.0.1:*") as gone:
         seed = gone.endpoint
@@ -177,7 +177,7 @@ async def test_node_starts_although_its_seeds_are_down() -> None:
             await until(lambda: [p.name for p in early.peers() if p.linked] == ["late"])
 
 
-@story
+@async_test
 async def test_ipc_works_as_well() -> None:
     path = f"ipc://@crdtpubsub-test-{os.getpid()}"
     async with Node(bind=path) as a, Node(seeds=[path]) as b:
@@ -186,7 +186,7 @@ async def test_ipc_works_as_well() -> None:
         await until(lambda: b.channels() == ("room",))
 
 
-@story
+@async_test
 async def test_a_start_that_was_cancelled_leaves_nothing_behind() -> None:
     """Cancelling the runtime's own future too would end its thread with the sockets open."""
     await asyncio.to_thread(lambda: None)
@@ -207,7 +207,7 @@ async def test_a_start_that_was_cancelled_leaves_nothing_behind() -> None:
     assert held()[2] <= before[2]
 
 
-@story
+@async_test
 async def test_a_close_that_was_cancelled_closes() -> None:
     node = await Node().start()
     closing = asyncio.create_task(node.close())
@@ -217,7 +217,7 @@ async def test_a_close_that_was_cancelled_closes() -> None:
     await until(lambda: "closed" in repr(node))
 
 
-@story
+@async_test
 async def test_twenty_concurrent_calls_of_close_return() -> None:
     node = await Node().start()
     async with asyncio.timeout(WAIT_S):
@@ -228,7 +228,7 @@ async def test_twenty_concurrent_calls_of_close_return() -> None:
 
 
 @pytest.mark.parametrize("after", range(3))
-@story
+@async_test
 async def test_close_during_start_ends_the_start(after: int) -> None:
     node = Node()
     starting = asyncio.create_task(node.start())
@@ -262,7 +262,7 @@ def test_close_just_before_the_thread_runs_returns(
     assert not closer.is_alive()
 
 
-@story
+@async_test
 async def test_close_waits_for_a_slow_peer_after_telling_the_others() -> None:
     patient = Config(suspicion_mult=100, forget_after_s=1e6)  # for longer than `CLOSE_MAX_S`
     async with nodes(3, config=patient) as (node, slow, reads):
@@ -283,7 +283,7 @@ async def test_close_waits_for_a_slow_peer_after_telling_the_others() -> None:
             assert got == list(range(100))
 
 
-@story
+@async_test
 async def test_changes_made_before_close_reach_a_slow_peer() -> None:
     patient = Config(suspicion_mult=100, forget_after_s=1e6)
     async with nodes(2, config=patient) as (node, slow):
@@ -305,7 +305,7 @@ async def test_changes_made_before_close_reach_a_slow_peer() -> None:
 def test_messages_that_a_hung_peer_did_not_take_are_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    @story
+    @async_test
     async def node_id() -> None:
         async with nodes(2) as (node, hangs):
             await hangs.client("c").join("room")
@@ -328,7 +328,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
     assert told.endswith(": 100 for n1")
 
 
-@story
+@async_test
 async def test_a_node_that_nobody_closed_is_closed_with_a_warning() -> None:
     async with Node() as witness:
         before = held()[0]
@@ -343,7 +343,7 @@ async def test_a_node_that_nobody_closed_is_closed_with_a_warning() -> None:
         await until(lambda: held()[0] == before)
 
 
-@story
+@async_test
 async def test_a_subscription_that_could_not_join_leaves_its_name_free() -> None:
     async with Node() as node:
         with pytest.raises(PayloadError):
@@ -356,7 +356,7 @@ async def test_a_subscription_that_could_not_join_leaves_its_name_free() -> None
             assert [m.id for m in node.members("room")] == ["s"]
 
 
-@story
+@async_test
 async def test_fifty_lives_leave_no_thread_and_no_file() -> None:
     async def live() -> None:
         async with Node() as a, Node(seeds=[a.endpoint]) as b:
@@ -378,7 +378,7 @@ async def test_fifty_lives_leave_no_thread_and_no_file() -> None:
     assert held()[2] <= before[2]
 
 
-@story
+@async_test
 async def test_two_clusters_on_one_host_never_see_each_other() -> None:
     async with (
         Node(name="a", cluster="red") as a,
@@ -397,7 +397,7 @@ async def test_two_clusters_on_one_host_never_see_each_other() -> None:
         assert (await x.publish("room", 1)).members == 1
 
 
-@story
+@async_test
 async def test_forked_child_gets_forked_error_and_its_parent_goes_on() -> None:
     async with nodes(2) as (node, other):
         client = node.client("c")
@@ -427,7 +427,7 @@ async def test_forked_child_gets_forked_error_and_its_parent_goes_on() -> None:
         assert [(await message(client)).data for _ in range(2)] == ["before", "after"]
 
 
-@story
+@async_test
 async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
     async with Node() as node:
         await node.client("c").join("room")
@@ -445,7 +445,7 @@ async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
         assert await asyncio.to_thread(in_a_child, [node_ids]) == ["None"]
 
 
-@story
+@async_test
 async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
     """The child must not take the event loop of its parent for its own."""
 
@@ -481,7 +481,7 @@ def _connections() -> set[tuple[object, object]]:
     return found
 
 
-@story
+@async_test
 async def test_forked_child_keeps_only_connections_that_are_not_ours() -> None:
     before = _connections()
     async with nodes(2) as made:

@@ -24,7 +24,8 @@ from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import Encoder, chunk, cluster_tag, frame
 from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import cluster_of, confirmed_receiver_of, core_of, engine_of
 
 SMALL: Final = Config(
@@ -253,7 +254,7 @@ REACHES: Final[dict[str, Reach]] = {limit: globals()[limit] for limit in LIMITS}
 
 @pytest.mark.parametrize("limit", LIMITS)
 def test_a_limit_that_is_reached_is_counted_and_told(limit: str) -> None:
-    @story
+    @async_test
     async def told() -> None:
         async with nodes(2, config=SMALL) as [here, there]:
             events = here.events()

@@ -9,7 +9,8 @@ import tracemalloc
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, SyncNode
-from tests.api.helpers import WAIT_S, exits, message, nodes, story, until
+from tests.api.helpers import WAIT_S, exits, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of
 
 pytestmark = pytest.mark.net
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.net
 TABS = 5000
 
 
-@story
+@async_test
 async def test_a_client_without_a_queue_is_listed_and_gets_exits_only() -> None:
     async with nodes(2) as (here, there):
         tab = here.client("tab", max_pending=0)
@@ -45,7 +46,7 @@ async def test_a_client_without_a_queue_is_listed_and_gets_exits_only() -> None:
         assert tab.channels == ()
 
 
-@story
+@async_test
 async def test_many_channels_and_exits_of_a_client_without_a_queue() -> None:
     async with nodes(1) as (node,):
         tab = node.client("tab", max_pending=0)
@@ -71,7 +72,7 @@ async def _closing(tab):  # type: ignore[no-untyped-def]
         yield item
 
 
-@story
+@async_test
 async def test_get_of_a_client_without_a_queue_ends_at_close() -> None:
     async with nodes(1) as (node,):
         tab = node.client(max_pending=0)
@@ -82,7 +83,7 @@ async def test_get_of_a_client_without_a_queue_ends_at_close() -> None:
             await waiting
 
 
-@story
+@async_test
 async def test_client_without_a_queue_gets_no_jobs_and_requests() -> None:
     async with nodes(2) as (here, there):
         tab, worker = here.client("a tab", max_pending=0), here.client("worker")
@@ -105,7 +106,7 @@ async def test_client_without_a_queue_gets_no_jobs_and_requests() -> None:
 
 
 @pytest.mark.parametrize(("max_pending", "each_bytes_max"), [(0, 300), (None, 600)])
-@story
+@async_test
 async def test_thousands_of_idle_clients_take_little_memory(
     max_pending: int | None, each_bytes_max: int
 ) -> None:

@@ -14,7 +14,8 @@ from crdtpubsub import Node, NodeId
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.runtime.reports import FLAPS_LOGGED_MAX, Reporter
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 
 PEER = NodeId("7" * 32)
 
@@ -33,7 +34,7 @@ def test_nothing_is_logged_without_logging_configuration() -> None:
 
 
 def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> None:
-    @story
+    @async_test
     async def node_id() -> None:
         async with nodes(3) as (a, b, _):
             ann = a.client("ann")
@@ -70,7 +71,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
     """The I/O thread must not treat a handler's exception as an internal error."""
     handler, logger = _ToAClosedLoop(), logging.getLogger("crdtpubsub")
 
-    @story
+    @async_test
     async def node_id() -> None:
         async with nodes(2) as (a, b):
             await a.client("ann").join("room", wait="all", timeout=WAIT_S)
@@ -91,7 +92,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
 def test_a_flood_of_garbage_is_a_few_lines(caplog: pytest.LogCaptureFixture) -> None:
     frames = 2_000
 
-    @story
+    @async_test
     async def flood() -> None:
         async with Node("tcp://127.0.0.1:*") as node:
             with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
@@ -124,7 +125,7 @@ def test_a_node_that_flaps_for_ever_is_told_ever_more_rarely(
 
 
 def test_the_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    @story
+    @async_test
     async def burst() -> None:
         async with nodes(1) as [node]:
             for name in ("ann", "bob"):

@@ -20,7 +20,8 @@ from crdtpubsub import Message, Node, Subscription, SyncNode, fast
 from crdtpubsub.engine.effects import Noted
 from crdtpubsub.runtime.fast import receive as leading
 from crdtpubsub.runtime.fast.receive import BUSY_MIN_S, LoopReceiver, _LoopReader
-from tests.api.helpers import WAIT_S, held, nodes, story, until, wait_until
+from tests.api.helpers import WAIT_S, held, nodes, until, wait_until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 from tests.interrupts import interrupted
 
@@ -52,7 +53,7 @@ async def come_to_lead(here: Node, messages: Subscription, lead: LoopReceiver) -
     return lead._loop_reader
 
 
-@story
+@async_test
 async def test_a_loop_that_is_blocked_does_not_hold_up_its_node() -> None:
     """The node receives messages and answers peers while the application computes."""
     async with led() as (here, messages, lead):
@@ -65,7 +66,7 @@ async def test_a_loop_that_is_blocked_does_not_hold_up_its_node() -> None:
         assert monotonic() - began_at > BUSY_MIN_S / 2
 
 
-@story
+@async_test
 async def test_io_thread_receives_long_messages_in_order() -> None:
     async with led() as (here, messages, lead):
         said: list[object] = [1, bytes(50_000), 2, 3]
@@ -93,7 +94,7 @@ class Waits(logging.Handler):
         asyncio.run_coroutine_threadsafe(take(), self._loop).result(WAIT_S)
 
 
-@story
+@async_test
 async def test_log_handler_may_wait_for_the_loop() -> None:
     """The I/O thread logs while the loop may be about to receive."""
     async with led() as (here, messages, _lead):
@@ -111,7 +112,7 @@ async def test_log_handler_may_wait_for_the_loop() -> None:
             log.removeHandler(handler)
 
 
-@story
+@async_test
 async def test_write_does_not_log_to_handlers_that_wait_for_the_loop() -> None:
     """A call in the loop would wait there for that very loop."""
     async with nodes(1) as (node,):
@@ -126,7 +127,7 @@ async def test_write_does_not_log_to_handlers_that_wait_for_the_loop() -> None:
             log.removeHandler(handler)
 
 
-@story
+@async_test
 async def test_loop_that_receives_leaves_logging_to_another_thread() -> None:
     """A handler that waits for the loop would otherwise wait forever."""
     async with led() as (here, messages, lead):
@@ -162,7 +163,7 @@ class Slow(logging.Handler):
         self.may_end.wait(WAIT_S)
 
 
-@story
+@async_test
 async def test_busy_io_thread_does_not_slow_down_the_loop() -> None:
     async with led() as (here, messages, lead):
         core, handler = core_of(messages.client.node), Slow()
@@ -184,7 +185,7 @@ async def test_busy_io_thread_does_not_slow_down_the_loop() -> None:
             log.removeHandler(handler)
 
 
-@story
+@async_test
 async def test_a_loop_that_serves_for_long_is_no_longer_taken_for_busy() -> None:
     """Otherwise each pause of the machine would double the loop's backoff, up to a minute."""
     async with led() as (here, messages, lead):
@@ -196,7 +197,7 @@ async def test_a_loop_that_serves_for_long_is_no_longer_taken_for_busy() -> None
         assert monotonic() - began_at > BUSY_MIN_S
 
 
-@story
+@async_test
 async def test_unused_loop_stops_receiving_for_the_node() -> None:
     async with led() as (_, _messages, lead):
         await until(lambda: lead._loop_reader is None)
@@ -208,7 +209,7 @@ def _received(lead: LoopReceiver, loop: asyncio.AbstractEventLoop, eye: _LoopRea
     lead._settle()
 
 
-@story
+@async_test
 async def test_interrupt_in_a_receiving_loop_loses_at_most_one_message() -> None:
     async with led() as (here, messages, lead):
         core, loop = core_of(messages.client.node), asyncio.get_running_loop()

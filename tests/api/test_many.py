@@ -21,9 +21,10 @@ from crdtpubsub import (
     PayloadError,
     Snapshot,
 )
-from tests.api.helpers import WAIT_S, exits, nodes, story, until
+from tests.api.helpers import WAIT_S, exits, nodes, until
 from tests.api.test_interrupts import check
 from tests.cancelling import Outcome, cancelled_everywhere
+from tests.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
@@ -32,7 +33,7 @@ BITE: Final = 3
 SMALL: Final = Config(transfer_births=BITE)
 
 
-@story
+@async_test
 async def test_many_join_and_leave_at_the_price_of_few() -> None:
     async with nodes(2) as (here, there):
         clients = [here.client(f"c{n:04}") for n in range(MANY)]
@@ -55,7 +56,7 @@ async def test_many_join_and_leave_at_the_price_of_few() -> None:
         assert not any(client.pending for client in clients)
 
 
-@story
+@async_test
 async def test_watch_gets_hundreds_of_joins_in_one_change() -> None:
     async with nodes(2) as (here, there):
         watches = [node.watch("room") for node in (here, there)]
@@ -76,7 +77,7 @@ async def test_watch_gets_hundreds_of_joins_in_one_change() -> None:
             assert changes < MANY / 50
 
 
-@story
+@async_test
 async def test_join_many_sends_while_it_is_still_joining() -> None:
     """The I/O thread must get its turns between the batches."""
     async with nodes(2) as (here, there):
@@ -90,7 +91,7 @@ async def test_join_many_sends_while_it_is_still_joining() -> None:
         assert await joining == 10 * MANY
 
 
-@story
+@async_test
 async def test_join_many_has_the_same_effect_as_join() -> None:
     """A repeated pair counts once; an existing member gets the new metadata and queue group."""
     async with Node(config=SMALL) as node:
@@ -126,7 +127,7 @@ WRONG: Final[dict[str, tuple[type[CrdtPubSubError], Callable[[Client, Client], A
 
 
 @pytest.mark.parametrize("what", WRONG)
-@story
+@async_test
 async def test_invalid_pair_in_join_many_changes_nothing(what: str) -> None:
     error, given = WRONG[what]
     async with Node(config=SMALL) as node, Node() as other:
@@ -153,7 +154,7 @@ async def begun(node: Node, channel: str) -> None:
             await asyncio.sleep(0)
 
 
-@story
+@async_test
 async def test_other_calls_may_run_during_join_many() -> None:
     """Clients closed meanwhile are skipped, and a deleted channel ends those that had joined."""
     async with Node(config=SMALL) as node:
@@ -176,7 +177,7 @@ async def test_other_calls_may_run_during_join_many() -> None:
             await joining
 
 
-@story
+@async_test
 async def test_cancelled_join_many_has_joined_the_first_batches() -> None:
     async with Node(config=SMALL) as node:
         clients = [node.client(f"c{n:02}") for n in range(6 * BITE)]
@@ -199,7 +200,7 @@ async def test_cancelled_join_many_has_joined_the_first_batches() -> None:
         assert await cancelled_everywhere(attempt) > 6
 
 
-@story
+@async_test
 async def test_members_of_any_node_are_removed_and_told() -> None:
     async with nodes(2) as (here, there):
         mine, theirs = here.client("mine"), there.client("theirs")

@@ -12,8 +12,9 @@ import pytest
 from crdtpubsub import ClosedError, Member, Node
 from crdtpubsub.api import types as views
 from crdtpubsub.runtime import member_cache as member_caches
-from tests.api.helpers import WAIT_S, at_once, hide, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, hide, nodes, until
 from tests.api.test_cancellation import stalled
+from tests.coroutines import async_test
 from tests.internals import core_of, views_of
 
 pytestmark = pytest.mark.net
@@ -29,7 +30,7 @@ def as_built(node: Node) -> bool:
     return mended == anew and [m.meta for m in mended] == [m.meta for m in anew]
 
 
-@story
+@async_test
 @pytest.mark.parametrize("under_lock", [0, 256])
 async def test_a_list_that_was_read_is_mended(
     monkeypatch: pytest.MonkeyPatch, under_lock: int
@@ -60,7 +61,7 @@ async def test_a_list_that_was_read_is_mended(
         await until(lambda: not theirs.intersection(one.members("room")))
 
 
-@story
+@async_test
 async def test_channel_that_is_not_read_has_no_cached_members() -> None:
     async with nodes(2) as (one, other):
         assert one.members("read") == ()
@@ -74,7 +75,7 @@ async def test_channel_that_is_not_read_has_no_cached_members() -> None:
         assert one.members("unread") == built(one, "unread")
 
 
-@story
+@async_test
 async def test_channels_beyond_the_cache_limit_can_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -89,7 +90,7 @@ async def test_channels_beyond_the_cache_limit_can_be_read(
             assert [m.id for m in node.members(f"room{n}")] == ["ann"]
 
 
-@story
+@async_test
 async def test_cached_members_cannot_be_read_after_close() -> None:
     """Cached lists are read without a check whether the node runs."""
     async with Node() as node:
@@ -120,7 +121,7 @@ async def test_cached_members_cannot_be_read_after_close() -> None:
             node.members("room")
 
 
-@story
+@async_test
 async def test_members_of_a_dead_node_are_in_no_long_list(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -135,7 +136,7 @@ async def test_members_of_a_dead_node_are_in_no_long_list(
         assert len(await here.wait_for("room", 2, timeout=WAIT_S)) == 2
 
 
-@story
+@async_test
 async def test_slower_thread_does_not_restore_an_older_member_list(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -164,7 +165,7 @@ async def test_slower_thread_does_not_restore_an_older_member_list(
         assert node.count("room") == 3
 
 
-@story
+@async_test
 async def test_wait_for_never_returns_fewer_members(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member may leave between the count and the list."""
     async with Node() as node:

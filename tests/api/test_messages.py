@@ -28,13 +28,14 @@ from crdtpubsub import (
     PayloadTooLargeError,
 )
 from crdtpubsub.runtime.message import Run
-from tests.api.helpers import WAIT_S, exits, joined, message, nodes, nothing_before, story, until
+from tests.api.helpers import WAIT_S, exits, joined, message, nodes, nothing_before, until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_publish_reaches_all_members_and_returns_a_receipt() -> None:
     async with nodes(3) as (a, b, c):
         clients = [node.client(f"c{n}") for node in (a, b, c) for n in range(2)]
@@ -58,7 +59,7 @@ async def test_publish_reaches_all_members_and_returns_a_receipt() -> None:
         assert (await a.publish("nobody", 1)).owners == {}
 
 
-@story
+@async_test
 async def test_in_order_per_publisher() -> None:
     async with nodes(2) as (a, b):
         client = b.client()
@@ -72,7 +73,7 @@ async def test_in_order_per_publisher() -> None:
         assert [(await message(client)).data for _ in range(3000)] == list(range(3000))
 
 
-@story
+@async_test
 async def test_message_arrives_after_the_joins_made_before_it() -> None:
     async with nodes(2) as (a, b):
         listener = b.client("listener")
@@ -86,7 +87,7 @@ async def test_message_arrives_after_the_joins_made_before_it() -> None:
             assert b.count("room") == n + 1
 
 
-@story
+@async_test
 async def test_headers_and_exclude() -> None:
     async with nodes(2) as (a, b):
         mine, theirs = a.client("mine"), b.client("theirs")
@@ -118,7 +119,7 @@ async def test_headers_and_exclude() -> None:
         assert (await a.publish("room", 6, exclude=elsewhere)).members == 2
 
 
-@story
+@async_test
 async def test_payloads_that_cannot_be() -> None:
     async with Node() as node:
         client = node.client()
@@ -139,7 +140,7 @@ async def test_payloads_that_cannot_be() -> None:
         assert (await message(client)).data == "still usable"
 
 
-@story
+@async_test
 async def test_a_payload_of_the_longest_kind_arrives_whole() -> None:
     """With its header it is longer than an outbox may be."""
     async with nodes(2) as (a, b):
@@ -154,7 +155,7 @@ async def test_a_payload_of_the_longest_kind_arrives_whole() -> None:
 @pytest.mark.parametrize(
     ("overflow", "kept"), [("drop_oldest", [7, 8, 9]), ("drop_newest", [0, 1, 2])]
 )
-@story
+@async_test
 async def test_a_full_queue_loses_what_its_policy_says(overflow: Any, kept: list[int]) -> None:
     async with Node() as node:
         client = node.client("c", max_pending=3, overflow=overflow)
@@ -170,7 +171,7 @@ async def test_a_full_queue_loses_what_its_policy_says(overflow: Any, kept: list
         assert node.stats().counters["mailbox_dropped"] == 7
 
 
-@story
+@async_test
 async def test_a_full_queue_is_full_in_bytes_too() -> None:
     """A limit of 1,024 messages alone would allow 16 GiB."""
     async with Node() as node:
@@ -187,7 +188,7 @@ async def test_a_full_queue_is_full_in_bytes_too() -> None:
         assert client.pending_bytes == 0
 
 
-@story
+@async_test
 async def test_client_closed_by_its_full_queue_is_no_member() -> None:
     """Otherwise every publisher counts on it."""
     async with nodes(2) as (a, b):
@@ -206,7 +207,7 @@ async def test_client_closed_by_its_full_queue_is_no_member() -> None:
         assert a.stats().counters["mailbox_dropped"] == 1
 
 
-@story
+@async_test
 async def test_get_respects_its_timeout() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -224,7 +225,7 @@ async def test_get_respects_its_timeout() -> None:
         assert (await message(client)).data == 1
 
 
-@story
+@async_test
 async def test_polling_a_silent_client_costs_no_memory() -> None:
     """A `get` that times out must remove its waker."""
     async with Node() as node:
@@ -238,7 +239,7 @@ async def test_polling_a_silent_client_costs_no_memory() -> None:
         assert len(runtime_of(node).bell) == 0
 
 
-@story
+@async_test
 async def test_a_cancelled_get_loses_nothing() -> None:
     async with Node() as node:
         client = node.client()
@@ -260,7 +261,7 @@ async def test_a_cancelled_get_loses_nothing() -> None:
         assert got == list(range(500))
 
 
-@story
+@async_test
 async def test_reader_in_a_closed_loop_loses_no_message() -> None:
     async with Node() as node:
         client = node.client()
@@ -279,7 +280,7 @@ async def test_reader_in_a_closed_loop_loses_no_message() -> None:
             assert (await message(client)).data == n
 
 
-@story
+@async_test
 async def test_many_loops_read_one_client_and_each_item_goes_to_one() -> None:
     async with nodes(2) as (a, b):
         client = a.client()
@@ -307,7 +308,7 @@ async def test_many_loops_read_one_client_and_each_item_goes_to_one() -> None:
         assert all(mine == sorted(mine) for mine in taken)
 
 
-@story
+@async_test
 async def test_many_threads_write_at_the_same_time() -> None:
     async with nodes(2) as (a, b):
         listener = b.client()
@@ -343,7 +344,7 @@ async def test_many_threads_write_at_the_same_time() -> None:
         assert b.count("room-0") == b.count("room-1") == 3
 
 
-@story
+@async_test
 async def test_subscription_ends_with_its_last_membership() -> None:
     async with nodes(2) as (a, b):
         subscription = await a.subscribe("one", "two", meta="listener")
@@ -362,7 +363,7 @@ async def test_subscription_ends_with_its_last_membership() -> None:
             await subscription.get()
 
 
-@story
+@async_test
 async def test_a_subscription_that_is_read_without_await_has_joined() -> None:
     async with Node() as node:
         one, many = node.subscribe("room"), node.subscribe("room")
@@ -373,7 +374,7 @@ async def test_a_subscription_that_is_read_without_await_has_joined() -> None:
         assert node.count("room") == 2
 
 
-@story
+@async_test
 async def test_a_subscription_as_a_context() -> None:
     async with Node() as node:
         async with node.subscribe("room", id="s") as messages:
@@ -389,7 +390,7 @@ async def test_a_subscription_as_a_context() -> None:
         await unused.close()
 
 
-@story
+@async_test
 async def test_a_loop_that_is_left_early_keeps_the_rest() -> None:
     async with Node() as node:
         client: Client = node.client()
@@ -404,7 +405,7 @@ async def test_a_loop_that_is_left_early_keeps_the_rest() -> None:
         assert (await message(client)).data == 1
 
 
-@story
+@async_test
 async def test_all_that_waits_is_taken_at_once_and_in_order() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -426,7 +427,7 @@ async def test_all_that_waits_is_taken_at_once_and_in_order() -> None:
             await client.get_many()
 
 
-@story
+@async_test
 async def test_get_many_of_a_subscription_records_exits() -> None:
     async with Node() as node:
         subscription = await node.subscribe("one", "two", id="s")
@@ -443,7 +444,7 @@ async def test_get_many_of_a_subscription_records_exits() -> None:
         assert subscription.client.closed
 
 
-@story
+@async_test
 async def test_id_of_a_client_closed_by_its_full_queue_is_free_at_once() -> None:
     """A new client may take the id before the I/O thread has ended the old memberships."""
     async with nodes(1) as [node]:
@@ -502,7 +503,7 @@ def test_a_message_can_be_copied_and_pickled(copied: Callable[[Any], Any]) -> No
         unreadable.data  # noqa: B018
 
 
-@story
+@async_test
 async def test_copy_of_a_request_can_reply_but_not_in_another_process() -> None:
     async with nodes(1) as [node]:
         client = node.client()
@@ -525,7 +526,7 @@ async def test_copy_of_a_request_can_reply_but_not_in_another_process() -> None:
 
 
 # B01 of Phoenix.PubSub
-@story
+@async_test
 async def test_members_on_both_nodes_get_every_message() -> None:
     async with nodes(2) as (one, two):
         here, there = await joined(one, "a", "room"), await joined(two, "a", "room")
@@ -536,7 +537,7 @@ async def test_members_on_both_nodes_get_every_message() -> None:
 
 
 # B02 of Phoenix.PubSub
-@story
+@async_test
 async def test_channel_of_one_node_reaches_no_other_node() -> None:
     async with nodes(2) as (one, two):
         here = await joined(one, "a", "only here")
@@ -547,7 +548,7 @@ async def test_channel_of_one_node_reaches_no_other_node() -> None:
 
 
 # B03 of Phoenix.PubSub
-@story
+@async_test
 async def test_send_reaches_one_client_only() -> None:
     async with nodes(3) as (one, two, three):
         here = await joined(two, "a", "room")
@@ -558,7 +559,7 @@ async def test_send_reaches_one_client_only() -> None:
 
 
 # A03 to A05 of Phoenix.PubSub
-@story
+@async_test
 async def test_publish_reaches_all_members_but_the_excluded() -> None:
     async with Node() as node:
         ann, bob = await joined(node, "ann", "room"), await joined(node, "bob", "room")
@@ -573,7 +574,7 @@ async def test_publish_reaches_all_members_but_the_excluded() -> None:
 
 
 # A07 of Phoenix.PubSub
-@story
+@async_test
 async def test_send_to_a_client_of_the_same_node() -> None:
     async with Node() as node:
         ann = node.client("ann")
@@ -582,7 +583,7 @@ async def test_send_to_a_client_of_the_same_node() -> None:
 
 
 # A08 of Phoenix.PubSub
-@story
+@async_test
 async def test_send_to_an_unknown_node_is_refused() -> None:
     """The origin returns ok; here the receipt reports the refusal."""
     async with Node() as node:
@@ -594,7 +595,7 @@ async def test_send_to_an_unknown_node_is_refused() -> None:
 
 
 # A09 and A10 of Phoenix.PubSub
-@story
+@async_test
 async def test_single_node_delivers_to_all_but_the_excluded() -> None:
     async with Node() as node:
         ann, bob = await joined(node, "ann", "room"), await joined(node, "bob", "room")
@@ -606,7 +607,7 @@ async def test_single_node_delivers_to_all_but_the_excluded() -> None:
 
 
 # A11 of Phoenix.PubSub
-@story
+@async_test
 async def test_message_has_its_channel_sender_and_headers() -> None:
     """The origin passes these to a custom dispatcher; here each message and member has them."""
     async with nodes(2) as (one, two):

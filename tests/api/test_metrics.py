@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Config, Node, Stats, SyncNode
-from tests.api.helpers import message, nodes, story
+from tests.api.helpers import message, nodes
+from tests.coroutines import async_test
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
@@ -66,7 +67,7 @@ def scraped(*collectors: object) -> Iterator[Any]:
         thread.join()
 
 
-@story
+@async_test
 async def test_a_scrape_over_http_says_what_the_node_counts() -> None:
     metrics = collectors()
     async with nodes(2) as (a, b):
@@ -145,7 +146,7 @@ def test_without_the_extra_the_error_says_what_to_install() -> None:
     assert "pip install 'crdtpubsub[metrics]'" in done.stdout
 
 
-@story
+@async_test
 async def test_stats_are_frozen_and_of_one_moment() -> None:
     async with Node() as node:
         ann = node.client("zoe7")

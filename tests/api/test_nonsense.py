@@ -15,10 +15,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.api.helpers import WAIT_S, story
+from tests.api.helpers import WAIT_S
 from tests.api.nonsense import ASKED, NONSENSE, SOON_S, SPARED, parameters, world
 from tests.conftest import NIGHTLY, scaled
-from tests.house.surface import Called
+from tests.coroutines import async_test
+from tests.project.surface import Called
 
 CALLS: Final = {str(called): called for called in ASKED}
 CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
@@ -31,7 +32,7 @@ def nonsense(called: Called, name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-@story
+@async_test
 async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str) -> None:
     complaints: list[str] = []
     async with world() as everybody:
@@ -50,7 +51,7 @@ async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str) -> 
     assert not complaints, "\n".join(complaints)
 
 
-@story
+@async_test
 async def test_a_check_that_is_missing_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("crdtpubsub.api.presence.check_prefix", lambda _: None)
     async with world() as everybody:

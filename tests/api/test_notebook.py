@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Node
-from tests.api.helpers import story, until
+from tests.api.helpers import until
+from tests.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
@@ -55,7 +56,7 @@ def test_a_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) 
     """IPython keeps displayed values, so each run could leak a node and its members."""
     cluster = f"notebook-{id(shell)}"
 
-    @story
+    @async_test
     async def notebook() -> None:
         async with Node(name="other", cluster=cluster) as other:
             await run(shell, "from crdtpubsub import Node, SyncNode")
@@ -71,7 +72,7 @@ def test_a_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) 
 
 
 def test_a_node_that_still_has_a_name_goes_on(shell: Any) -> None:
-    @story
+    @async_test
     async def notebook() -> None:
         await run(shell, "from crdtpubsub import Node\nnode = Node()\nawait node.start()")
         await run(shell, "kept = node\nnode = Node()\nawait node.start()")

@@ -22,7 +22,8 @@ from crdtpubsub.runtime import delivery as handing
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.requests import OpenRequest, Question, Requests
 from crdtpubsub.wire.messages import Reply
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 
 pytestmark = pytest.mark.net
@@ -106,7 +107,7 @@ def the_first_has_no_room_so_nobody_gets_it(patch: pytest.MonkeyPatch) -> None:
 # -------------------------------------------------------------------- the stories
 
 
-@story
+@async_test
 async def only_who_was_asked_answers() -> None:
     async with nodes(3) as (here, there, liar):
         ann, bob = there.client("ann"), liar.client("bob")
@@ -126,7 +127,7 @@ async def only_who_was_asked_answers() -> None:
         lying.cancel()
 
 
-@story
+@async_test
 async def who_dies_is_not_waited_for() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -146,7 +147,7 @@ async def who_dies_is_not_waited_for() -> None:
             raise AssertionError("the death was not told") from None
 
 
-@story
+@async_test
 async def what_may_have_been_done_is_asked_of_nobody_else() -> None:
     async with nodes(3) as (here, *others):
         clients = [node.client(node.name) for node in others]
@@ -165,7 +166,7 @@ async def what_may_have_been_done_is_asked_of_nobody_else() -> None:
         assert "may have been carried out" in str(came_of_it)
 
 
-@story
+@async_test
 async def nothing_is_left_of_a_request() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -189,7 +190,7 @@ async def nothing_is_left_of_a_request() -> None:
         assert not table._by_counter
 
 
-@story
+@async_test
 async def a_question_has_one_answer() -> None:
     async with nodes(1) as (node,):
         ann = node.client("ann")
@@ -202,7 +203,7 @@ async def a_question_has_one_answer() -> None:
         assert (await asking).data == "first"
 
 
-@story
+@async_test
 async def each_is_asked_once() -> None:
     async with nodes(1) as (node,):
         full = [node.client(f"full-{n}", max_pending=1) for n in range(3)]
@@ -217,7 +218,7 @@ async def each_is_asked_once() -> None:
         assert node.stats().counters["requests"] == 3
 
 
-@story
+@async_test
 async def one_of_a_group_gets_a_job_and_who_is_full_gives_it_to_the_next() -> None:
     async with nodes(2) as (here, there):
         workers = [there.client(f"w{n}", max_pending=room) for n, room in enumerate((4, 20))]

@@ -15,7 +15,8 @@ import pytest
 from crdtpubsub import Change, Client, Config, ConfigError, Exit, Member, Node, Scope, Snapshot
 from crdtpubsub.api import types as views
 from crdtpubsub.api.overlay import Overlay
-from tests.api.helpers import WAIT_S, hide, nodes, story, until
+from tests.api.helpers import WAIT_S, hide, nodes, until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of, reader_of
 
 pytestmark = pytest.mark.net
@@ -180,7 +181,7 @@ async def compare(homes: list[Home], mirrors: list[Mirror]) -> None:
         assert mirror.seen == {k: truth[k] for k in truth if k[0].startswith(mirror.begins_with)}
 
 
-@story
+@async_test
 @pytest.mark.parametrize(("scope", "under_lock"), [("", 0), ("game", 256)])
 async def test_members_and_watches_equal_what_the_clients_did(
     monkeypatch: pytest.MonkeyPatch, scope: str, under_lock: int

@@ -7,11 +7,12 @@ import pickle
 import pytest
 
 from crdtpubsub import ConfigError, NoMembersError, UnreachableError
-from tests.api.helpers import hide, nodes, story
+from tests.api.helpers import hide, nodes
 from tests.api.test_confirmed import deaf
+from tests.coroutines import async_test
 
 
-@story
+@async_test
 async def test_complete_receipt_passes_its_check() -> None:
     async with nodes(2) as [a, b]:
         own = a.client("own")
@@ -28,7 +29,7 @@ async def test_complete_receipt_passes_its_check() -> None:
         assert not (await a.publish("room", 1)).complete
 
 
-@story
+@async_test
 async def test_check_names_missing_members_with_the_reason() -> None:
     async with nodes(3) as [a, b, c]:
         await b.client().join("room")
@@ -52,7 +53,7 @@ async def test_check_names_missing_members_with_the_reason() -> None:
             }
 
 
-@story
+@async_test
 async def test_no_answer_is_not_complete() -> None:
     async with nodes(2) as [a, b]:
         await b.client().join("room")
@@ -64,7 +65,7 @@ async def test_no_answer_is_not_complete() -> None:
             receipt.check()
 
 
-@story
+@async_test
 async def test_check_raises_without_any_member() -> None:
     async with nodes(2) as [a, b]:
         only = a.client()
@@ -83,7 +84,7 @@ async def test_check_raises_without_any_member() -> None:
         assert not receipt.complete
 
 
-@story
+@async_test
 async def test_check_needs_a_confirmed_publish() -> None:
     async with nodes(1) as [a]:
         await a.client().join("room")

@@ -12,7 +12,8 @@ from crdtpubsub import (
     Node,
     SyncNode,
 )
-from tests.api.helpers import WAIT_S, at_once, exits, message, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, exits, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of
 
 pytestmark = pytest.mark.net
@@ -29,7 +30,7 @@ async def only(client: Client, *channels: str, seen_by: list[Node]) -> None:
             )
 
 
-@story
+@async_test
 async def test_new_client_replaces_the_old_one_on_any_node() -> None:
     async with nodes(3) as made:
         old = made[0].client("ann", replace=True)
@@ -47,7 +48,7 @@ async def test_new_client_replaces_the_old_one_on_any_node() -> None:
         assert old.pending == new.pending == 0, "one exit for each membership"
 
 
-@story
+@async_test
 async def test_on_its_own_node_the_old_client_is_closed() -> None:
     async with nodes(2) as made:
         old = await made[0].subscribe("room", id="ann")
@@ -67,7 +68,7 @@ async def test_on_its_own_node_the_old_client_is_closed() -> None:
         await only(new, "room", seen_by=made)
 
 
-@story
+@async_test
 async def test_one_of_two_concurrent_replacements_remains() -> None:
     async with nodes(2) as made:
         small, large = sorted(made, key=lambda node: node.id)
@@ -80,7 +81,7 @@ async def test_one_of_two_concurrent_replacements_remains() -> None:
         assert first.pending == second.pending == 0
 
 
-@story
+@async_test
 async def test_one_of_each_pair_of_concurrent_replacements_remains() -> None:
     async with nodes(2) as made:
         small, large = sorted(made, key=lambda node: node.id)
@@ -108,7 +109,7 @@ def test_replacing_in_blocking_code() -> None:
             one.client("ann", replace=1)  # type: ignore[arg-type]
 
 
-@story
+@async_test
 async def test_id_of_an_overflowed_client_is_free_only_once() -> None:
     async with nodes(1) as [node]:
         for name in map(str, range(50)):  # a race with the I/O thread, which removes the client

@@ -35,9 +35,10 @@ from crdtpubsub.engine.messaging.queue_groups import Grade
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime import PendingRequest, To, requests
 from crdtpubsub.wire.messages import Counted
-from tests.api.helpers import WAIT_S, at_once, in_a_child, message, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, in_a_child, message, nodes, until
 from tests.api.test_interrupts import PLACES_MIN, SPARED
 from tests.cancelling import cancelled_everywhere
+from tests.coroutines import async_test
 from tests.internals import confirmed_sender_of, core_of, engine_of, runtime_of
 from tests.interrupts import interrupted
 
@@ -55,7 +56,7 @@ def wanted(question: Message) -> bool:
     return question.wants_reply
 
 
-@story
+@async_test
 async def test_request_gets_the_reply_of_a_remote_member() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -85,7 +86,7 @@ async def test_request_gets_the_reply_of_a_remote_member() -> None:
         await until(lambda: not core_of(there).tickets)
 
 
-@story
+@async_test
 async def test_members_are_asked_in_turn_wherever_they_live() -> None:
     async with nodes(3) as made:
         here = made[0]
@@ -119,7 +120,7 @@ def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
     turns._grade = lambda owner: grades.get(owner, Grade.GOOD)
 
 
-@story
+@async_test
 async def test_a_suspect_is_asked_only_if_there_is_no_other() -> None:
     async with nodes(3) as (here, there, far):
         workers = []
@@ -140,7 +141,7 @@ async def test_a_suspect_is_asked_only_if_there_is_no_other() -> None:
             worker.cancel()
 
 
-@story
+@async_test
 async def test_member_with_too_many_open_requests_is_skipped() -> None:
     async with nodes(3) as (here, there, far):
         for node in (there, far):
@@ -165,7 +166,7 @@ async def test_member_with_too_many_open_requests_is_skipped() -> None:
         assert not runtime_of(here).confirmations.requests._open
 
 
-@story
+@async_test
 async def test_excluded_member_is_not_asked() -> None:
     async with nodes(2) as (here, there):
         ann, bob = here.client("ann"), there.client("bob")
@@ -188,7 +189,7 @@ async def test_excluded_member_is_not_asked() -> None:
             worker.cancel()
 
 
-@story
+@async_test
 async def test_request_without_time_left_asks_nobody() -> None:
     async with nodes(1) as (node,):
         ann = node.client("ann")
@@ -198,7 +199,7 @@ async def test_request_without_time_left_asks_nobody() -> None:
         assert not ann.pending
 
 
-@story
+@async_test
 async def test_a_member_or_an_address_is_asked_alone() -> None:
     async with nodes(2) as (here, there):
         ann, bob = there.client("ann"), there.client("bob")
@@ -218,7 +219,7 @@ async def test_a_member_or_an_address_is_asked_alone() -> None:
             worker.cancel()
 
 
-@story
+@async_test
 async def test_request_without_a_member_fails_at_once() -> None:
     async with nodes(2) as (here, there):
         with pytest.raises(NoMembersError, match="'work' has no member"):
@@ -238,7 +239,7 @@ async def test_request_without_a_member_fails_at_once() -> None:
         assert not runtime_of(here).confirmations.requests._open
 
 
-@story
+@async_test
 async def test_arguments() -> None:
     async with nodes(1) as (node,):
         await node.client("c").join("work")
@@ -253,7 +254,7 @@ async def test_arguments() -> None:
             await node.request("work", 1, timeout=1, headers={"a": 1})  # type: ignore[dict-item]
 
 
-@story
+@async_test
 async def test_request_skips_a_full_queue_unless_it_is_the_only_one() -> None:
     async with nodes(2) as (here, there):
         full = there.client("full", max_pending=1)
@@ -273,7 +274,7 @@ async def test_request_skips_a_full_queue_unless_it_is_the_only_one() -> None:
         assert full.pending == 0
 
 
-@story
+@async_test
 async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -299,7 +300,7 @@ async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None
         assert not runtime_of(here).confirmations.requests._open
 
 
-@story
+@async_test
 async def test_request_ends_when_its_member_goes_away() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -314,7 +315,7 @@ async def test_request_ends_when_its_member_goes_away() -> None:
             await asking
 
 
-@story
+@async_test
 async def test_a_node_that_closes_ends_its_requests_and_takes_no_more() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -334,7 +335,7 @@ async def test_a_node_that_closes_ends_its_requests_and_takes_no_more() -> None:
             question.reply(1)
 
 
-@story
+@async_test
 async def test_a_reply_that_cannot_be_sent_may_be_tried_again() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -351,7 +352,7 @@ async def test_a_reply_that_cannot_be_sent_may_be_tried_again() -> None:
         assert (await asking).data == bytes(300_000)
 
 
-@story
+@async_test
 async def test_drain_delivers_the_replies_to_requests_taken_before() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -365,7 +366,7 @@ async def test_drain_delivers_the_replies_to_requests_taken_before() -> None:
         assert [answer.data for answer in await asyncio.gather(*asking)] == list(range(20))
 
 
-@story
+@async_test
 async def test_so_many_may_be_open(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "REQUESTS_MAX", 2)
     async with nodes(1) as (node,):
@@ -383,7 +384,7 @@ async def test_so_many_may_be_open(monkeypatch: pytest.MonkeyPatch) -> None:
             await node.request("work", 2, timeout=0.01)
 
 
-@story
+@async_test
 async def test_reply_of_another_node_is_ignored() -> None:
     """A peer may guess the number of a request that it did not get."""
     async with nodes(3) as (here, there, liar):
@@ -407,7 +408,7 @@ async def test_reply_of_another_node_is_ignored() -> None:
         assert (await lying).data == "well"
 
 
-@story
+@async_test
 async def test_scopes_ask_among_themselves() -> None:
     async with nodes(2) as (here, there):
         east, far_east = here.scope("east"), there.scope("east")
@@ -425,7 +426,7 @@ async def test_scopes_ask_among_themselves() -> None:
         worker.cancel()
 
 
-@story
+@async_test
 async def test_reply_arrives_after_the_joins_made_before_it() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -440,7 +441,7 @@ async def test_reply_arrives_after_the_joins_made_before_it() -> None:
             assert here.count(f"made-{n}") == 1
 
 
-@story
+@async_test
 async def test_request_cancelled_anywhere_leaves_nothing_behind() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -497,7 +498,7 @@ def test_request_of_a_node_that_was_not_started_raises() -> None:
         at_once(Node().join("work", Member("work", "c", NodeId("ab" * 16))))
 
 
-@story
+@async_test
 async def test_requests_and_replies_raise_in_a_forked_child() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
@@ -536,18 +537,18 @@ async def interrupted_replies(step: int) -> None:
         await until(lambda: not core_of(there).tickets)
 
 
-@story
+@async_test
 async def test_an_interrupt_in_a_reply_leaves_one_answer() -> None:
     await interrupted_replies(13)
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_an_interrupt_anywhere_in_a_reply_leaves_one_answer() -> None:
     await interrupted_replies(1)
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")

@@ -16,7 +16,8 @@ from crdtpubsub.engine.effects import Deliver
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime import Mailbox
 from crdtpubsub.wire.messages import Addressed
-from tests.api.helpers import WAIT_S, at_once, nodes, story, until
+from tests.api.helpers import WAIT_S, at_once, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, replication_of
 from tests.steps import steps
 
@@ -31,7 +32,7 @@ def held(node: Node, act: Callable[[], object]) -> int:
     return steps(act, core_of(node).lock._lock._is_owned)  # type: ignore[attr-defined]
 
 
-@story
+@async_test
 async def test_reads_of_much_hold_the_lock_for_little() -> None:
     """Scanning 100,000 members or channels under the lock would hold it for 0.2 s."""
     async with Node() as node:
@@ -72,7 +73,7 @@ def test_full_queue_does_not_scan_its_exits_for_each_message() -> None:
     assert costs[1] == costs[0]
 
 
-@story
+@async_test
 async def test_join_wakes_only_those_who_wait_for_its_channel(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -110,7 +111,7 @@ def come(node: Node, said: Addressed) -> None:
     core.performer._driver.deliver(Deliver(node.id, said, clients))
 
 
-@story
+@async_test
 async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
     """Neither sender nor receiver may scan the whole group for each message."""
     costs: list[tuple[int, int]] = []
@@ -137,7 +138,7 @@ async def turns(task: Awaitable[object]) -> int:
     return taken
 
 
-@story
+@async_test
 async def test_others_have_their_turn_while_thousands_end() -> None:
     """Mass removals must not run in one loop iteration or under one hold of the lock."""
     async with Node(config=Config(transfer_births=10)) as node:
@@ -153,7 +154,7 @@ async def test_others_have_their_turn_while_thousands_end() -> None:
         assert not node.channels()
 
 
-@story
+@async_test
 async def test_client_that_joins_during_del_channel_stays() -> None:
     """The deletion has not seen its membership."""
     async with nodes(2, config=Config(transfer_births=10)) as (here, there):
@@ -173,7 +174,7 @@ async def test_client_that_joins_during_del_channel_stays() -> None:
         assert [client.pending for client in (*mine, *theirs, late)] == [1] * 2 * FEW + [0]
 
 
-@story
+@async_test
 async def test_a_close_that_is_cancelled_closes_all_the_same() -> None:
     async with Node(config=Config(transfer_births=10)) as node:
         client = node.client("ann")
@@ -187,7 +188,7 @@ async def test_a_close_that_is_cancelled_closes_all_the_same() -> None:
         await node.client("ann").close()
 
 
-@story
+@async_test
 async def test_an_exit_looks_at_no_other_channel(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sorting all other channels for each exit would take seconds for 5,000 exits."""
     sorts: list[str] = []
@@ -209,7 +210,7 @@ async def test_an_exit_looks_at_no_other_channel(monkeypatch: pytest.MonkeyPatch
             assert not sorts
 
 
-@story
+@async_test
 async def test_local_members_are_found_without_reading_remote_ones() -> None:
     async with nodes(2) as (here, there):
         for count in (FEW, MANY):
@@ -225,7 +226,7 @@ async def test_local_members_are_found_without_reading_remote_ones() -> None:
 
 
 @pytest.mark.parametrize("kind", ["channel", "prefix"])
-@story
+@async_test
 async def test_watchers_are_forgotten_at_the_price_of_each(kind: str) -> None:
     """Searching all watchers for each one would hold the lock for seconds."""
     async with Node() as node:
@@ -251,7 +252,7 @@ async def test_watchers_are_forgotten_at_the_price_of_each(kind: str) -> None:
         assert costs[1] < 6 * costs[0]
 
 
-@story
+@async_test
 async def test_a_join_looks_at_no_watcher_of_other_prefixes() -> None:
     async with Node() as node:
         client, costs = node.client(), list[int]()

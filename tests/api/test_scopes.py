@@ -19,11 +19,12 @@ from crdtpubsub import (
     SyncNode,
 )
 from crdtpubsub.wire.limits import SCOPES_MAX
-from tests.api.helpers import WAIT_S, expecting, message, nodes, story, until
+from tests.api.helpers import WAIT_S, expecting, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 
 
-@story
+@async_test
 async def test_a_scope_has_the_control_map_and_messages_of_a_node() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
@@ -60,7 +61,7 @@ async def test_a_scope_has_the_control_map_and_messages_of_a_node() -> None:
         assert await client.get(timeout=WAIT_S) == Exit("room", "removed")
 
 
-@story
+@async_test
 async def test_scopes_and_the_node_know_nothing_of_each_other() -> None:
     async with nodes(1) as (node,):
         red, blue = node.scope("red"), node.scope("blue")
@@ -84,7 +85,7 @@ async def test_scopes_and_the_node_know_nothing_of_each_other() -> None:
                 red.client(of_node.client.id)  # one name, one mailbox: an address names no scope
 
 
-@story
+@async_test
 async def test_node_without_a_scope_gets_none_of_its_traffic() -> None:
     async with nodes(3) as (a, b, outsider):
         talk = a.scope("games")
@@ -110,7 +111,7 @@ async def test_node_without_a_scope_gets_none_of_its_traffic() -> None:
         assert outsider.channels() == ()
 
 
-@story
+@async_test
 async def test_an_address_is_reached_from_outside_its_scope() -> None:
     async with nodes(2) as (a, b):
         client = b.scope("games").client("c")
@@ -118,7 +119,7 @@ async def test_an_address_is_reached_from_outside_its_scope() -> None:
         assert (await message(client)).data == 1
 
 
-@story
+@async_test
 async def test_closing_is_leaving_and_opening_again_works() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
@@ -161,7 +162,7 @@ async def test_closing_is_leaving_and_opening_again_works() -> None:
         await until(lambda: one.count("room") == 0)
 
 
-@story
+@async_test
 async def test_many_short_scopes_leave_nothing_behind() -> None:
     """A handle of a closed scope reads what the node knows now."""
     async with nodes(1) as (node,):
@@ -181,7 +182,7 @@ async def test_many_short_scopes_leave_nothing_behind() -> None:
         assert kept.members("room") == again.members("room") != ()
 
 
-@story
+@async_test
 async def test_closing_a_scope_ends_waits_for_it_with_an_error() -> None:
     """No peer could answer them any more."""
     async with nodes(1) as (node,):
@@ -201,7 +202,7 @@ async def test_closing_a_scope_ends_waits_for_it_with_an_error() -> None:
                 assert "scope 'games' is not open" in str(error)
 
 
-@story
+@async_test
 async def test_watch_of_a_scope_survives_its_close_and_reopening() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
@@ -226,7 +227,7 @@ async def test_watch_of_a_scope_survives_its_close_and_reopening() -> None:
         assert [member.id for member in back.joined] == ["theirs"]
 
 
-@story
+@async_test
 async def test_a_drain_and_a_full_queue_end_what_is_in_scopes_too() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
@@ -243,7 +244,7 @@ async def test_a_drain_and_a_full_queue_end_what_is_in_scopes_too() -> None:
         assert wide.pending == 3
 
 
-@story
+@async_test
 async def test_names_and_the_number_of_scopes_are_limited() -> None:
     async with nodes(1) as (node,):
         with pytest.raises(ConfigError, match="use the node"):
@@ -278,7 +279,7 @@ def test_blocking_code_has_scopes_too() -> None:
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-@story
+@async_test
 async def test_large_scope_closes_in_batches_with_one_exit_each(cancelled: bool) -> None:
     async with nodes(1) as [node]:
         scope = node.scope("chat")

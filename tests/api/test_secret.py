@@ -15,7 +15,8 @@ from crdtpubsub import ConfigError, Node, Unanswered
 from crdtpubsub.cli.__main__ import main
 from crdtpubsub.transport import CurveSecurity
 from crdtpubsub.transport.secret import SECRET_CHARS_MIN, SECRETS_MAX
-from tests.api.helpers import nodes, story, until
+from tests.api.helpers import nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 
 SECRET: Final = "tr0ub4dor&3 is not a good one"
@@ -97,7 +98,7 @@ def test_keygen_prints_what_a_node_takes(capsys: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.net
-@story
+@async_test
 async def test_nodes_with_the_secret_are_a_cluster() -> None:
     async with nodes(3, secret=SECRET) as (a, b, c):
         ann = a.client("ann")
@@ -111,7 +112,7 @@ async def test_nodes_with_the_secret_are_a_cluster() -> None:
 
 
 @pytest.mark.net
-@story
+@async_test
 async def test_node_with_no_secret_at_all_is_refused_and_one_side_logs_why(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -134,7 +135,7 @@ async def test_node_with_no_secret_at_all_is_refused_and_one_side_logs_why(
 def test_node_without_the_secret_is_refused_and_both_log_why(
     here: str | None, there: str | None, words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @story
+    @async_test
     async def scene() -> None:
         async with Node(name="inside", secret=there) as inside:
             await inside.client("ann").join("room")
@@ -202,7 +203,7 @@ def test_nothing_of_a_secret_is_shown_or_kept(caplog: pytest.LogCaptureFixture) 
     shown: list[str] = []
     held: set[str | bytes] = set()
 
-    @story
+    @async_test
     async def scene() -> None:
         async with (
             Node(name="a", secret=[SECRET, OTHER]) as a,

@@ -13,7 +13,8 @@ import pytest
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.api.secret_reader import read_secret_file, read_secret_variable
 from crdtpubsub.transport.secret import CurveSecurity, SecretReadings
-from tests.api.helpers import story, until
+from tests.api.helpers import until
+from tests.coroutines import async_test
 
 KEY: Final = "3f" * 32
 OTHER: Final = "correct horse battery staple"
@@ -213,7 +214,7 @@ def test_readings_of_a_secret_are_keys_of_one_node() -> None:
 def test_a_newcomer_meets_a_cluster_with_either_reading(
     running: str, seeded: bool, tmp_path: Path
 ) -> None:
-    @story
+    @async_test
     async def meet() -> None:
         secret: Any = read_secret_file(saved(tmp_path, f'"{KEY}"\n'), "--secret-file", [].append)
         bind = "tcp://127.0.0.1:*" if seeded else None
@@ -230,7 +231,7 @@ def test_a_newcomer_meets_a_cluster_with_either_reading(
 def test_earlier_versions_can_join_the_first_upgraded_node(tmp_path: Path) -> None:
     """They connect to it, and know only the earlier reading of the secret."""
 
-    @story
+    @async_test
     async def meet() -> None:
         secret = read_secret_file(saved(tmp_path, f"{BOM}{KEY}\n"), "--secret-file", [].append)
         given: Any = {"secret": secret}

@@ -26,7 +26,8 @@ from crdtpubsub import (
     UnreachableError,
 )
 from crdtpubsub.engine.sharding.state import ShardedState
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import cluster_of, core_of
 
 CHAT = "chat"
@@ -53,7 +54,7 @@ async def same(scope: Scope) -> None:
         await node.converged(timeout=WAIT_S)
 
 
-@story
+@async_test
 async def test_messages_reach_members_on_all_nodes() -> None:
     async with sharded(4, full=1) as scopes:
         clients = [scope.client(f"client {n}") for n, scope in enumerate(scopes)]
@@ -74,7 +75,7 @@ async def test_messages_reach_members_on_all_nodes() -> None:
             (await scopes[0].publish("nobody", 1, confirm=WAIT_S)).check()
 
 
-@story
+@async_test
 async def test_each_node_chooses_and_a_contradiction_is_refused() -> None:
     async with nodes(1) as (node,):
         chat = node.scope(CHAT, sharded=True)
@@ -92,7 +93,7 @@ async def test_each_node_chooses_and_a_contradiction_is_refused() -> None:
         assert node.scope(CHAT).channels() == ()
 
 
-@story
+@async_test
 async def test_members_of_others_are_known_in_followed_channels_only() -> None:
     async with sharded(3, full=1) as (here, there, full):
         mine = here.client("mine")
@@ -125,7 +126,7 @@ async def test_members_of_others_are_known_in_followed_channels_only() -> None:
             await here.wait_for("nobody", timeout=0.05)
 
 
-@story
+@async_test
 async def test_watch_yields_all_members_and_then_changes() -> None:
     async with sharded(3) as (here, there, third):
         clients = [there.client(f"client {n}") for n in range(50)]
@@ -151,7 +152,7 @@ async def test_watch_yields_all_members_and_then_changes() -> None:
         assert here.count("room") == 49
 
 
-@story
+@async_test
 async def test_requests_and_queue_groups_find_their_members() -> None:
     async with sharded(3) as (here, *others):
         workers = []
@@ -186,7 +187,7 @@ async def test_requests_and_queue_groups_find_their_members() -> None:
             await here.request("nobody", 1, timeout=WAIT_S)
 
 
-@story
+@async_test
 async def test_members_of_other_nodes_are_removed_by_their_nodes() -> None:
     async with sharded(4, full=1) as (here, there, third, full):
         clients = [scope.client("ann") for scope in (here, there, third, full)]
@@ -212,7 +213,7 @@ async def test_members_of_other_nodes_are_removed_by_their_nodes() -> None:
         assert await clients[2].get(timeout=WAIT_S) == Exit("room", "removed")
 
 
-@story
+@async_test
 async def test_removal_names_the_nodes_that_did_not_answer(monkeypatch) -> None:
     monkeypatch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.1)
     async with sharded(2) as (here, there):
@@ -223,7 +224,7 @@ async def test_removal_names_the_nodes_that_did_not_answer(monkeypatch) -> None:
             await here.leave("room", client.address)
 
 
-@story
+@async_test
 async def test_patterns_get_the_messages_of_all_nodes() -> None:
     async with sharded(3) as (here, there, _):
         engine = core_of(here.node).engine
@@ -239,7 +240,7 @@ async def test_patterns_get_the_messages_of_all_nodes() -> None:
         await until(lambda: not engine.route(CHAT, "orders.new").links)
 
 
-@story
+@async_test
 async def test_tokens_tell_that_a_member_can_be_reached() -> None:
     async with sharded(3) as (here, there, third):
         for number in range(20):
@@ -265,7 +266,7 @@ def test_blocking_scopes_can_be_sharded() -> None:
         assert here.publish("room", 1, confirm=WAIT_S).members == 1
 
 
-@story
+@async_test
 async def test_wrong_arguments_are_refused_as_in_any_scope() -> None:
     wrong: Any = ["room"]
     async with nodes(1) as (node,):
@@ -304,7 +305,7 @@ def state(scope: Scope) -> ShardedState:
 
 
 @pytest.mark.parametrize("owner_sharded", [True, False])
-@story
+@async_test
 async def test_first_publication_after_opening_reaches_queue_groups(owner_sharded: bool) -> None:
     async with nodes(2, config=Config(publish_wait_max_s=WAIT_S)) as (a, b):
         worker = b.scope(CHAT, sharded=owner_sharded).client("worker")
@@ -317,7 +318,7 @@ async def test_first_publication_after_opening_reaches_queue_groups(owner_sharde
         assert (await message(worker)).data == 1
 
 
-@story
+@async_test
 async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatch) -> None:
     monkeypatch.setattr(ShardedState, "gossip_in", lambda *_: None)
     async with nodes(2, config=Config(publish_wait_max_s=0.5)) as (a, b):
@@ -333,7 +334,7 @@ async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatc
         assert (await message(client)).data == 1
 
 
-@story
+@async_test
 async def test_unlinked_owner_is_named_and_the_others_are_served(monkeypatch) -> None:
     monkeypatch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.5)
     async with sharded(3) as (here, there, third):
@@ -358,7 +359,7 @@ async def test_unlinked_owner_is_named_and_the_others_are_served(monkeypatch) ->
         assert (ann.channels, cid.channels) == ((), ("room",))
 
 
-@story
+@async_test
 async def test_peer_with_too_many_marks_syncs_and_recovers() -> None:
     async with nodes(2, config=Config(owner_members_max=3)) as (a, b):
         here, there = a.scope(CHAT, sharded=True), b.scope(CHAT, sharded=True)
@@ -378,7 +379,7 @@ async def test_peer_with_too_many_marks_syncs_and_recovers() -> None:
         assert (interests.peers[b.id].too_many, interests.peers[b.id].count) == (False, 2)
 
 
-@story
+@async_test
 async def test_scope_object_keeps_no_state_per_channel() -> None:
     async with sharded(1) as (here,):
         await here.client("worker").join("work", queue="workers")

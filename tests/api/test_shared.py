@@ -12,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from crdtpubsub import BindError, Node, SyncNode
-from tests.api.helpers import WAIT_S, forked, story
+from tests.api.helpers import WAIT_S, forked
+from tests.coroutines import async_test
 from tests.net.cluster import ROOT
 
 pytestmark = pytest.mark.net
@@ -42,7 +43,7 @@ def test_shared_node_is_one_for_tasks_threads_and_loops() -> None:
     SyncNode.shared().close()
 
 
-@story
+@async_test
 async def test_shared_node_ends_only_by_close() -> None:
     async with await Node.shared() as node:
         pass
@@ -60,7 +61,7 @@ async def test_shared_node_ends_only_by_close() -> None:
     await other.close()
 
 
-@story
+@async_test
 async def test_failed_start_of_a_shared_node_reaches_all_callers() -> None:
     async with Node("tcp://127.0.0.1:*") as there:
         asked = [Node.shared(bind=there.endpoint) for _ in range(10)]

@@ -15,7 +15,8 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ClosedError, Message, Node, PayloadError
-from tests.api.helpers import WAIT_S, held, message, nodes, story, until
+from tests.api.helpers import WAIT_S, held, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import runtime_of
 
 pytestmark = pytest.mark.net
@@ -132,14 +133,14 @@ async def stop_at_random(seed: int, times: int) -> None:
     await until(lambda: held()[1] <= threads)
 
 
-@story
+@async_test
 async def test_a_node_that_is_stopped_at_random_moments_leaves_nothing() -> None:
     await stop_at_random(1, STOPS)
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1800)
-@story
+@async_test
 async def test_stopping_a_node_at_a_thousand_moments_leaves_nothing() -> None:
     await stop_at_random(2, 1000)
 
@@ -147,7 +148,7 @@ async def test_stopping_a_node_at_a_thousand_moments_leaves_nothing() -> None:
 # ---------------------------------------------------------------- many short loops
 
 
-@story
+@async_test
 async def test_each_call_may_run_in_an_event_loop_of_its_own() -> None:
     """Use a new event loop for each call, from several threads, as `async_to_sync` does."""
     async with nodes(2) as (node, other):
@@ -172,7 +173,7 @@ async def test_each_call_may_run_in_an_event_loop_of_its_own() -> None:
         assert len(runtime_of(node).bell) == len(runtime_of(other).bell) == 0
 
 
-@story
+@async_test
 async def test_closing_a_loop_with_waiting_tasks_harms_nobody() -> None:
     async with Node() as node:
         waits: list[Callable[[], Any]] = [
@@ -240,7 +241,7 @@ class Name(str):
     __repr__ = __str__
 
 
-@story
+@async_test
 async def test_payload_that_raises_is_refused_and_spoils_no_other() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -257,7 +258,7 @@ async def test_payload_that_raises_is_refused_and_spoils_no_other() -> None:
         assert not client.pending
 
 
-@story
+@async_test
 async def test_a_name_that_raises_changes_nothing() -> None:
     async with Node() as node:
         client = node.client("c")
@@ -275,7 +276,7 @@ async def test_a_name_that_raises_changes_nothing() -> None:
         assert [m.id for m in node.members("room")] == ["c"]
 
 
-@story
+@async_test
 async def test_a_reader_that_raises_leaves_and_the_rest_goes_on() -> None:
     async with nodes(2) as (node, other):
         kept = node.client("kept")
@@ -296,7 +297,7 @@ async def test_a_reader_that_raises_leaves_and_the_rest_goes_on() -> None:
             await until(lambda: other.count("room") == 1)
 
 
-@story
+@async_test
 async def test_a_block_that_raises_closes_its_node() -> None:
     node = Node()
     with pytest.raises(LookupError, match="mine"):

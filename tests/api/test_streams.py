@@ -14,7 +14,8 @@ import pytest
 from crdtpubsub import Client, ClosedError, Config, InvalidNameError, Message, Node, SyncNode, fast
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.runtime.core import Core
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, runtime_of
 from tests.interrupts import interrupted
 
@@ -55,7 +56,7 @@ async def data(client: Client, count: int) -> list[object]:
     return said
 
 
-@story
+@async_test
 async def test_messages_arrive_in_the_order_of_the_calls() -> None:
     async with stage("a", "b") as (node, client):
         lone = node.client("lone")
@@ -73,7 +74,7 @@ async def test_messages_arrive_in_the_order_of_the_calls() -> None:
         assert (there["publications_received"], there.get("publications_lost", 0)) == (400, 0)
 
 
-@story
+@async_test
 async def test_two_in_a_row_leave_at_once_and_the_third_is_gathered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -96,7 +97,7 @@ async def test_two_in_a_row_leave_at_once_and_the_third_is_gathered(
         assert await data(client, 1) == [3]
 
 
-@story
+@async_test
 async def test_batched_message_arrives_after_earlier_changes() -> None:
     async with stage("room") as (node, client):
         mine = node.client("mine")
@@ -109,7 +110,7 @@ async def test_batched_message_arrives_after_earlier_changes() -> None:
             assert [m.id for m in client.node.members(f"channel-{number}")] == ["mine"]
 
 
-@story
+@async_test
 async def test_batch_closes_when_the_members_or_the_scope_change() -> None:
     async with stage("room") as (node, client):
         first = await node.publish("room", 1)
@@ -133,7 +134,7 @@ async def test_batch_closes_when_the_members_or_the_scope_change() -> None:
         assert await data(reader, 1) == [4]
 
 
-@story
+@async_test
 async def test_invalid_channel_is_refused_when_no_batch_is_open() -> None:
     async with stage("room") as (node, _):
         core = core_of(node)
@@ -143,7 +144,7 @@ async def test_invalid_channel_is_refused_when_no_batch_is_open() -> None:
                 node.publish_nowait(channel, 1)  # type: ignore[arg-type]
 
 
-@story
+@async_test
 async def test_closing_node_accepts_nothing_into_an_open_batch() -> None:
     async with stage("room") as (node, _):
         with nothing_drawn():
@@ -154,7 +155,7 @@ async def test_closing_node_accepts_nothing_into_an_open_batch() -> None:
         await node.close()
 
 
-@story
+@async_test
 async def test_batched_messages_count_towards_the_high_water_mark() -> None:
     """A publisher is stopped as early as one that sends single messages."""
     async with stage("room", config=Config(outbox_high_water_bytes=8192)) as (node, client):
@@ -170,7 +171,7 @@ async def test_batched_messages_count_towards_the_high_water_mark() -> None:
         assert await data(client, sent) == [bytes(100)] * sent
 
 
-@story
+@async_test
 async def test_interrupt_anywhere_keeps_the_batch_gathered_before() -> None:
     """Each message arrives exactly once, since its publisher has a receipt."""
     async with nodes(3) as (node, *others):
@@ -199,7 +200,7 @@ async def test_interrupt_anywhere_keeps_the_batch_gathered_before() -> None:
         assert place > 10
 
 
-@story
+@async_test
 async def test_interrupt_in_the_fast_path_queues_all_or_nothing() -> None:
     async with stage("room") as (node, client):
         place, broken = 0, True
@@ -234,7 +235,7 @@ class ClosesOnce(list[bytes]):
         super().append(payload)
 
 
-@story
+@async_test
 async def test_interrupt_while_a_batch_closes_delays_no_message() -> None:
     """A message left behind would go out with the next batch, after later messages."""
     async with stage("room") as (node, client):
@@ -261,7 +262,7 @@ async def test_interrupt_while_a_batch_closes_delays_no_message() -> None:
         assert place > 10
 
 
-@story
+@async_test
 async def test_message_for_a_closing_batch_is_sent_another_way() -> None:
     """No lock is taken to add a message: the I/O thread may close the batch right before."""
     async with stage("room") as (node, client):

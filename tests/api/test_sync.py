@@ -36,7 +36,8 @@ from crdtpubsub import (
     SyncWatch,
 )
 from crdtpubsub.concurrency.threads import run
-from tests.api.helpers import WAIT_S, expecting, forked, in_a_child, story, wait_until
+from tests.api.helpers import WAIT_S, expecting, forked, in_a_child, wait_until
+from tests.coroutines import async_test
 from tests.internals import mailbox_of, node_of, reader_of
 from tests.interrupts import interrupted
 
@@ -376,7 +377,7 @@ def test_blocking_publish_reports_full_queues_and_strangers() -> None:
         assert one.send(stranger, 1, confirm=WAIT_S).members == 0
 
 
-@story
+@async_test
 async def test_in_the_executor_of_a_running_loop() -> None:
     with SyncNode(name="sync", seeds=["tcp://127.0.0.1:1"]) as blocking:
         async with Node(name="async", seeds=[blocking.endpoint]) as node:
@@ -390,7 +391,7 @@ async def test_in_the_executor_of_a_running_loop() -> None:
             assert sorted(str(data(item)) for item in await waits) == list("01234")
 
 
-@story
+@async_test
 async def test_blocking_call_in_the_thread_of_a_running_loop_returns() -> None:
     """No part of a node needs the loop of its caller: even its asyncio twin answers."""
     async with Node(name="async", seeds=["tcp://127.0.0.1:1"]) as node:

@@ -21,12 +21,13 @@ from crdtpubsub import (
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
 from crdtpubsub.engine.membership.peers import Sign
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import WAIT_S, message, nodes, story, until
+from tests.api.helpers import WAIT_S, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import cluster_of, core_of, engine_of, replication_of
 from tests.strategies import tokens
 
 
-@story
+@async_test
 async def test_join_with_wait_is_visible_everywhere_on_return() -> None:
     async with nodes(4) as all_of_them:
         for n in range(20):
@@ -49,7 +50,7 @@ async def test_join_with_wait_is_visible_everywhere_on_return() -> None:
         assert all_of_them[0].count("lobby") == 0
 
 
-@story
+@async_test
 async def test_a_script_that_waits_until_it_has_met_all_reaches_all() -> None:
     """Without `met` its message goes to the nodes known so far, often none."""
     async with nodes(4) as all_of_them:
@@ -65,7 +66,7 @@ async def test_a_script_that_waits_until_it_has_met_all_reaches_all() -> None:
             assert [(await message(client)).data for _ in range(5)] == [*range(5)]
 
 
-@story
+@async_test
 async def test_met_of_a_single_node_times_out() -> None:
     async with nodes(1) as [alone]:
         with pytest.raises(TimeoutError, match=r"no other node answered within 0\.05 s"):
@@ -79,7 +80,7 @@ async def test_met_of_a_single_node_times_out() -> None:
             await waiting
 
 
-@story
+@async_test
 async def test_synced_changes_are_on_every_live_peer() -> None:
     async with nodes(3) as [here, there, third]:
         clients = [here.client() for _ in range(20)]
@@ -97,7 +98,7 @@ async def test_synced_changes_are_on_every_live_peer() -> None:
                 assert [m.meta for m in node.members("room")] == [n] * len(mine)
 
 
-@story
+@async_test
 async def test_token_as_text_can_be_awaited_on_another_node() -> None:
     async with nodes(3) as [here, there, third]:
         for node in (here, there):
@@ -113,7 +114,7 @@ async def test_token_as_text_can_be_awaited_on_another_node() -> None:
         assert isinstance(refused.value, TimeoutError)
 
 
-@story
+@async_test
 async def test_unreachable_peer_is_named_with_the_reason() -> None:
     async with nodes(2) as [here, there]:
         core = core_of(here)
@@ -129,7 +130,7 @@ async def test_unreachable_peer_is_named_with_the_reason() -> None:
             assert core.engine.seen_tokens.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
 
 
-@story
+@async_test
 async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
     async with nodes(3) as [here, there, third]:
         bob = third.client("bob")
@@ -155,7 +156,7 @@ async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
         assert third.count("crowd") == 400
 
 
-@story
+@async_test
 async def test_publish_after_an_unknown_token_can_be_cancelled() -> None:
     async with nodes(2) as [here, there]:
         bob = there.client("bob")
@@ -175,7 +176,7 @@ async def test_publish_after_an_unknown_token_can_be_cancelled() -> None:
         assert item.data == "heard"
 
 
-@story
+@async_test
 async def test_synced_retries_during_membership_churn() -> None:
     """A retry must not wait for a moment without changes, which may never come."""
     async with nodes(3) as [here, there, busy]:
@@ -197,7 +198,7 @@ async def test_synced_retries_during_membership_churn() -> None:
         coming_and_going.cancel()
 
 
-@story
+@async_test
 async def test_too_many_separate_writes_give_no_token_but_synced_works() -> None:
     async with nodes(2) as [here, there]:
         with core_of(here).lock:  # the peer confirms nothing
@@ -214,7 +215,7 @@ async def test_too_many_separate_writes_give_no_token_but_synced_works() -> None
         assert there.count("room") == 700
 
 
-@story
+@async_test
 async def test_single_node_has_no_peers_to_wait_for() -> None:
     async with nodes(1) as [node]:
         await node.client("ann").join("room", wait="all", timeout=0)

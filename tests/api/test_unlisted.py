@@ -6,7 +6,8 @@ import pytest
 
 from crdtpubsub import Change, ConfigError, Exit, Node, NoMembersError, Snapshot, SyncNode
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import WAIT_S, exits, hide, message, nodes, story, until
+from tests.api.helpers import WAIT_S, exits, hide, message, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of
 
 pytestmark = pytest.mark.net
@@ -24,7 +25,7 @@ async def heard(listener: Node, publisher: Node, channel: str) -> None:
     await until(known)
 
 
-@story
+@async_test
 async def test_invisible_member_gets_messages_but_is_not_listed() -> None:
     async with nodes(2) as (here, there):
         watch = there.watch("room")
@@ -50,7 +51,7 @@ async def test_invisible_member_gets_messages_but_is_not_listed() -> None:
         assert there.channels() == ("room",)
 
 
-@story
+@async_test
 async def test_invisible_member_stays_invisible_when_its_node_returns() -> None:
     async with nodes(2) as (here, there):
         watch = there.watch("room")
@@ -67,7 +68,7 @@ async def test_invisible_member_stays_invisible_when_its_node_returns() -> None:
         assert [member.id for member in change.joined] == ["ann"]
 
 
-@story
+@async_test
 async def test_visibility_of_a_member_is_fixed_until_it_leaves() -> None:
     async with nodes(1) as (node,):
         client = node.client("c")
@@ -85,7 +86,7 @@ async def test_visibility_of_a_member_is_fixed_until_it_leaves() -> None:
         assert [member.meta for member in node.members("room")] == ["shown"]
 
 
-@story
+@async_test
 async def test_a_hidden_member_is_told_when_others_end_its_membership() -> None:
     async with nodes(2) as (here, there):
         client = here.client()
@@ -95,7 +96,7 @@ async def test_a_hidden_member_is_told_when_others_end_its_membership() -> None:
         assert await exits(client) == Exit("room", "removed")
 
 
-@story
+@async_test
 async def test_invalid_options_of_invisible_members_are_refused() -> None:
     async with nodes(1) as (node,):
         with pytest.raises(ConfigError, match="cannot be combined with visible=False"):
@@ -114,7 +115,7 @@ async def test_invalid_options_of_invisible_members_are_refused() -> None:
 # -------------------------------------------------------------------- patterns
 
 
-@story
+@async_test
 async def test_a_pattern_gets_the_messages_of_channels_that_match() -> None:
     async with nodes(2) as (here, there):
         orders = await here.subscribe("orders.new", "news", pattern="orders.*")
@@ -135,7 +136,7 @@ async def test_a_pattern_gets_the_messages_of_channels_that_match() -> None:
         assert there.count("orders.eu.paid") == 0
 
 
-@story
+@async_test
 async def test_pattern_subscription_gets_messages_until_it_closes() -> None:
     async with nodes(2) as (here, there):
         assert (await there.publish("a.b", 0)).members == 0
@@ -161,7 +162,7 @@ def test_a_pattern_in_blocking_code() -> None:
         assert "'*'" in repr(everything)
 
 
-@story
+@async_test
 async def test_pattern_client_that_also_joins_gets_each_message_once() -> None:
     async with nodes(1) as (node,):
         orders = await node.subscribe(pattern="orders.*")
@@ -171,7 +172,7 @@ async def test_pattern_client_that_also_joins_gets_each_message_once() -> None:
         assert [(await message(orders.client)).data for _ in range(2)] == [1, 2], "each once"
 
 
-@story
+@async_test
 async def test_a_client_of_another_node_joins_without_being_listed() -> None:
     async with nodes(2) as (here, there):
         client = here.client("c")
@@ -182,7 +183,7 @@ async def test_a_client_of_another_node_joins_without_being_listed() -> None:
         assert (await message(client)).data == "hello"
 
 
-@story
+@async_test
 async def test_star_in_the_name_of_a_channel_is_a_plain_character() -> None:
     async with nodes(1) as (here,):
         with pytest.warns(UserWarning, match=r"use subscribe\(pattern='orders\.\*'\)"):

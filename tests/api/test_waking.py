@@ -12,7 +12,8 @@ import pytest
 from crdtpubsub import Node, WouldBlockError
 from crdtpubsub.concurrency.signals import Signal, _of_this_loop, at_once, ring
 from crdtpubsub.runtime import Bell
-from tests.api.helpers import WAIT_S, story, until
+from tests.api.helpers import WAIT_S, until
+from tests.coroutines import async_test
 
 
 class Sleepers:
@@ -31,7 +32,7 @@ class Sleepers:
         self.woken.append(number)
 
 
-@story
+@async_test
 async def test_one_callback_wakes_all_tasks_once_and_in_order() -> None:
     sleepers = Sleepers(100)
     await sleepers.asleep()
@@ -45,7 +46,7 @@ async def test_one_callback_wakes_all_tasks_once_and_in_order() -> None:
     assert sleepers.woken == list(range(100))
 
 
-@story
+@async_test
 async def test_task_woken_by_a_callback_runs_before_it_continues() -> None:
     sleepers = Sleepers(4)
     await sleepers.asleep()
@@ -70,7 +71,7 @@ async def test_task_woken_by_a_callback_runs_before_it_continues() -> None:
     await asyncio.wait_for(asyncio.gather(*sleepers.tasks), WAIT_S)
 
 
-@story
+@async_test
 async def test_tasks_woken_by_other_threads_all_run() -> None:
     for _ in range(20):
         sleepers = Sleepers(8)
@@ -83,14 +84,14 @@ async def test_tasks_woken_by_other_threads_all_run() -> None:
             thread.join()
 
 
-@story
+@async_test
 async def test_wait_for_a_ready_condition_returns_at_once() -> None:
     bell = Bell()
     await ring(bell, lambda: True)
     assert not len(bell)
 
 
-@story
+@async_test
 async def test_cancelled_waiter_keeps_its_cancel_message() -> None:
     sleepers = Sleepers(2)
     await sleepers.asleep()
@@ -107,7 +108,7 @@ async def test_cancelled_waiter_keeps_its_cancel_message() -> None:
     await asyncio.wait_for(asyncio.gather(*again.tasks), WAIT_S)
 
 
-@story
+@async_test
 async def test_a_task_runs_in_its_own_context() -> None:
     who = contextvars.ContextVar("who", default="nobody")
     seen: list[str] = []
@@ -187,7 +188,7 @@ def test_a_loop_that_was_closed_is_not_called() -> None:
     assert not len(bell)
 
 
-@story
+@async_test
 async def test_nested_event_loop_wakes_all_other_tasks() -> None:
     """As with `nest_asyncio`: a callback runs the loop again in the middle of the round."""
     woken, errors = list[int](), list[object]()

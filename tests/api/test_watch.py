@@ -24,7 +24,8 @@ from crdtpubsub import (
     Watch,
 )
 from crdtpubsub.runtime.watch_feeds import CHANGES_MAX
-from tests.api.helpers import WAIT_S, hide, joined, nodes, story, until
+from tests.api.helpers import WAIT_S, hide, joined, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of, reader_of, runtime_of
 
 Mirror = dict[tuple[str, str, str], object]
@@ -65,7 +66,7 @@ def ids(members: tuple[Member, ...]) -> list[str]:
     return [member.id for member in members]
 
 
-@story
+@async_test
 async def test_watch_starts_with_a_snapshot_and_continues_with_changes() -> None:
     async with nodes(2) as [here, there]:
         ann = here.client("ann")
@@ -95,7 +96,7 @@ async def test_watch_starts_with_a_snapshot_and_continues_with_changes() -> None
         assert not gone.left[0].down
 
 
-@story
+@async_test
 async def test_closed_node_has_left_and_a_lost_one_is_down() -> None:
     """Both the change and `members` tell the two apart."""
     async with nodes(2) as [here, there]:
@@ -118,7 +119,7 @@ async def test_closed_node_has_left_and_a_lost_one_is_down() -> None:
         assert here.members("room", include_down=True) == ()
 
 
-@story
+@async_test
 async def test_by_prefix_everything_and_nothing_of_declarations() -> None:
     async with nodes(1) as [node]:
         await node.add_channel("a.declared")
@@ -140,7 +141,7 @@ async def test_by_prefix_everything_and_nothing_of_declarations() -> None:
             node.watch("\x00")
 
 
-@story
+@async_test
 async def test_slow_watch_restarts_with_a_snapshot_and_is_reported() -> None:
     async with nodes(1) as [node]:
         events, watch, ann = node.events(), node.watch("room"), node.client("ann")
@@ -170,7 +171,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-@story
+@async_test
 async def test_changes_within_an_interval_are_merged(clock: list[float]) -> None:
     async with nodes(1) as [node]:
         clients = {name: node.client(name) for name in ("away", "back", "new", "old", "short")}
@@ -206,7 +207,7 @@ async def test_changes_within_an_interval_are_merged(clock: list[float]) -> None
             assert reader_of(watch).advance() is None  # nothing is different
 
 
-@story
+@async_test
 async def test_merged_changes_have_one_cause_each(clock: list[float]) -> None:
     async with nodes(2) as [here, there]:
         watch = here.watch("room", interval=60)
@@ -221,7 +222,7 @@ async def test_merged_changes_have_one_cause_each(clock: list[float]) -> None:
         assert (sorted(ids(hidden.left)), hidden.cause) == (["ann", "bob"], "node_down")
 
 
-@story
+@async_test
 async def test_closing_a_watch_ends_its_interval(clock: list[float]) -> None:
     async with nodes(1) as [node]:
         watch = node.watch("room", interval=60)
@@ -251,7 +252,7 @@ def test_a_thread_reads_merged_changes() -> None:
         assert joined == [f"{n}" for n in range(50)]
 
 
-@story
+@async_test
 async def test_many_changes_wait_for_an_interval(clock: list[float]) -> None:
     async with nodes(1) as [node]:
         watch = node.watch("room", interval=60)
@@ -262,7 +263,7 @@ async def test_many_changes_wait_for_an_interval(clock: list[float]) -> None:
         assert len((await change(watch)).joined) == CHANGES_MAX + 1
 
 
-@story
+@async_test
 async def test_closed_and_collected_watches_cost_nothing() -> None:
     async with nodes(1) as [node]:
         watchers = core_of(node).watchers
@@ -286,7 +287,7 @@ async def test_closed_and_collected_watches_cost_nothing() -> None:
         assert not watchers.any
 
 
-@story
+@async_test
 async def test_watch_starts_and_ends_with_its_node() -> None:
     node = Node()
     early = node.watch("room")
@@ -308,7 +309,7 @@ async def _until_closed(watch: Watch, node: Node) -> AsyncIterator[Snapshot | Ch
         asyncio.get_running_loop().call_soon(runtime_of(node).stop)
 
 
-@story
+@async_test
 async def test_a_cancelled_reader_loses_nothing_and_any_loop_may_go_on() -> None:
     async with nodes(1) as [node]:
         watch = node.watch()
@@ -324,7 +325,7 @@ async def test_a_cancelled_reader_loses_nothing_and_any_loop_may_go_on() -> None
         assert ids(item.joined) == ["ann"]
 
 
-@story
+@async_test
 async def test_watch_equals_members_during_churn_from_several_threads() -> None:
     """Two of the three watches begin in the middle."""
     async with nodes(2) as [here, there]:
@@ -391,7 +392,7 @@ async def following(watch: Watch, shown: dict[str, object]) -> None:
 
 
 # N01 and N02 of delta_crdt_ex
-@story
+@async_test
 async def test_watchers_get_each_change_once() -> None:
     """A join or update that changes nothing is no event, on no node."""
     async with nodes(2) as (one, two):
@@ -426,7 +427,7 @@ async def test_watchers_get_each_change_once() -> None:
 
 
 # N03 of delta_crdt_ex
-@story
+@async_test
 async def test_existing_members_arrive_in_few_items() -> None:
     async with Node("tcp://127.0.0.1:*") as one:
         for name in ("a", "b", "c"):
@@ -444,7 +445,7 @@ async def test_existing_members_arrive_in_few_items() -> None:
 
 
 # N04 of delta_crdt_ex
-@story
+@async_test
 async def test_replayed_changes_equal_the_listed_members() -> None:
     async with nodes(2) as (one, two):
         shown: dict[str, object] = {}
@@ -462,7 +463,7 @@ async def test_replayed_changes_equal_the_listed_members() -> None:
         task.cancel()
 
 
-@story
+@async_test
 async def test_prefix_of_the_wrong_type_is_refused() -> None:
     """Otherwise the next join raises a `TypeError` in the I/O thread, which closes the node."""
     async with nodes(2) as [here, there]:

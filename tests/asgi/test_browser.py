@@ -18,10 +18,10 @@ for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
 from crdtpubsub import Node  # noqa: E402
-from tests.api.helpers import story  # noqa: E402
 from tests.asgi.app import PHOENIX  # noqa: E402
 from tests.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
 from tests.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
+from tests.coroutines import async_test  # noqa: E402
 from tests.examples.browser import Browser, Tab, browser, installed  # noqa: E402
 
 pytestmark = [
@@ -134,7 +134,7 @@ async def site(command: Sequence[str] = UVICORN) -> AsyncIterator[Site]:
         yield Site(chromium, servers, front)
 
 
-@story
+@async_test
 async def test_users_on_three_workers_share_a_room() -> None:
     async with site() as here:
         one, two, three = here.workers
@@ -209,7 +209,7 @@ MALFORMED: Final = (
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "hypercorn", "daphne"])
-@story
+@async_test
 async def test_bad_frames_harm_only_their_sender(server: str) -> None:
     async with site([part for part in SERVERS[server] if part != "--workers=2"]) as here:
         ann = await here.visit(here.workers[0], name="Ann")
@@ -230,7 +230,7 @@ async def test_bad_frames_harm_only_their_sender(server: str) -> None:
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_a_frozen_page_is_removed_and_costs_bounded_memory() -> None:
     async with site((*UVICORN, "--ws-per-message-deflate", "false")) as here:
         worker, node = here.workers[0], await Node.shared()

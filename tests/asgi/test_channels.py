@@ -16,8 +16,9 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, rooms
 from crdtpubsub.asgi.outbox import Outbox
 from crdtpubsub.testing import private_cluster
-from tests.api.helpers import nodes, story, until
+from tests.api.helpers import nodes, until
 from tests.asgi.client import Browser, browser, served
+from tests.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
@@ -60,7 +61,7 @@ def close_code(one: Browser) -> Any:
     return one.until(lambda: one.closed)
 
 
-@story
+@async_test
 async def test_browsers_on_two_workers_see_and_hear_each_other() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
         await ann.join("room:1")
@@ -88,7 +89,7 @@ async def test_browsers_on_two_workers_see_and_hear_each_other() -> None:
         await ann.until(lambda: ann.people == {"ann": [{"name": "Ann"}]})
 
 
-@story
+@async_test
 async def test_bytes_travel_in_binary_frames() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
         await ann.join("room:1")
@@ -99,7 +100,7 @@ async def test_bytes_travel_in_binary_frames() -> None:
             assert frame == [b"\x02\x06\x04room:1file\x00\xff"]
 
 
-@story
+@async_test
 async def test_tabs_of_one_user_are_one_person() -> None:
     async with (
         workers() as (here, there),
@@ -116,7 +117,7 @@ async def test_tabs_of_one_user_are_one_person() -> None:
         assert bob.absences == []
 
 
-@story
+@async_test
 async def test_an_update_of_metadata_is_no_absence() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
 
@@ -143,7 +144,7 @@ async def test_an_update_of_metadata_is_no_absence() -> None:
             assert cid.online == bob.online
 
 
-@story
+@async_test
 async def test_any_node_publishes_to_browsers_and_reads_them() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann:
         await ann.join("room:1")
@@ -169,7 +170,7 @@ async def test_any_node_publishes_to_browsers_and_reads_them() -> None:
         assert ann.people.keys() == {"ann"}
 
 
-@story
+@async_test
 async def test_a_refused_user_gets_nothing() -> None:
     async with workers() as (here, _), here.browser("Ann") as ann, here.browser() as nobody:
         await ann.join("room:1")
@@ -186,7 +187,7 @@ async def test_a_refused_user_gets_nothing() -> None:
         assert ann.people.keys() == {"ann"}
 
 
-@story
+@async_test
 async def test_pages_of_other_hosts_are_refused() -> None:
     async with workers(1, origins=["https://app.example"]) as (here,):
         for origin in (
@@ -208,7 +209,7 @@ async def test_pages_of_other_hosts_are_refused() -> None:
                     pass
 
 
-@story
+@async_test
 async def test_a_browser_cannot_send_what_the_server_sends() -> None:
     async with workers(1) as (here,), here.browser("Ann") as ann, here.browser("Bob") as bob:
         await ann.join("room:1")
@@ -232,7 +233,7 @@ async def test_a_browser_cannot_send_what_the_server_sends() -> None:
         assert {frame[3] for frame in bob.frames} == {"phx_reply", "presence_state", "message"}
 
 
-@story
+@async_test
 async def test_handlers_reply_and_hide_their_errors(caplog: pytest.LogCaptureFixture) -> None:
     async with workers(1) as (here,), here.browser("Ann") as ann:
         go = asyncio.Event()
@@ -279,7 +280,7 @@ async def test_handlers_reply_and_hide_their_errors(caplog: pytest.LogCaptureFix
         assert await later == ("ok", {})
 
 
-@story
+@async_test
 async def test_a_removed_user_is_closed_for_good() -> None:
     async with (
         workers() as (here, there),
@@ -309,7 +310,7 @@ async def test_a_removed_user_is_closed_for_good() -> None:
         assert await ann.event("message") == {"text": "hi"}
 
 
-@story
+@async_test
 async def test_changes_of_the_list_are_merged() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann:
         await ann.join("room:1")
@@ -325,7 +326,7 @@ async def test_changes_of_the_list_are_merged() -> None:
         assert len(ann.events("presence_diff")) <= told + 2
 
 
-@story
+@async_test
 async def test_a_second_join_replaces_the_first() -> None:
     async with workers(1) as (here,), here.browser() as tab, here.browser("Bob") as bob:
         await bob.join("room:1")
@@ -350,7 +351,7 @@ async def test_a_second_join_replaces_the_first() -> None:
         await bob.until(lambda: bob.absences == ["ann", "ann"])
 
 
-@story
+@async_test
 async def test_invisible_users_hear_and_are_not_listed() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
         await ann.join("room:1", hidden=True)
@@ -363,7 +364,7 @@ async def test_invisible_users_hear_and_are_not_listed() -> None:
         assert bob.people.keys() == {"bob"}
 
 
-@story
+@async_test
 async def test_authorize_receives_the_details_of_the_join() -> None:
     joins: list[Join] = []
 
@@ -410,7 +411,7 @@ async def test_authorize_receives_the_details_of_the_join() -> None:
 # ---------------------------------------------------------------- limits
 
 
-@story
+@async_test
 async def test_each_limit_harms_only_its_browser() -> None:
     limits = {"frame_bytes_max": 1000, "topics_max": 2}
     async with workers(1, **limits) as (here,), here.browser("Ann") as ann:
@@ -439,7 +440,7 @@ async def test_each_limit_harms_only_its_browser() -> None:
         assert await ann.push("phoenix", "heartbeat") == ("ok", {})
 
 
-@story
+@async_test
 async def test_a_silent_connection_is_closed() -> None:
     async with workers(1, idle_s=0.4) as (here,), here.browser("Ann") as ann:
         await ann.join("room:1")
@@ -452,7 +453,7 @@ async def test_a_silent_connection_is_closed() -> None:
         await ann.until(lambda: ann.people.keys() == {"ann"})
 
 
-@story
+@async_test
 async def test_a_fast_sender_is_read_more_slowly_and_loses_nothing() -> None:
     async with workers(1, events_per_s=50) as (here,), here.browser("Ann") as ann:
         await ann.join("room:1")
@@ -464,7 +465,7 @@ async def test_a_fast_sender_is_read_more_slowly_and_loses_nothing() -> None:
         assert asyncio.get_running_loop().time() - began_at > 0.4
 
 
-@story
+@async_test
 async def test_a_burst_reaches_every_browser_that_reads() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
         await ann.join("room:1")
@@ -478,7 +479,7 @@ async def test_a_burst_reaches_every_browser_that_reads() -> None:
             assert [message["n"] for message in one.events("message")] == list(range(4_000))
 
 
-@story
+@async_test
 async def test_a_browser_that_stops_reading_leaves_its_topics() -> None:
     async with (
         workers(1, max_pending_bytes=100_000) as (here,),
@@ -520,7 +521,7 @@ def test_nothing_starts_before_the_first_connection() -> None:
             asyncio.run(use())
 
 
-@story
+@async_test
 async def test_browsers_join_again_after_the_node_was_closed() -> None:
     with private_cluster():
         channels = Channels(by_name, relay=["message"])
@@ -534,7 +535,7 @@ async def test_browsers_join_again_after_the_node_was_closed() -> None:
             await (await Node.shared()).close()
 
 
-@story
+@async_test
 async def test_browsers_join_again_after_messages_were_lost(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -550,7 +551,7 @@ async def test_browsers_join_again_after_messages_were_lost(
         await ann.until(lambda: {"text": "hi", "from": "ann"} in ann.events("message"))
 
 
-@story
+@async_test
 async def test_wrap_serves_one_path_and_leaves_the_others() -> None:
     async def inner(scope: Any, receive: Any, send: Any) -> None:
         assert scope["type"] == "http"
@@ -614,7 +615,7 @@ def test_wrong_arguments_are_named() -> None:
         Presence("ann", "Ann")  # type: ignore[arg-type]
 
 
-@story
+@async_test
 async def test_a_burst_to_a_small_room_lets_other_tasks_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -638,7 +639,7 @@ async def test_a_burst_to_a_small_room_lets_other_tasks_run(
 
 
 @pytest.mark.parametrize("origins", ["*", ["*"]])
-@story
+@async_test
 async def test_a_star_allows_all_origins(origins: Any) -> None:
     async with (
         workers(1, origins=origins) as (here,),

@@ -13,10 +13,10 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.api.helpers import story
 from tests.asgi.client import browser
 from tests.asgi.workers import workers
-from tests.house.test_docs import programs
+from tests.coroutines import async_test
+from tests.project.test_docs import programs
 
 pytestmark = pytest.mark.net
 
@@ -87,7 +87,7 @@ def serving(here: Path, app: str) -> Any:
     return workers(1, command, cwd=here)
 
 
-@story
+@async_test
 async def test_the_application_for_fastapi(here: Path) -> None:
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
     async with serving(here, "rooms:app") as (server,):
@@ -103,7 +103,7 @@ async def test_the_application_for_fastapi(here: Path) -> None:
             assert json.loads(online) == {"ann": [{"name": "Ann"}]}
 
 
-@story
+@async_test
 async def test_the_application_for_django(here: Path) -> None:
     pytest.importorskip("django", reason="django is not installed: pip install -e '.[dev]'")
     process = await asyncio.create_subprocess_exec(
@@ -123,7 +123,7 @@ async def test_the_application_for_django(here: Path) -> None:
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_the_application_for_quart(here: Path) -> None:
     pytest.importorskip("quart", reason="quart is not installed: pip install -e '.[nightly]'")
     async with serving(here, "site_app:app") as (server,):

@@ -10,9 +10,10 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Node
-from tests.api.helpers import story, until
+from tests.api.helpers import until
 from tests.asgi.client import Browser, browser
 from tests.asgi.workers import WAIT_S, Balancer, balancer, workers
+from tests.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
@@ -49,7 +50,7 @@ class User:
         return people.keys() == names and all(len(metas) == 1 for metas in people.values())
 
 
-@story
+@async_test
 async def test_everybody_is_listed_once_and_hears_all_while_workers_die() -> None:
     async with (
         workers(3) as servers,

@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from tests.api.helpers import story
 from tests.asgi.client import Browser, browser
 from tests.asgi.workers import workers
+from tests.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
@@ -34,7 +34,7 @@ SERVERS: Final = {
 
 
 @pytest.mark.parametrize("name", SERVERS)
-@story
+@async_test
 async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
     server = SERVERS[name][0]
     pytest.importorskip(server, reason=f"{server} is not installed: pip install -e '.[nightly]'")
@@ -73,7 +73,7 @@ def rss_bytes(pid: int) -> int:
 
 
 @pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])
-@story
+@async_test
 async def test_browsers_that_stop_reading_cost_bounded_memory(name: str) -> None:
     command = [part for part in SERVERS[name] if part != "--workers=2"]
     async with workers(1, command) as (one,), AsyncExitStack() as stack:

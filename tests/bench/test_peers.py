@@ -147,7 +147,7 @@ def test_a_system_that_fails_is_a_reason_and_not_the_end(monkeypatch: pytest.Mon
 
 
 def test_orders_to_erlang() -> None:
-    assert term(["subscriber", [], [1, 0.5, None]]) == '[<<"ear">>,[],[1,0.5,none]]'
+    assert term(["subscriber", [], [1, 0.5, None]]) == '[<<"subscriber">>,[],[1,0.5,none]]'
     assert term({"ten": 10}) == '[{<<"ten">>,10}]'
 
 

@@ -87,7 +87,7 @@ def between(one: Sequence[str], other: Sequence[str]) -> frozenset[Way]:
     return both((a, b) for a in one for b in other)
 
 
-class _Devil:
+class _FaultInjector:
     def __init__(self, rng: Random, nodes: Sequence[str], kinds: Sequence[str]) -> None:
         self.rng = rng
         self.nodes = list(nodes)
@@ -169,14 +169,14 @@ def schedule(
     At least three nodes are up and untouched at any time, and at most three faults overlap.
     """
     rng = Random(f"chaos {seed}")
-    devil = _Devil(rng, nodes, kinds)
+    injector = _FaultInjector(rng, nodes, kinds)
     steps: list[Step] = []
     at_s = 0.5
     while at_s < seconds - 1.0:
         lasting = [s for s in steps if s.at_s + s.lasting_s + 1.0 > at_s]
         if len(lasting) < ACTIVE_MAX:
             touched = {n for s in lasting if s.kind in PROCESS_KINDS for n in s.who}
-            step = devil.draw(at_s, [n for n in nodes if n not in touched])
+            step = injector.draw(at_s, [n for n in nodes if n not in touched])
             if step is not None:
                 ends_s = min(at_s + step.lasting_s, seconds - 0.5)
                 short = Step(at_s, step.kind, step.who, ends_s - at_s, step.rules, step.new_port)

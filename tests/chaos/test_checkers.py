@@ -77,8 +77,8 @@ def test_an_empty_test_never_passes() -> None:
 
 
 def test_member_lost_at_a_reader_that_had_seen_it() -> None:
-    story = [*BEGIN, join(1, A, 1), read(2, B, 1), read(3, B), *quiet(4, 0, 1)]
-    verdict = setfull.check(story)
+    history = [*BEGIN, join(1, A, 1), read(2, B, 1), read(3, B), *quiet(4, 0, 1)]
+    verdict = setfull.check(history)
     assert verdict.lost == {1}
     assert not verdict.valid
     assert "held, not at" in verdict.why[0]
@@ -106,63 +106,63 @@ def test_hidden_at_a_quiet_point_is_lost() -> None:
 
 
 def test_members_of_a_killed_node_must_disappear() -> None:
-    story = [*BEGIN, join(1, A, 1), join(1, B, 2), read(2, B, 1, 2), Ended(3, A, "killed")]
-    assert setfull.check([*story, read(4, B, 2), *quiet(5, 0, 2, who=(B,))]).valid
-    ghosts = setfull.check([*story, *quiet(5, 0, 1, 2, who=(B,))])
+    history = [*BEGIN, join(1, A, 1), join(1, B, 2), read(2, B, 1, 2), Ended(3, A, "killed")]
+    assert setfull.check([*history, read(4, B, 2), *quiet(5, 0, 2, who=(B,))]).valid
+    ghosts = setfull.check([*history, *quiet(5, 0, 1, 2, who=(B,))])
     assert ghosts.resurrected == {1}
 
 
 def test_uncertain_removal_allows_both_results() -> None:
     gone = Removal(3, 3.6, B, "room", (1,), exact=True, certain=False)  # B died before it answered
-    story = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), read(2, A, 1, 2), gone]
-    story.append(Ended(3.5, B, "killed"))
-    assert setfull.check([*story, *quiet(5, 0, 2, who=(A,))]).valid
-    assert setfull.check([*story, *quiet(5, 0, 1, 2, who=(A,))]).valid
+    history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), read(2, A, 1, 2), gone]
+    history.append(Ended(3.5, B, "killed"))
+    assert setfull.check([*history, *quiet(5, 0, 2, who=(A,))]).valid
+    assert setfull.check([*history, *quiet(5, 0, 1, 2, who=(A,))]).valid
 
 
 def test_a_removal_that_may_have_hit_the_next_membership() -> None:
     """B saw #1 and removed 'ann'; by then it may have been #2."""
     vague = removal(3, B, 1, owner=A, client="ann", exact=False)
     keep = join(1, A, 3, "bob")
-    story = [*BEGIN, keep, join(1, A, 1), removal(2, A, 1, own=True), join(2.5, A, 2), vague]
-    assert setfull.check([*story, *quiet(5, 0, 3)]).valid
-    assert setfull.check([*story, *quiet(5, 0, 2, 3)]).valid
-    exact = [replace(e, exact=True) if e is vague else e for e in story]
+    history = [*BEGIN, keep, join(1, A, 1), removal(2, A, 1, own=True), join(2.5, A, 2), vague]
+    assert setfull.check([*history, *quiet(5, 0, 3)]).valid
+    assert setfull.check([*history, *quiet(5, 0, 2, 3)]).valid
+    exact = [replace(e, exact=True) if e is vague else e for e in history]
     assert setfull.check([*exact, *quiet(5, 0, 3)]).lost == {2}
 
 
 def test_member_that_returns_at_a_reader_is_resurrected() -> None:
-    story = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), read(2, B, 1, 2), removal(3, A, 1)]
-    assert setfull.check([*story, read(4, B, 2), read(5, B, 2), *quiet(6, 0, 2)]).valid
-    back = setfull.check([*story, read(4, B, 2), read(5, B, 1, 2), *quiet(6, 0, 2)])
+    history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), read(2, B, 1, 2), removal(3, A, 1)]
+    assert setfull.check([*history, read(4, B, 2), read(5, B, 2), *quiet(6, 0, 2)]).valid
+    back = setfull.check([*history, read(4, B, 2), read(5, B, 1, 2), *quiet(6, 0, 2)])
     assert back.resurrected == {1}
 
 
 def test_member_that_returns_at_its_remover_is_resurrected() -> None:
-    story = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), read(4, B, 1, 2)]
-    assert setfull.check([*story, *quiet(6, 0, 2)]).resurrected == {1}
+    history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), read(4, B, 1, 2)]
+    assert setfull.check([*history, *quiet(6, 0, 2)]).resurrected == {1}
 
 
 def test_resurrected_at_a_quiet_point_and_after() -> None:
-    story = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1)]
-    assert setfull.check([*story, *quiet(6, 0, 1, 2)]).resurrected == {1}
-    later = [*story, *quiet(6, 0, 2), Began(8, C, "c"), read(9, C, 1, 2), *quiet(10, 1, 2)]
+    history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1)]
+    assert setfull.check([*history, *quiet(6, 0, 1, 2)]).resurrected == {1}
+    later = [*history, *quiet(6, 0, 2), Began(8, C, "c"), read(9, C, 1, 2), *quiet(10, 1, 2)]
     assert setfull.check(later).resurrected == {1}
 
 
 def test_a_removal_only_the_dead_knew_of_may_be_forgotten() -> None:
-    story = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), Ended(4, B, "killed")]
-    assert setfull.check([*story, *quiet(6, 0, 1, 2, who=(A,))]).valid
-    assert setfull.check([*story, *quiet(6, 0, 2, who=(A,))]).valid
+    history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), Ended(4, B, "killed")]
+    assert setfull.check([*history, *quiet(6, 0, 1, 2, who=(A,))]).valid
+    assert setfull.check([*history, *quiet(6, 0, 2, who=(A,))]).valid
 
 
 def test_phantoms() -> None:
-    story = [*BEGIN, join(1, A, 1)]
-    assert setfull.check([*story, *quiet(6, 0, 1)]).valid
-    assert setfull.check([*story, *quiet(6, 0, 1, 7)]).phantom
+    history = [*BEGIN, join(1, A, 1)]
+    assert setfull.check([*history, *quiet(6, 0, 1)]).valid
+    assert setfull.check([*history, *quiet(6, 0, 1, 7)]).phantom
     assert setfull.check([*BEGIN, read(0.5, B, 1), join(1, A, 1), *quiet(6, 0, 1)]).phantom
     strange = Read(2, 2.1, B, (1,), strange=("who@nowhere",))
-    assert setfull.check([*story, strange, *quiet(6, 0, 1)]).phantom == {"who@nowhere"}
+    assert setfull.check([*history, strange, *quiet(6, 0, 1)]).phantom == {"who@nowhere"}
 
 
 # -------------------------------------------------------------------- the queue
@@ -203,26 +203,26 @@ def test_a_queue_in_order() -> None:
     ],
 )
 def test_a_planted_bug_in_the_queue(what: str, messages: list[tuple[str, int]]) -> None:
-    story: list[Entry] = [published(1, b="delivered 2"), published(2, b="refused: queue full")]
-    verdict = queue.check([*story, taken(B, *messages)])
+    history: list[Entry] = [published(1, b="delivered 2"), published(2, b="refused: queue full")]
+    verdict = queue.check([*history, taken(B, *messages)])
     assert getattr(verdict, what) == 1
     assert not verdict.valid
     assert what in verdict.why[0]
 
 
 def test_messages_to_a_killed_node_are_not_judged() -> None:
-    story: list[Entry] = [published(1, a="delivered 1", b="delivered 2"), taken(A, ("ann", 1))]
-    assert queue.check(story).lost == 2
-    verdict = queue.check([*story, Ended(3, B, "killed")])
+    history: list[Entry] = [published(1, a="delivered 1", b="delivered 2"), taken(A, ("ann", 1))]
+    assert queue.check(history).lost == 2
+    verdict = queue.check([*history, Ended(3, B, "killed")])
     assert verdict.valid
     assert verdict.unjudged == 2
-    assert queue.check([*story, Ended(3, B, "goodbye")]).unjudged == 2
+    assert queue.check([*history, Ended(3, B, "goodbye")]).unjudged == 2
 
 
 def test_received_message_that_was_refused_is_unexpected() -> None:
-    story: list[Entry] = [published(1, a="delivered 1", b="refused: restarted")]
-    story += [taken(A, ("ann", 1)), taken(B, ("bob", 1)), Ended(6, B, "goodbye")]
-    verdict = queue.check(story)
+    history: list[Entry] = [published(1, a="delivered 1", b="refused: restarted")]
+    history += [taken(A, ("ann", 1)), taken(B, ("bob", 1)), Ended(6, B, "goodbye")]
+    verdict = queue.check(history)
     assert verdict.unexpected == 1
     assert not verdict.valid
 
@@ -231,16 +231,16 @@ def test_received_message_that_was_refused_is_unexpected() -> None:
 
 
 def test_exits() -> None:
-    story: list[Entry] = [join(1, A, 1), join(1, A, 2, "bob")]
-    story += [removal(2, B, 1), removal(2, A, 2, own=True)]
+    history: list[Entry] = [join(1, A, 1), join(1, A, 2, "bob")]
+    history += [removal(2, B, 1), removal(2, A, 2, own=True)]
     one = Taken(5, A, (), exits=(("ann", "room"),))
-    assert exits.check([*story, one]).valid
-    assert exits.check(story).missing == 1
-    assert exits.check([*story, one, one]).extra == 1
-    assert exits.check([*story, one, Taken(6, A, (), exits=(("bob", "room"),))]).extra == 1
+    assert exits.check([*history, one]).valid
+    assert exits.check(history).missing == 1
+    assert exits.check([*history, one, one]).extra == 1
+    assert exits.check([*history, one, Taken(6, A, (), exits=(("bob", "room"),))]).extra == 1
     both = removal(2, B, 2)  # it left, and was removed: at most one
-    assert exits.check([*story, both, one]).valid
-    assert exits.check([*story, both, one, Taken(6, A, (), exits=(("bob", "room"),))]).valid
+    assert exits.check([*history, both, one]).valid
+    assert exits.check([*history, both, one, Taken(6, A, (), exits=(("bob", "room"),))]).valid
 
 
 # -------------------------------------------------------------------- the file

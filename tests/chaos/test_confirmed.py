@@ -12,7 +12,8 @@ from tests.chaos import queue
 from tests.chaos.history import Entry, Publication, Taken
 from tests.chaos.netns import Namespaces, missing
 from tests.conftest import NIGHTLY
-from tests.net.cluster import Process, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Process, equals, until
 
 WHY_NOT = missing()
 SECONDS = 60.0 if NIGHTLY else 7.0
@@ -38,7 +39,7 @@ async def gather(process: Process, history: list[Entry], began: dict[int, float]
         history.append(Taken(now, process.id, tuple(read)))
 
 
-@story
+@async_test
 async def test_confirmed_messages_through_resets_every_two_seconds() -> None:
     async with Namespaces("abc", wiring="veth") as arena:
         processes = a, b, c = await arena.start_all("a", "b", "c")

@@ -17,7 +17,8 @@ from tests import tools
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, Shape, between
 from tests.conftest import NIGHTLY
-from tests.net.cluster import Process, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Process, equals, until
 
 WHY_NOT = missing()
 
@@ -52,7 +53,7 @@ async def listed(process: Process) -> set[int]:
     return {number for _, _, _, number in said["listed"]}
 
 
-@story
+@async_test
 async def test_two_halves_and_a_bridge_do_not_flap() -> None:
     """One of ten nodes reaches both halves, and all members stay visible through it: behind a
     firewall that rejects, and nightly behind one that drops.
@@ -90,7 +91,7 @@ async def test_two_halves_and_a_bridge_do_not_flap() -> None:
             await all_moves(processes)
 
 
-@story
+@async_test
 async def test_ten_percent_of_loss_kills_nobody() -> None:
     """Ten percent lost, some swapped and doubled, 20 to 30 ms each way."""
     names = "abcde"
@@ -117,7 +118,7 @@ async def test_ten_percent_of_loss_kills_nobody() -> None:
     assert 0.03 < lost / (lost + sent) < 0.14
 
 
-@story
+@async_test
 async def test_one_way_cut_settles_and_changes_go_round_it() -> None:
     async with Namespaces("abc", wiring="veth") as arena:
         a, b, c = processes = await arena.start_all("a", "b", "c")
@@ -140,7 +141,7 @@ async def test_one_way_cut_settles_and_changes_go_round_it() -> None:
         assert await all_moves(processes) == []
 
 
-@story
+@async_test
 async def test_short_pauses_hide_nobody_and_a_long_one_hides_once() -> None:
     async with Namespaces("abcde", wiring="veth") as arena:
         processes = await arena.start_all(*"abcde")
@@ -200,7 +201,7 @@ async def longest_beside_a_death(a: Process, b: Process, owner: Process) -> floa
     return longest_s
 
 
-@story
+@async_test
 async def test_fifty_thousand_members_of_a_dying_node() -> None:
     """What its end costs by itself, it costs each time; a busy machine may hold one up once."""
     async with Namespaces("abcde", wiring="veth") as arena:
@@ -214,7 +215,7 @@ async def test_fifty_thousand_members_of_a_dying_node() -> None:
         assert min(longest_s) < 0.05
 
 
-@story
+@async_test
 async def test_a_clock_jump_of_an_hour_is_nothing(tmp_path: Path) -> None:
     """The wall clock of one process jumps an hour forward and two back."""
     if why_not := tools.missing("faketime"):

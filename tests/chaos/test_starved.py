@@ -12,7 +12,8 @@ from tests.chaos.mesh import Mesh
 from tests.chaos.starving import CpuLimit, missing
 from tests.chaos.test_faults import all_moves, listed
 from tests.conftest import NIGHTLY
-from tests.net.cluster import Process, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Process, equals, until
 
 WHY_NOT = missing()
 SHARE = 0.1
@@ -39,7 +40,7 @@ class Reader:
         return {number for _, _, _, number in said["listed"]}
 
 
-@story
+@async_test
 async def test_node_with_a_tenth_of_a_core_stays_visible() -> None:
     """Four nodes join members and publish to it: its members are late, and that is all."""
     async with Mesh("abcde") as arena:

@@ -20,7 +20,8 @@ from django.test import override_settings
 
 from crdtpubsub import ClosedError, ConfigError, Node, SyncNode
 from crdtpubsub.django import ChannelLayer
-from tests.api.helpers import WAIT_S, forked, story, until
+from tests.api.helpers import WAIT_S, forked, until
+from tests.coroutines import async_test
 from tests.django.helpers import HELLO, got, joined, nobody_in, nothing_waits, server
 
 pytestmark = pytest.mark.net
@@ -28,7 +29,7 @@ pytestmark = pytest.mark.net
 # ---------------------------------------------------------------- names
 
 
-@story
+@async_test
 async def test_a_name_from_new_channel_works_from_every_process() -> None:
     here, there = server(0), server(1)
     channel = await here.new_channel()
@@ -42,7 +43,7 @@ async def test_a_name_from_new_channel_works_from_every_process() -> None:
     assert len({server().client_prefix, here.client_prefix, there.client_prefix}) == 3
 
 
-@story
+@async_test
 async def test_invalid_names_are_a_type_error() -> None:
     layer = server()
     for name in ("", "a b", "ä", "x" * 100, "a!b!c", None):
@@ -61,7 +62,7 @@ async def test_invalid_names_are_a_type_error() -> None:
         await layer.new_channel("x" * 60)
 
 
-@story
+@async_test
 async def test_messages_to_names_that_nobody_has_are_dropped() -> None:
     layer, gone = server(0), server(1)
     channel = await joined(gone, "room")
@@ -77,7 +78,7 @@ async def test_messages_to_names_that_nobody_has_are_dropped() -> None:
 # ---------------------------------------------------------------- messages
 
 
-@story
+@async_test
 async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy() -> None:
     here, there = server(0), server(1)
     channels = [await joined(here, "room") for _ in range(3)]
@@ -92,7 +93,7 @@ async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy() -> None:
         received["deep"]["2"]["changed"] = "by a consumer"
 
 
-@story
+@async_test
 async def test_what_cannot_be_packed_is_an_error_of_the_sender() -> None:
     layer = server()
     channel = await joined(layer, "room")
@@ -103,7 +104,7 @@ async def test_what_cannot_be_packed_is_an_error_of_the_sender() -> None:
     assert await nothing_waits(layer, channel)
 
 
-@story
+@async_test
 async def test_messages_have_up_to_16_mib() -> None:
     here, there = server(0), server(1)
     channel = await joined(here, "room")
@@ -115,7 +116,7 @@ async def test_messages_have_up_to_16_mib() -> None:
             await send(to, {"data": bytes(size + 32)})
 
 
-@story
+@async_test
 async def test_projects_can_override_the_format() -> None:
     class Repr(ChannelLayer):  # type: ignore[misc]
         def serialize(self, message: Any) -> bytes:
@@ -130,7 +131,7 @@ async def test_projects_can_override_the_format() -> None:
     assert await got(layer, channel) == {"set": {1, 2}}
 
 
-@story
+@async_test
 async def test_messages_of_one_sender_keep_their_order() -> None:
     here, there = server(0, capacity=1000), server(1)
     channel = await joined(here, "room")
@@ -145,7 +146,7 @@ async def test_messages_of_one_sender_keep_their_order() -> None:
 # ---------------------------------------------------------------- capacity
 
 
-@story
+@async_test
 async def test_a_full_consumer_keeps_what_it_has(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     here, there = server(0, capacity=3), server(1, capacity=3)
@@ -164,7 +165,7 @@ async def test_a_full_consumer_keeps_what_it_has(caplog: pytest.LogCaptureFixtur
     assert max(record.levelno for record in caplog.records) <= logging.INFO
 
 
-@story
+@async_test
 async def test_the_first_pattern_that_matches_gives_the_capacity() -> None:
     layer = server(capacity=3, channel_capacity={re.compile("big.*"): 5, "*.x*": 1, "big*": 2})
     for name, capacity in (("big.x", 5), ("small.x", 1), ("normal", 3)):
@@ -177,7 +178,7 @@ async def test_the_first_pattern_that_matches_gives_the_capacity() -> None:
 # ---------------------------------------------------------------- groups
 
 
-@story
+@async_test
 async def test_a_consumer_that_joined_is_reached_by_every_process() -> None:
     servers = [server(number) for number in range(3)]
     await asyncio.gather(*[layer.new_channel() for layer in servers])
@@ -188,7 +189,7 @@ async def test_a_consumer_that_joined_is_reached_by_every_process() -> None:
             assert await got(servers[0], channel) == HELLO
 
 
-@story
+@async_test
 async def test_no_message_is_lost_while_others_come_and_go() -> None:
     here, there = server(0, capacity=1000), server(1)
     channel = await joined(here, "room")
@@ -214,7 +215,7 @@ async def test_no_message_is_lost_while_others_come_and_go() -> None:
     assert [(await got(here, channel))["number"] for _ in range(300)] == [*range(300)]
 
 
-@story
+@async_test
 async def test_everybody_knows_who_is_in_a_group() -> None:
     here, there = server(0), server(1)
     one, other = await joined(here, "room"), await joined(there, "room")
@@ -229,7 +230,7 @@ async def test_everybody_knows_who_is_in_a_group() -> None:
     assert await nobody_in(here, "room")
 
 
-@story
+@async_test
 async def test_a_process_can_add_the_consumer_of_another() -> None:
     here, there = server(0), server(1)
     channel = await there.new_channel()
@@ -244,7 +245,7 @@ async def test_a_process_can_add_the_consumer_of_another() -> None:
 # ---------------------------------------------------------------- normal channels
 
 
-@story
+@async_test
 async def test_each_message_to_a_normal_channel_goes_to_one_reader() -> None:
     servers = [server(number) for number in range(3)]
     done: list[int] = []
@@ -262,7 +263,7 @@ async def test_each_message_to_a_normal_channel_goes_to_one_reader() -> None:
         worker.cancel()
 
 
-@story
+@async_test
 async def test_messages_wait_for_a_reader() -> None:
     here, there = server(0, capacity=3), server(1)
     for number in range(3):
@@ -274,7 +275,7 @@ async def test_messages_wait_for_a_reader() -> None:
     assert await got(here, "more") == HELLO
 
 
-@story
+@async_test
 async def test_a_group_can_contain_a_normal_channel() -> None:
     here, there = server(0), server(1)
     await here.group_add("room", "jobs")
@@ -310,7 +311,7 @@ def test_unknown_settings_are_refused_by_name() -> None:
             ChannelLayer(**wrong)
 
 
-@story
+@async_test
 async def test_other_projects_and_prefixes_are_separate() -> None:
     layer = server(0)
     channel = await joined(layer, "room")
@@ -329,7 +330,7 @@ async def test_other_projects_and_prefixes_are_separate() -> None:
 def test_workers_of_a_host_can_share_a_port_in_the_settings(
     in_environment: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    @story
+    @async_test
     async def run() -> None:
         with SyncNode("tcp://127.0.0.1:*") as free:
             port = free.endpoint.rpartition(":")[2]
@@ -380,7 +381,7 @@ def test_the_layer_can_be_used_in_any_thread_and_event_loop() -> None:
     assert sorted(numbers) == sorted([*range(10)] * 5)
 
 
-@story
+@async_test
 async def test_a_loop_of_calls_lets_other_tasks_run() -> None:
     layer = server()
 
@@ -393,7 +394,7 @@ async def test_a_loop_of_calls_lets_other_tasks_run() -> None:
     busy.cancel()
 
 
-@story
+@async_test
 async def test_names_do_not_depend_on_the_random_seed() -> None:
     layer, names = server(), set()
     for _ in range(3):
@@ -402,7 +403,7 @@ async def test_names_do_not_depend_on_the_random_seed() -> None:
     assert len(names) == 3
 
 
-@story
+@async_test
 async def test_flush_ends_all_groups_and_messages() -> None:
     here, there = server(0, capacity=1), server(1)
     one, other = await joined(here, "room"), await joined(there, "room")
@@ -422,7 +423,7 @@ async def test_flush_ends_all_groups_and_messages() -> None:
     assert await nobody_in(there, "room")
 
 
-@story
+@async_test
 async def test_a_node_that_was_closed_is_started_again() -> None:
     layer = server()
     await layer.new_channel()
@@ -454,7 +455,7 @@ def test_a_consumer_cannot_change_the_message_of_another(value: Any) -> None:
     assert layer.deserialize(data) == {"value": value}
 
 
-@story
+@async_test
 async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not() -> None:
     async with Node() as node:
         scope = node.scope("mine")

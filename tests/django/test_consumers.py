@@ -16,7 +16,8 @@ from django.test import override_settings
 
 from crdtpubsub.django import ChannelLayer, inbox, kept, local
 from crdtpubsub.runtime import message as message_module
-from tests.api.helpers import WAIT_S, story
+from tests.api.helpers import WAIT_S
+from tests.coroutines import async_test
 from tests.django.helpers import HELLO, got, joined, nobody_in, server
 from tests.net.cluster import until
 
@@ -85,7 +86,7 @@ async def swept(layer: ChannelLayer) -> None:
     await layer._local._sweep()
 
 
-@story
+@async_test
 async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], None]) -> None:
     one, other = await connected(), await connected()
     layer = get_channel_layer()
@@ -104,7 +105,7 @@ async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], 
     assert await nobody_in(layer, "room")
 
 
-@story
+@async_test
 async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float], None]) -> None:
     """Channels does not cancel `receive` after an error of the other task."""
     layer = get_channel_layer()
@@ -119,7 +120,7 @@ async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float],
     assert await nobody_in(layer, "room")
 
 
-@story
+@async_test
 async def test_a_living_consumer_is_never_cut_off(later: Callable[[float], None]) -> None:
     socket = await connected()
     layer = get_channel_layer()
@@ -140,7 +141,7 @@ async def test_a_living_consumer_is_never_cut_off(later: Callable[[float], None]
     await socket.disconnect(timeout=WAIT_S)
 
 
-@story
+@async_test
 async def test_a_reader_may_outlive_the_task_that_named_its_channel(
     later: Callable[[float], None],
 ) -> None:
@@ -170,7 +171,7 @@ async def test_a_reader_may_outlive_the_task_that_named_its_channel(
 
 
 @pytest.mark.parametrize("in_own_task", [False, True])
-@story
+@async_test
 async def test_channels_for_single_answers_take_no_memory_for_ever(
     in_own_task: bool,
     later: Callable[[float], None],
@@ -187,7 +188,7 @@ async def test_channels_for_single_answers_take_no_memory_for_ever(
     assert [*layer._local.inboxes] == [channels[0], channels[-1]]
 
 
-@story
+@async_test
 async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> None:
     here, there = server(0, capacity=2), server(1, capacity=2)
     channel = await joined(here, "room")
@@ -204,7 +205,7 @@ async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> Non
     assert await here.group_channels("room") == [channel]
 
 
-@story
+@async_test
 async def test_jobs_of_a_worker_that_is_busy_go_to_others(later: Callable[[float], None]) -> None:
     sender, busy, idle = server(0), server(1), server(2)
     asked = asyncio.create_task(busy.receive("jobs"))
@@ -248,7 +249,7 @@ def test_channel_names_of_a_closed_event_loop_expire(later: Callable[[float], No
     assert asyncio.run(nobody_in(layer, "room"))
 
 
-@story
+@async_test
 async def test_a_consumer_may_wait_on_a_second_channel() -> None:
     socket, layer = await connected(), get_channel_layer()
     await socket.send_json_to("ask")
@@ -260,7 +261,7 @@ async def test_a_consumer_may_wait_on_a_second_channel() -> None:
     await socket.disconnect(timeout=WAIT_S)
 
 
-@story
+@async_test
 async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], None]) -> None:
     worker, command = server(0), server(1)
     await worker.send("jobs", {"number": 0})

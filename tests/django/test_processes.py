@@ -16,8 +16,9 @@ from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub.django import ChannelLayer, local
-from tests.api.helpers import story, until
+from tests.api.helpers import until
 from tests.asgi.workers import answers
+from tests.coroutines import async_test
 from tests.django.helpers import HELLO, joined, server
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.net.cluster import ROOT, free_port, suspend
@@ -57,7 +58,7 @@ async def heard_until(socket: ClientConnection, last: object) -> list[Any]:
     return told
 
 
-@story
+@async_test
 async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
     one, other = free_port(), free_port()
     daphne = ("-m", "daphne", "--verbosity", "0", "--port", str(other), APPLICATION)
@@ -80,7 +81,7 @@ async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
         assert await heard(ann) == await heard(bob) == "last words"
 
 
-@story
+@async_test
 async def test_a_killed_worker_leaves_no_ghosts_and_a_hanging_one_holds_nobody_up() -> None:
     ports = [free_port() for _ in range(3)]
     async with running(*uvicorn(ports[0])), browser(ports[0]) as (ann, _):
@@ -119,7 +120,7 @@ async def test_a_killed_worker_leaves_no_ghosts_and_a_hanging_one_holds_nobody_u
             assert numbers == [*range(len(numbers))]
 
 
-@story
+@async_test
 async def test_forked_workers_send_as_others_do() -> None:
     """Gunicorn forks after the import; celery after the layer was used, and again and again."""
     one, other = free_port(), free_port()
@@ -151,7 +152,7 @@ say("done")
         assert await heard(ann) == "done"
 
 
-@story
+@async_test
 async def test_two_runworkers_do_each_job_once() -> None:
     port, layer = free_port(), ChannelLayer()
     runworker = ("-m", "django", "runworker", "jobs", "--verbosity", "0")
@@ -167,7 +168,7 @@ async def test_two_runworkers_do_each_job_once() -> None:
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) -> None:
     port, settings = free_port(), tmp_path / "watched.py"
     settings.write_text(
@@ -192,7 +193,7 @@ async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) ->
                     await asyncio.wait([closed], timeout=1)
 
 
-@story
+@async_test
 async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() -> None:
     port, sender, healthy = free_port(), server(0), server(1, capacity=1)
     async with running(*uvicorn(port)) as hanging, browser(port):
@@ -211,7 +212,7 @@ async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() ->
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: Path) -> None:
     pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
     port, count, broker = free_port(), 8, {"BROKER_DIR": str(tmp_path)}
@@ -234,7 +235,7 @@ async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: P
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("preload", [(), ("--preload",)])
-@story
+@async_test
 async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
     one, other = free_port(), free_port()
     gunicorn = ("-m", "gunicorn", *preload, "-k", "gevent", "--bind", f"127.0.0.1:{other}")
@@ -250,7 +251,7 @@ async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_a_rolling_restart_loses_no_message_to_a_socket_that_stays() -> None:
     layer, sent = ChannelLayer(), 0
     async with AsyncExitStack() as stack:

@@ -7,8 +7,8 @@ from typing import Final
 
 import pytest
 
-from tests.api.helpers import story
 from tests.asgi.workers import workers
+from tests.coroutines import async_test
 from tests.examples.browser import browser, installed
 from tests.examples.test_django_chat import shows
 
@@ -18,7 +18,7 @@ COMMAND: Final = ("uvicorn", "--port", "{port}", "examples.broadcaster_chat.app:
 
 
 @pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
-@story
+@async_test
 async def test_visitors_of_two_workers_share_a_room_until_one_worker_is_killed() -> None:
     async with workers(2, COMMAND) as (one, two), browser(installed() or "") as chromium:
         ann, bob = [await chromium.tab(f"http://127.0.0.1:{each.port}/") for each in (one, two)]

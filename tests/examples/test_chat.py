@@ -18,10 +18,10 @@ import pytest
 for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[examples]'")
 
-from tests.api.helpers import story  # noqa: E402
 from tests.asgi.client import Browser  # noqa: E402
 from tests.asgi.client import browser as connected  # noqa: E402
 from tests.asgi.workers import workers  # noqa: E402
+from tests.coroutines import async_test  # noqa: E402
 from tests.examples.browser import Tab, browser, installed  # noqa: E402
 from tests.net.cluster import suspend  # noqa: E402
 
@@ -43,7 +43,7 @@ def fetch(port: int, path: str) -> Any:
         return answer.read()
 
 
-@story
+@async_test
 async def test_workers_of_the_example_share_a_room() -> None:
     async with workers(1, COMMAND) as (server,), AsyncExitStack() as stack:
 
@@ -93,7 +93,7 @@ async def shows(tab: Tab, selector: str, expected: Callable[[list[str]], bool]) 
 @pytest.mark.skipif(
     not CLIENT.exists(), reason="phoenix is not installed: see examples/chat/app.py"
 )
-@story
+@async_test
 async def test_in_a_browser_two_visitors_see_and_hear_each_other() -> None:
     program = installed()
     assert program is not None
@@ -138,7 +138,7 @@ WORKERS: Final = """[frames[0], frames[1]].map((one) =>
 @pytest.mark.skipif(
     not (PICTURES and installed()), reason="CRDTPUBSUB_PICTURES names no directory for pictures"
 )
-@story
+@async_test
 async def test_a_picture_for_the_readme() -> None:
     """Two browsers, two workers, one list."""
     program = installed()

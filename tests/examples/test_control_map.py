@@ -9,7 +9,8 @@ from collections import Counter
 import pytest
 
 from examples.control_map import ControlMap
-from tests.api.helpers import WAIT_S, exits, message, nodes, story
+from tests.api.helpers import WAIT_S, exits, message, nodes
+from tests.coroutines import async_test
 from tests.net.cluster import ROOT, STRICT, without_slowness
 
 pytestmark = pytest.mark.net
@@ -40,7 +41,7 @@ def test_control_map_example_prints_what_it_should() -> None:
     }
 
 
-@story
+@async_test
 async def test_each_operation() -> None:
     async with nodes(2) as (a, b):
         one, other = ControlMap(a), ControlMap(b)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.api.helpers import story
+from tests.coroutines import async_test
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.examples.browser import Tab, installed
 from tests.examples.browser import browser as chromium
@@ -57,7 +57,7 @@ async def say(text: str) -> None:
         assert await asyncio.wait_for(process.wait(), WAIT_S) == 0
 
 
-@story
+@async_test
 async def test_everybody_is_listed_on_every_worker_until_it_dies() -> None:
     async with served() as port, AsyncExitStack() as stack:
         sockets = {}
@@ -93,7 +93,7 @@ async def shows(tab: Tab, selector: str, expected: Callable[[str], object]) -> N
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
-@story
+@async_test
 async def test_in_a_browser_two_visitors_see_and_hear_each_other() -> None:
     async with (
         served() as port,

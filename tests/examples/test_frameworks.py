@@ -14,9 +14,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.api.helpers import story
-from tests.house.test_docs import programs
+from tests.coroutines import async_test
 from tests.net.cluster import free_port
+from tests.project.test_docs import programs
 
 for needed in ("fastapi", "flask", "gunicorn", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
@@ -78,7 +78,7 @@ def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
     subprocess.run(command, cwd=tmp_path, check=True, timeout=WAIT_S)
 
 
-@story
+@async_test
 async def test_fastapi_and_flask_share_their_rooms(tmp_path: Path) -> None:
     for name, text in programs(PAGE).items():
         (tmp_path / name).write_text(text, "utf-8")

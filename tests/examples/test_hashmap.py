@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from tests.house.test_docs import programs
+from tests.project.test_docs import programs
 
 PROGRAMS: Final = programs("docs/from-a-hashmap.md")
 

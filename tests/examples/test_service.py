@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.house.test_docs import programs
+from tests.project.test_docs import programs
 
 
 @pytest.mark.net

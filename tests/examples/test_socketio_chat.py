@@ -15,8 +15,9 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e 
 
 import socketio
 
-from tests.api.helpers import story, until
+from tests.api.helpers import until
 from tests.asgi.workers import workers
+from tests.coroutines import async_test
 from tests.examples.browser import browser, installed
 from tests.examples.test_chat import WAIT_S, shows
 from tests.net.cluster import suspend
@@ -59,7 +60,7 @@ class Page:
         )
 
 
-@story
+@async_test
 async def test_pages_of_all_workers_see_and_hear_each_other() -> None:
     names = [f"v{number}" for number in range(8)]
     pages = [Page(name) for name in names]
@@ -98,7 +99,7 @@ async def test_pages_of_all_workers_see_and_hear_each_other() -> None:
 @pytest.mark.nightly
 @pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
 @pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed: apt-get install npm")
-@story
+@async_test
 async def test_one_command_shows_the_chat_in_a_browser() -> None:
     program = installed()
     assert program is not None

@@ -22,12 +22,11 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import wraps
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Any, Final, ParamSpec, Self
+from typing import IO, Any, Final, Self
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 STRICT: Final = ("-X", "dev", "-W", "error")
@@ -35,18 +34,6 @@ WAIT_S: Final = 20.0
 POLL_S: Final = 0.005
 NODE_ID_BYTES: Final = 16
 SNIFFED_BYTES_MAX: Final = 16_384
-
-P = ParamSpec("P")
-
-
-def story(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Turn a coroutine function into a synchronous test."""
-
-    @wraps(test)
-    def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        asyncio.run(test(*args, **kwargs))
-
-    return run
 
 
 async def until(

@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from tests.net.cluster import Cluster, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, until
 
 RESETS = 8
 BURST = 400
 
 
-@story
+@async_test
 async def test_sent_is_received_and_reported_through_link_resets() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.net.cluster import Cluster, Process, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, until
 
 pytestmark = pytest.mark.net
 
@@ -42,7 +43,7 @@ async def longest_of(a: Process, b: Process, count: int) -> float:
     return longest_s
 
 
-@story
+@async_test
 async def test_consumer_that_never_reads_costs_bounded_memory() -> None:
     """First a client that never reads its queue, then a whole process that is stopped."""
     async with Cluster(flags=()) as cluster:

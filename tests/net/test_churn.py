@@ -10,8 +10,9 @@ from typing import Final
 import pytest
 
 from tests.conftest import NIGHTLY
+from tests.coroutines import async_test
 from tests.net.churn import memberships_after
-from tests.net.cluster import Cluster, Process, story, until
+from tests.net.cluster import Cluster, Process, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -33,7 +34,7 @@ async def start_churning(process: Process, seed: int) -> None:
     await process.ask("churn", seed=seed, clients=CLIENTS, channels=CHANNELS)
 
 
-@story
+@async_test
 async def test_churn_with_a_kill_and_a_restart_ends_in_equal_views() -> None:
     async with Cluster(flags=("-W", "error")) as cluster:  # `-X dev` would halve the steps
         processes = await cluster.start_all("a", "b", "c", "d", "e")

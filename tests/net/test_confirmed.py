@@ -6,7 +6,8 @@ import asyncio
 import time
 from collections import Counter
 
-from tests.net.cluster import Cluster, story
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster
 
 ROUNDS_MIN = 10
 BATCH = 1500
@@ -14,7 +15,7 @@ RESET_EVERY_S = 2.0
 RESETS_MIN = 2
 
 
-@story
+@async_test
 async def test_receipts_are_true_while_links_break_every_two_seconds() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")

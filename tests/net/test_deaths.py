@@ -15,8 +15,9 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
+from tests.coroutines import async_test
 from tests.internals import core_of
-from tests.net.cluster import ROOT, WAIT_S, Cluster, equals, story
+from tests.net.cluster import ROOT, WAIT_S, Cluster, equals
 from tests.net.test_open_files import start_poor
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
@@ -86,7 +87,7 @@ def test_workers_killed_together_disappear_like_one() -> None:
             assert gone_after(node) < 4.0
 
 
-@story
+@async_test
 async def test_killed_workers_of_this_machine_keep_no_link() -> None:
     with workers() as start, SyncNode(name="stays") as node:
         pids = [start() for _ in range(4)]
@@ -102,7 +103,7 @@ async def test_killed_workers_of_this_machine_keep_no_link() -> None:
         await equals(dialled, set())
 
 
-@story
+@async_test
 async def test_killed_workers_free_their_files() -> None:
     """A link that is kept for each would use up the files of a small process."""
     async with Cluster() as cluster:

@@ -15,7 +15,8 @@ from typing import Final
 
 import pytest
 
-from tests.net.cluster import ROOT, Cluster, Process, equals, story, without_slowness
+from tests.coroutines import async_test
+from tests.net.cluster import ROOT, Cluster, Process, equals, without_slowness
 from tests.net.test_lifecycle import WAIT_S, ended, script, without_interrupt
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
@@ -66,7 +67,7 @@ async def end(
         return process.wait(), complaints
 
 
-@story
+@async_test
 async def test_sigterm_that_is_handled_says_goodbye() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness")
@@ -74,7 +75,7 @@ async def test_sigterm_that_is_handled_says_goodbye() -> None:
         assert await witness.ask("peers") == []  # a goodbye, not a death
 
 
-@story
+@async_test
 async def test_unhandled_sigterm_is_detected_as_a_failure() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness")
@@ -83,7 +84,7 @@ async def test_unhandled_sigterm_is_detected_as_a_failure() -> None:
         assert (name, state) == ("leaver", "down")
 
 
-@story
+@async_test
 async def test_os_exit_is_a_death_that_is_seen() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness")
@@ -91,7 +92,7 @@ async def test_os_exit_is_a_death_that_is_seen() -> None:
         assert await end(witness, number=signal.SIGTERM, handler=handler) == (3, "")
 
 
-@story
+@async_test
 async def test_exit_with_the_loop_in_a_daemon_thread_says_goodbye() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness")
@@ -100,7 +101,7 @@ async def test_exit_with_the_loop_in_a_daemon_thread_says_goodbye() -> None:
         assert await witness.ask("peers") == []
 
 
-@story
+@async_test
 async def test_sys_exit_in_the_middle_says_goodbye() -> None:
     async with Cluster() as cluster:
         (witness,) = await cluster.start_all("witness")

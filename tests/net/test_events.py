@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from crdtpubsub import Node, NodeId, Notice, PeerDown, PeerUp
-from tests.net.cluster import WAIT_S, Cluster, story
+from tests.coroutines import async_test
+from tests.net.cluster import WAIT_S, Cluster
 
 
-@story
+@async_test
 async def test_killed_process_is_down_and_its_successor_a_new_peer() -> None:
     async with Cluster() as cluster:
         a = await cluster.start("a")

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.net.cluster import Cluster, Process, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, until
 from tests.net.journalling import Journalling
 
 JOBS = 1200
@@ -24,7 +25,7 @@ async def jobs_of(process: Process) -> dict[str, list[int]]:
     return got
 
 
-@story
+@async_test
 async def test_many_jobs_each_once_and_spread_evenly() -> None:
     async with Cluster() as cluster:
         a, *homes = await cluster.start_all("a", "b", "c", "d")
@@ -47,7 +48,7 @@ async def test_many_jobs_each_once_and_spread_evenly() -> None:
         assert all(0.8 * JOBS / 6 <= len(jobs) <= 1.2 * JOBS / 6 for jobs in done)
 
 
-@story
+@async_test
 async def test_a_worker_is_killed_and_the_others_take_the_rest() -> None:
     async with Cluster() as cluster:
         a, b, c, d = await cluster.start_all("a", "b", "c", "d")
@@ -105,7 +106,7 @@ class Journals(Cluster):
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_killed_workers_neither_lose_nor_repeat_jobs(tmp_path: Path) -> None:
-    @story
+    @async_test
     async def kills() -> None:
         async with Journals(tmp_path) as cluster:
             a, *homes = await cluster.start_all("a", "b", "c", "d", "e")

@@ -21,7 +21,8 @@ from crdtpubsub import Client, Config, Message, Node
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.codec import FRAME_BYTES_MAX, HEADER_BYTES, Encoder, cluster_tag
 from crdtpubsub.wire.messages import Header
-from tests.api.helpers import message, nodes, serving, story, until
+from tests.api.helpers import message, nodes, serving, until
+from tests.coroutines import async_test
 from tests.net.test_transport import STRANGE
 
 pytestmark = pytest.mark.net
@@ -131,7 +132,7 @@ def _address(node: Node) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("name", STRANGE)
-@story
+@async_test
 async def test_other_protocols_harm_nobody(name: str) -> None:
     def attack(node: Node) -> None:
         for _ in range(100):
@@ -145,7 +146,7 @@ async def test_other_protocols_harm_nobody(name: str) -> None:
     await _under(attack)
 
 
-@story
+@async_test
 async def test_a_thousand_half_open_connections_harm_nobody() -> None:
     def attack(node: Node) -> None:
         idle = [socket.create_connection(_address(node)) for _ in range(1000)]
@@ -171,7 +172,7 @@ def _dealer(node: Node) -> Iterator[zmq.Socket[bytes]]:
 
 
 @pytest.mark.parametrize("name", FLOODS)
-@story
+@async_test
 async def test_malformed_frames_are_counted_and_harm_nobody(name: str) -> None:
     def attack(node: Node) -> None:
         with _dealer(node) as dealer:
@@ -185,7 +186,7 @@ async def test_malformed_frames_are_counted_and_harm_nobody(name: str) -> None:
         assert counters["frames_malformed_cluster"] == 500
 
 
-@story
+@async_test
 async def test_records_of_a_newer_version_are_skipped_and_counted() -> None:
     async with nodes(1) as [node]:
         assert node.stats().counters["records_unknown"] == 0
@@ -195,7 +196,7 @@ async def test_records_of_a_newer_version_are_skipped_and_counted() -> None:
             await until(lambda: node.stats().counters["records_unknown"] == 2)
 
 
-@story
+@async_test
 async def test_oversized_and_multipart_messages_harm_nobody() -> None:
     def attack(node: Node) -> None:
         for _ in range(3):
@@ -224,7 +225,7 @@ async def _spoiling(
     writer.close()
 
 
-@story
+@async_test
 async def test_a_line_that_flips_bits_breaks_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """TCP's checksum misses one corruption in some millions.
 

@@ -7,13 +7,14 @@ import asyncio
 import pytest
 
 from crdtpubsub import NameShared, Node
-from tests.net.cluster import WAIT_S, Cluster, equals, story
+from tests.coroutines import async_test
+from tests.net.cluster import WAIT_S, Cluster, equals
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 
 # P09 of Erlang's pg
-@story
+@async_test
 async def test_two_processes_see_each_others_members() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -31,7 +32,7 @@ async def test_two_processes_see_each_others_members() -> None:
 
 
 # P12 of Erlang's pg
-@story
+@async_test
 async def test_new_process_sees_existing_members() -> None:
     async with Cluster() as cluster:
         a = await cluster.start("a")
@@ -43,7 +44,7 @@ async def test_new_process_sees_existing_members() -> None:
         await equals(lambda: b.sees("g"), set())
 
 
-@story
+@async_test
 async def test_two_nodes_with_one_name_are_reported() -> None:
     async with Node(name="web") as one, asyncio.timeout(WAIT_S):
         events = one.events()

@@ -16,7 +16,8 @@ from typing import Final
 
 import pytest
 
-from tests.net.cluster import ROOT, STRICT, Cluster, cpu_s, story, without_slowness
+from tests.coroutines import async_test
+from tests.net.cluster import ROOT, STRICT, Cluster, cpu_s, without_slowness
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -137,7 +138,7 @@ def test_an_exception_in_the_middle_is_the_only_complaint() -> None:
         assert complaints.endswith("LookupError: mine\n")
 
 
-@story
+@async_test
 async def test_members_of_a_process_that_exits_disappear_at_once() -> None:
     async with Cluster() as cluster:
         (a,) = await cluster.start_all("a")
@@ -155,7 +156,7 @@ async def test_members_of_a_process_that_exits_disappear_at_once() -> None:
         assert await a.ask("peers") == []  # a goodbye, not a death
 
 
-@story
+@async_test
 async def test_an_idle_cluster_uses_under_a_percent_of_a_core_per_node() -> None:
     async with Cluster(flags=()) as cluster:
         processes = await cluster.start_all("a", "b", "c", "d", "e")
@@ -176,7 +177,7 @@ async def test_an_idle_cluster_uses_under_a_percent_of_a_core_per_node() -> None
         assert sum(shares) / len(shares) < 1.0
 
 
-@story
+@async_test
 async def test_no_process_is_left_behind() -> None:
     async with Cluster() as cluster:
         processes = await cluster.start_all("a", "b")

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Node, Notice, PeerDown, PeerLeft
-from tests.net.cluster import ROOT, WAIT_S, story
+from tests.coroutines import async_test
+from tests.net.cluster import ROOT, WAIT_S
 
 pytestmark = [
     pytest.mark.net,
@@ -47,7 +48,7 @@ asyncio.run(main())
 """
 
 
-@story
+@async_test
 async def test_an_application_that_takes_all_memory_keeps_its_links() -> None:
     async with Node("tcp://127.0.0.1:*", name="other") as node:
         told: list[Notice] = []

@@ -23,7 +23,8 @@ from crdtpubsub.discovery.names import Names
 from crdtpubsub.engine.membership import introduction
 from crdtpubsub.runtime import addresses as place
 from tests import tools
-from tests.api.helpers import nodes, serving, story, until
+from tests.api.helpers import nodes, serving, until
+from tests.coroutines import async_test
 from tests.internals import runtime_of
 from tests.net.cluster import ROOT, free_port
 
@@ -55,7 +56,7 @@ def linked(node: Node) -> set[str]:
 
 @pytest.mark.parametrize("scheme", ["dns", "tcp"])
 def test_node_is_found_at_the_new_address_of_its_name(scheme: str, table: Table) -> None:
-    @story
+    @async_test
     async def found() -> None:
         port = free_port()
         async with Node(LOOPBACK, seeds=[f"{scheme}://pods:{port}"], config=QUICK) as node:
@@ -76,7 +77,7 @@ def test_node_is_found_at_the_new_address_of_its_name(scheme: str, table: Table)
     found()
 
 
-@story
+@async_test
 async def test_a_seed_that_comes_up_seconds_later_is_found() -> None:
     seed = f"tcp://127.0.0.1:{free_port()}"
     began_s = time.monotonic()
@@ -98,7 +99,7 @@ def test_a_resolver_that_hangs_stalls_no_link(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(names, "resolve", resolve)
 
-    @story
+    @async_test
     async def works() -> None:
         async with nodes(2) as (a, b), Node(LOOPBACK, seeds=[a.endpoint, "dns://x:1"]) as c:
             await until(lambda: linked(c) == {"n0", "n1"})
@@ -194,7 +195,7 @@ def test_hanging_names_do_not_delay_others_and_are_limited(
         hangs.set()
 
 
-@story
+@async_test
 async def test_peer_that_advertises_a_name_is_found_at_its_new_address(
     table: Table,
 ) -> None:
@@ -230,7 +231,7 @@ async def test_peer_that_advertises_a_name_is_found_at_its_new_address(
 def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent: bool, table: Table) -> None:
     """Hosts with IPv4 and IPv6 have several addresses; each must not cost a redial interval."""
 
-    @story
+    @async_test
     async def found() -> None:
         port = free_port()
         table["pod.example"] = ("127.0.0.3", "127.0.0.2", "127.0.0.1")
@@ -248,7 +249,7 @@ def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent: bool, tab
     found()
 
 
-@story
+@async_test
 async def test_a_name_that_led_astray_is_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without an answer resolves the name again before it redials."""
     port = free_port()
@@ -313,7 +314,7 @@ def test_seed_with_an_invalid_host_name_is_refused(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["web-0..svc", "x" * 64 + ".svc"])
-@story
+@async_test
 async def test_advertised_invalid_host_name_harms_nobody(host: str) -> None:
     """Older nodes accept such a name. `getaddrinfo` raises UnicodeError for it, not OSError."""
     async with nodes(2) as (a, b):
@@ -387,7 +388,7 @@ async def balancer(*nodes: Node) -> AsyncIterator[str]:
         yield f"tcp://127.0.0.1:{port}"
 
 
-@story
+@async_test
 async def test_nodes_led_to_different_peers_by_a_balancer_meet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -21,9 +21,9 @@ from crdtpubsub import Config, SyncNode
 from crdtpubsub.discovery import Rendezvous
 from crdtpubsub.engine.effects import Connect, Redial
 from crdtpubsub.runtime import Runtime
-from crdtpubsub.transport import Connected, FrameIn, ZmqTransport, options
-from crdtpubsub.transport import accept as door
-from tests.net.cluster import Cluster, Process, cpu_s, story, until
+from crdtpubsub.transport import Connected, FrameIn, ZmqTransport, accept, options
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, cpu_s, until
 from tests.net.test_transport import until as until_happened
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
@@ -65,7 +65,7 @@ async def cpu_share(process: Process) -> float:
     return (cpu_s(process.pid) - before_s) / (time.monotonic() - began_s)
 
 
-@story
+@async_test
 async def test_silent_strangers_take_neither_the_files_nor_the_core() -> None:
     """Otherwise ZeroMQ's thread would spin on `accept` and use a whole core."""
     async with Cluster() as cluster:
@@ -89,7 +89,7 @@ async def test_silent_strangers_take_neither_the_files_nor_the_core() -> None:
         await cluster.meshed(a, b, poor, late)
 
 
-@story
+@async_test
 async def test_application_without_free_files_keeps_its_links() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -180,7 +180,7 @@ def test_transport_without_free_files_keeps_its_links(
         b.connect(there)
         until_happened(b, Connected(there))
         with monkeypatch.context() as poor:
-            poor.setattr(door, "free_files", lambda _most: [9])
+            poor.setattr(accept, "free_files", lambda _most: [9])
             while not a.stats["files_short"]:
                 a.poll(1.0)
             late.connect(there)

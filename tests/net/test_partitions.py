@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.net.cluster import Cluster, Process, Refused, equals, story, until, until_down
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, Refused, equals, until, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -25,7 +26,7 @@ FORGETFUL: Final[dict[str, Any]] = {
 
 
 # P13 of Erlang's pg
-@story
+@async_test
 async def test_changes_on_both_sides_merge_after_a_partition() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -49,7 +50,7 @@ async def test_changes_on_both_sides_merge_after_a_partition() -> None:
 
 
 # P16 of Erlang's pg
-@story
+@async_test
 async def test_many_joins_and_leaves_around_a_partition() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c", config=QUICK)
@@ -81,7 +82,7 @@ async def test_many_joins_and_leaves_around_a_partition() -> None:
 
 
 # P22 of Erlang's pg
-@story
+@async_test
 async def test_repeated_synchronisation_changes_nothing() -> None:
     """Equal nodes compare their members again and again after a partition."""
     async with Cluster() as cluster:
@@ -103,7 +104,7 @@ async def test_repeated_synchronisation_changes_nothing() -> None:
         assert await a.ask("exited") == await b.ask("exited") == {}
 
 
-@story
+@async_test
 async def test_channel_deleted_on_one_side_and_joined_on_the_other() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -125,7 +126,7 @@ async def test_channel_deleted_on_one_side_and_joined_on_the_other() -> None:
         assert await a.ask("channels") == await b.ask("channels") == ["room"]
 
 
-@story
+@async_test
 async def test_member_without_a_direct_link_is_listed_and_refused() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
@@ -164,7 +165,7 @@ async def _until_forgotten(process: Process, *nodes: str) -> None:
     await until(holds_none, timeout=40.0)
 
 
-@story
+@async_test
 async def test_two_halves_merge_after_their_seed_died() -> None:
     """The nodes reconnect to addresses that they kept, without a call of the application."""
     async with Cluster() as cluster:

@@ -10,12 +10,13 @@ from random import Random
 
 import pytest
 
-from tests.net.cluster import Cluster, Refused, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Refused, equals, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 
-@story
+@async_test
 async def test_blocked_application_causes_no_false_failure() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
@@ -35,7 +36,7 @@ async def test_blocked_application_causes_no_false_failure() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(180)
-@story
+@async_test
 async def test_random_pauses_of_two_seconds_hide_no_member() -> None:
     """`tests/sim/test_detection.py` has the same on simulated time."""
     rng = Random(1)
@@ -54,7 +55,7 @@ async def test_random_pauses_of_two_seconds_hide_no_member() -> None:
         assert [await process.ask("downs") for process in processes] == [0] * 8
 
 
-@story
+@async_test
 async def test_paused_peer_blocks_a_publisher_only_briefly() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")

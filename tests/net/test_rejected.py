@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Node, Rejected
-from tests.net.cluster import WAIT_S, story
+from tests.coroutines import async_test
+from tests.net.cluster import WAIT_S
 
 pytestmark = pytest.mark.net
 
@@ -24,7 +25,7 @@ SECRET = "a secret of more than 16 characters"
     ],
     ids=["cluster", "secret", "no secret"],
 )
-@story
+@async_test
 async def test_rejected_connection_is_reported_with_its_reason(
     ours: dict[str, Any], theirs: dict[str, Any], words: str
 ) -> None:

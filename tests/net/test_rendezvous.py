@@ -24,7 +24,8 @@ from crdtpubsub.discovery import local
 from crdtpubsub.discovery.local import PATH_BYTES_MAX, Rendezvous
 from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
-from tests.net.cluster import ROOT, STRICT, WAIT_S, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import ROOT, STRICT, WAIT_S, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -112,7 +113,7 @@ def path_of(worker: Worker) -> Path:
     return Path(worker.endpoint.removeprefix("ipc://"))
 
 
-@story
+@async_test
 async def test_four_local_processes_meet_and_a_killed_one_disappears() -> None:
     async with workers() as start:
         began_s = time.monotonic()
@@ -134,7 +135,7 @@ async def test_four_local_processes_meet_and_a_killed_one_disappears() -> None:
     assert not directory.exists()  # the last one took it along
 
 
-@story
+@async_test
 async def test_eight_that_start_at_once_all_meet() -> None:
     async with workers() as start:
         names = [f"w{n}" for n in range(8)]
@@ -147,7 +148,7 @@ async def test_eight_that_start_at_once_all_meet() -> None:
         print(f"eight processes were ready after {ready_s:.2f} s and had met after {met_s:.2f} s")
 
 
-@story
+@async_test
 async def test_nodes_of_another_cluster_are_never_met() -> None:
     async with workers() as start:
         ours = await asyncio.gather(start("a"), start("b"), start("x", cluster="other"))
@@ -159,7 +160,7 @@ async def test_nodes_of_another_cluster_are_never_met() -> None:
         assert path_of(ours[2]).parent != path_of(ours[0]).parent
 
 
-@story
+@async_test
 async def test_nodes_of_another_user_are_never_met() -> None:
     if os.geteuid() != 0:
         print("skipped: only root can be two users")
@@ -180,7 +181,7 @@ async def test_nodes_of_another_user_are_never_met() -> None:
     shutil.rmtree(shared)
 
 
-@story
+@async_test
 async def test_the_directory_is_deleted_and_is_there_again() -> None:
     config = Config(discovery_interval_s=0.2)
     async with Node(name="a", config=config) as a, Node(name="b", config=config) as b:
@@ -203,7 +204,7 @@ async def test_the_directory_is_deleted_and_is_there_again() -> None:
     assert not path.exists()
 
 
-@story
+@async_test
 async def test_deleted_ipc_path_is_created_again(tmp_path: Path) -> None:
     """A cleaner of /tmp may delete it, or the node that had the path before."""
     path, config = tmp_path / "node.sock", Config(discovery_interval_s=0.1)
@@ -227,7 +228,7 @@ async def test_deleted_ipc_path_is_created_again(tmp_path: Path) -> None:
             await linked(second, third)
 
 
-@story
+@async_test
 async def test_relative_ipc_path_is_the_same_from_every_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,7 +246,7 @@ async def test_relative_ipc_path_is_the_same_from_every_directory(
     assert [path.name for path in tmp_path.rglob("*")] == ["elsewhere"]
 
 
-@story
+@async_test
 async def test_leftovers_of_dead_clusters_are_removed() -> None:
     async with Node(cluster="lives") as alive:
         gone = Rendezvous("gone")
@@ -353,7 +354,7 @@ def test_unwritable_runtime_directory_is_skipped(
     assert Rendezvous("default").base == here / "crdtpubsub"
 
 
-@story
+@async_test
 async def test_nodes_meet_without_usable_runtime_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,7 +367,7 @@ async def test_nodes_meet_without_usable_runtime_directories(
             assert a.endpoint.startswith(f"ipc:///tmp/crdtpubsub-{os.geteuid()}/")
 
 
-@story
+@async_test
 async def test_services_and_login_sessions_of_a_user_meet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
-from tests.net.cluster import Cluster, Refused, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Refused, equals, until
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_three_processes_ask_each_other() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
@@ -24,7 +25,7 @@ async def test_three_processes_ask_each_other() -> None:
         assert {sender for _, sender in answers} == {b.id, c.id}
 
 
-@story
+@async_test
 async def test_request_ends_when_its_process_is_killed() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -43,7 +44,7 @@ async def test_request_ends_when_its_process_is_killed() -> None:
             await asking
 
 
-@story
+@async_test
 async def test_an_address_in_a_payload_is_answered() -> None:
     """Another process sends to an address that it got in a message."""
     async with Cluster() as cluster:
@@ -59,7 +60,7 @@ async def test_an_address_in_a_payload_is_answered() -> None:
         await equals(heard, ["called back by bob", "called back by cid"])
 
 
-@story
+@async_test
 async def test_client_of_another_process_can_be_invited() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
@@ -71,7 +72,7 @@ async def test_client_of_another_process_can_be_invited() -> None:
             await a.ask("invite", channel="room", client="nobody", owner=b.id)
 
 
-@story
+@async_test
 async def test_a_member_leaves_while_its_owner_is_unreachable() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")

@@ -8,12 +8,13 @@ from functools import partial
 
 import pytest
 
-from tests.net.cluster import Cluster, equals, story, until_down
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, equals, until_down
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 
-@story
+@async_test
 async def test_restart_at_the_same_address() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
@@ -42,7 +43,7 @@ async def test_restart_at_the_same_address() -> None:
 
 
 # T05 of Phoenix.Tracker
-@story
+@async_test
 async def test_pause_resume_kill_and_restart() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
@@ -68,7 +69,7 @@ async def test_pause_resume_kill_and_restart() -> None:
         assert (await a.peer_states()).get(node_id, "down") == "down"
 
 
-@story
+@async_test
 async def test_members_of_a_killed_process_disappear_in_a_second() -> None:
     async with Cluster() as cluster:
         a, b, c, d = await cluster.start_all("a", "b", "c", "d")
@@ -87,7 +88,7 @@ async def test_members_of_a_killed_process_disappear_in_a_second() -> None:
         assert min(took_ms) < 1000
 
 
-@story
+@async_test
 async def test_restart_at_another_address() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")

@@ -11,7 +11,8 @@ from typing import Any, Final
 import pytest
 
 from tests.conftest import NIGHTLY
-from tests.net.cluster import Cluster, Process, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -67,7 +68,7 @@ async def all_there(processes: list[Process]) -> bool:
     return all([await process.sees("room") == everybody for process in processes])
 
 
-@story
+@async_test
 async def test_a_rolling_rotation_loses_no_member() -> None:
     async with Cluster() as cluster:
         processes = await cluster.start_all(*NAMES, secret=OLD)
@@ -110,7 +111,7 @@ async def test_a_rolling_rotation_loses_no_member() -> None:
         assert await all_there(processes)
 
 
-@story
+@async_test
 async def test_a_stalled_application_lets_holders_in_and_strangers_out(tmp_path: Path) -> None:
     """The node, its sockets and its ZAP handler run in threads that no event loop holds up."""
     async with Cluster() as cluster:

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 import pytest
 
 from crdtpubsub.transport import FRAME_BYTES_MAX, Connected, FrameIn, TransportEvent, ZmqTransport
-from tests.api.helpers import WAIT_S, nodes, story, until
+from tests.api.helpers import WAIT_S, nodes, until
+from tests.coroutines import async_test
 from tests.internals import core_of
 from tests.net.test_transport import ANY, Make, fill, make
 from tests.net.test_transport import until as poll_until
@@ -80,7 +81,7 @@ def test_a_link_without_room_is_left_to_the_owner(make: Make) -> None:
             assert not a.send_asleep(there, b"there is no room")
 
 
-@story
+@async_test
 async def test_messages_keep_their_order_whichever_thread_sends_them() -> None:
     """Pauses of all lengths: alone, in pairs, in streams; with joins in between."""
     rng = random.Random(9)
@@ -103,7 +104,7 @@ async def test_messages_keep_their_order_whichever_thread_sends_them() -> None:
             assert one.stats().counters.get("gap_link", 0) == 0
 
 
-@story
+@async_test
 async def test_publish_on_a_quiet_node_does_not_wake_its_io_thread() -> None:
     async with nodes(2) as (node, other):
         reader = await other.subscribe("room")

@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.net.cluster import Cluster, Process, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import Cluster, Process, until
 
 pytestmark = pytest.mark.net
 
@@ -120,14 +121,14 @@ async def send_over_a_slow_line(size_bytes: int, patience_s: float) -> None:
             await process.close()
 
 
-@story
+@async_test
 async def test_long_message_on_a_slow_link_causes_no_failure() -> None:
     """512 KiB at 1 Mbit take more than four seconds, in which all probes are answered."""
     await send_over_a_slow_line(512 * KIB, 30.0)
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_longest_message_on_a_slow_link_causes_no_failure() -> None:
     """16 MiB at 1 Mbit take more than two minutes."""
     await send_over_a_slow_line(16 * KIB * KIB - KIB, 300.0)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.net.cluster import WAIT_S, Cluster, equals, story, until
+from tests.coroutines import async_test
+from tests.net.cluster import WAIT_S, Cluster, equals, until
 
 pytestmark = pytest.mark.net
 
 
-@story
+@async_test
 async def test_watch_tokens_and_scopes_over_three_processes() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")

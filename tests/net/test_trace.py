@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from crdtpubsub import Address, Message, Node
-from tests.api.helpers import WAIT_S, story
+from tests.api.helpers import WAIT_S
+from tests.coroutines import async_test
 from tests.net.cluster import ROOT
 
 pytestmark = pytest.mark.net
@@ -35,7 +36,7 @@ asyncio.run(main())
 """
 
 
-@story
+@async_test
 async def test_traceparent_crosses_processes_with_every_call() -> None:
     async with Node("tcp://127.0.0.1:*") as node:
         ann = node.client("ann")

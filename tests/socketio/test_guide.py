@@ -17,10 +17,11 @@ import pytest
 for needed in ("flask_socketio", "gunicorn", "uvicorn"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
-from tests.api.helpers import story, until  # noqa: E402
+from tests.api.helpers import until  # noqa: E402
 from tests.asgi.workers import answers  # noqa: E402
-from tests.house.test_docs import programs  # noqa: E402
+from tests.coroutines import async_test  # noqa: E402
 from tests.net.cluster import free_port  # noqa: E402
+from tests.project.test_docs import programs  # noqa: E402
 from tests.socketio.servers import WAIT_S, visits  # noqa: E402
 
 pytestmark = pytest.mark.net
@@ -38,7 +39,7 @@ def served(directory: Path, *command: str) -> Iterator[None]:
             server.wait(WAIT_S)
 
 
-@story
+@async_test
 async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
     for name, text in programs(PAGE).items():
         (tmp_path / name).write_text(text, "utf-8")

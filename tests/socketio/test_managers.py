@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import BindError, ConfigError, Node, SyncNode
-from tests.api.helpers import WAIT_S, forked, held, story, until
+from tests.api.helpers import WAIT_S, forked, held, until
+from tests.coroutines import async_test
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
@@ -105,7 +106,7 @@ def test_gevent_needs_its_patch() -> None:
 # ---------------------------------------------------------------- life
 
 
-@story
+@async_test
 async def test_first_emit_reaches_a_server_that_listens() -> None:
     async with servers("a", "b") as (a, b):
         await b.connected("client")
@@ -115,7 +116,7 @@ async def test_first_emit_reaches_a_server_that_listens() -> None:
         assert b.sent == [("client", '2["news",1]'), ("client", '2["news",2]')]
 
 
-@story
+@async_test
 async def test_listener_joins_again_and_outlives_its_node() -> None:
     async with servers("a", "b") as (a, b):
         await b.connected("client")
@@ -139,7 +140,7 @@ async def test_listener_joins_again_and_outlives_its_node() -> None:
         assert await a.manager.participants() == [sid]
 
 
-@story
+@async_test
 async def test_other_channels_and_malformed_messages_are_not_heard() -> None:
     async with servers("a", "b") as (a, b), servers("c", channel="other\n" * 99) as (c,):
         await b.connected("client")
@@ -165,7 +166,7 @@ async def test_other_channels_and_malformed_messages_are_not_heard() -> None:
         assert c.sent == []
 
 
-@story
+@async_test
 async def test_async_manager_listens_in_a_given_scope_once_it_is_open() -> None:
     async with Node() as node:
         scope = node.scope("mine")
@@ -218,7 +219,7 @@ def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) 
     assert caplog.messages == ["emit reached nobody: no server is running"] * 3
 
 
-@story
+@async_test
 async def test_trouble_is_logged_and_mistakes_are_raised(caplog: pytest.LogCaptureFixture) -> None:
     async with Node("tcp://127.0.0.1:*") as node, servers("a", bind=node.endpoint) as (a,):
         sid = await a.connected("client")
@@ -237,7 +238,7 @@ class Room(StrEnum):
     LOBBY = "lobby"
 
 
-@story
+@async_test
 async def test_rooms_have_the_same_members_on_all_servers() -> None:
     async with servers("a", "b") as (a, b):
         one, two = await a.connected("1"), await b.connected("2", '/ "lobby"')
@@ -255,7 +256,7 @@ async def test_rooms_have_the_same_members_on_all_servers() -> None:
         assert await a.manager.participants('/ "lobby"') == [two]
 
 
-@story
+@async_test
 async def test_session_is_listed_only_while_it_is_accepted() -> None:
     async with servers("a") as (a,):
         manager = a.manager
@@ -270,7 +271,7 @@ async def test_session_is_listed_only_while_it_is_accepted() -> None:
         assert manager.rooms == {}
 
 
-@story
+@async_test
 async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None:
     async with servers("a") as (a,):
         left, start = asyncio.Event(), a.manager._open

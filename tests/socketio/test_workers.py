@@ -19,8 +19,8 @@ from socketio.exceptions import ConnectionError as RefusedError
 
 from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
-from tests.api.helpers import story
 from tests.asgi.workers import workers as web_servers
+from tests.coroutines import async_test
 from tests.net.cluster import ROOT, suspend
 from tests.socketio.servers import KINDS, WAIT_S, Cluster, Visitor, Worker, cluster, visits
 
@@ -50,7 +50,7 @@ async def lists(visitor: Visitor, room: object, expected: set[str]) -> None:
     assert len(seen) == len(expected)
 
 
-@story
+@async_test
 async def test_rooms_span_servers_of_all_kinds(workers: list[Worker]) -> None:
     async with visits() as visit:
         visitors = [await visit(worker) for worker in workers]
@@ -79,7 +79,7 @@ async def test_rooms_span_servers_of_all_kinds(workers: list[Worker]) -> None:
             assert await each.next("said") == "to everybody"
 
 
-@story
+@async_test
 async def test_servers_reach_single_clients_of_each_other(workers: list[Worker]) -> None:
     async with visits() as visit:
         visitors = [await visit(worker, rooms=["relatives"]) for worker in workers]
@@ -94,7 +94,7 @@ async def test_servers_reach_single_clients_of_each_other(workers: list[Worker])
             assert set(others) == {first.sid, third.sid}
 
 
-@story
+@async_test
 async def test_participants_are_the_accepted_sessions_of_all_servers(workers: list[Worker]) -> None:
     async with visits() as visit:
         visitors = [await visit(worker, rooms=["lobby", 7]) for worker in workers]
@@ -142,7 +142,7 @@ asyncio.run(manager.disconnect(sid, "/"))
 """
 
 
-@story
+@async_test
 async def test_scripts_that_end_at_once_reach_all_servers(
     servers: tuple[Cluster, list[Worker]],
 ) -> None:
@@ -175,7 +175,7 @@ async def test_scripts_that_end_at_once_reach_all_servers(
         assert await leaver.next("disconnect") == "server disconnect"
 
 
-@story
+@async_test
 async def test_hanging_server_holds_up_a_script_for_two_seconds(
     servers: tuple[Cluster, list[Worker]],
     monkeypatch: pytest.MonkeyPatch,
@@ -209,7 +209,7 @@ async def test_hanging_server_holds_up_a_script_for_two_seconds(
             await (await Node.shared(**manager._options)).close()
 
 
-@story
+@async_test
 async def test_killed_server_leaves_the_lists_and_a_new_one_takes_part(
     servers: tuple[Cluster, list[Worker]],
 ) -> None:
@@ -234,7 +234,7 @@ async def test_killed_server_leaves_the_lists_and_a_new_one_takes_part(
 
 
 @pytest.mark.nightly
-@story
+@async_test
 async def test_a_rolling_restart_loses_no_emit_to_a_client_that_stays() -> None:
     with cluster() as made:
         old = await asyncio.to_thread(made.start, "asyncio", *KINDS)
@@ -267,7 +267,7 @@ async def test_a_rolling_restart_loses_no_emit_to_a_client_that_stays() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("mode", ["threading", "gevent"])
-@story
+@async_test
 async def test_workers_of_a_preloaded_flask_application_share_rooms(
     mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

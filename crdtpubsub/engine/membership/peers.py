@@ -66,7 +66,7 @@ TRANSITIONS: Final[Mapping[PeerState, Mapping[Sign, PeerState]]] = {
     PeerState.DOWN: {Sign.VERIFIED: PeerState.ALIVE, Sign.GOODBYE: PeerState.LEFT},
     PeerState.LEFT: {},  # final; a restarted process has a new node id
 }
-"""docs/dev/protocol.md draws this table; tests/house/test_protocol.py keeps the drawing true."""
+"""docs/dev/protocol.md draws this table; tests/project/test_protocol.py keeps the drawing true."""
 
 
 WELCOMES_PER_S: Final = 16

@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 
 import crdtpubsub
-from tests.house.surface import CLASSES, ours
+from tests.project.surface import CLASSES, ours
 
 PACKAGE = Path(__file__).resolve().parents[2] / "crdtpubsub"
 NAMES: Final = sorted(crdtpubsub.__all__)
