@@ -203,3 +203,14 @@ def test_rejected_probe_requests_leave_no_debt() -> None:
         node.handle(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=seq), 0.2)
     assert not cluster_of(node).allows(PEER, 0.2)
     assert cluster_of(node).allows(PEER, 0.3)
+
+
+def test_helper_confirms_the_death_of_a_node_that_died_while_greeting_it() -> None:
+    """Without that, a worker that crashes as it starts stays listed for seconds."""
+    node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
+    linked(node)
+    node.handle(frame_from(OTHER, msg.Hello(worker, 9), to=ANYBODY), 0.2)
+    node.handle(ev.LinkRefused(worker.endpoint), 0.2)
+    node.handle(frame_from(PEER, msg.Facts((worker,)), msg.ProbeFor(7, OTHER), seq=2), 0.2)
+    sent = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
+    assert msg.RelayedAck(7, OTHER, None, refused=True) in sent

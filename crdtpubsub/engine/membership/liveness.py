@@ -164,9 +164,13 @@ class Liveness:
         """Return whether a peer or an unverified peer refused this node's connection."""
         cluster = self._cluster
         peer, candidate = cluster.peers.get(node_id), cluster.candidates.get(node_id)
-        if peer is None:
-            return candidate is not None and candidate.refused
-        return cluster.me.node in peer.refused_by
+        if peer is not None:
+            return cluster.me.node in peer.refused_by
+        if candidate is None or candidate.info is None:
+            return False
+        # A refusal is reported once, perhaps before a peer names the node: its HELLO came first.
+        link = cluster.links.get(candidate.info.endpoint)
+        return candidate.refused or (link is not None and link.refused)
 
     def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
         """Return the next hop for a probe request: the helper that relayed the last ack.
