@@ -215,7 +215,7 @@ class Overlay:
         if isinstance(client, Address):
             client = Member(channel, client.client, client.node)
         if isinstance(client, Client):
-            runtime.membership_writer.join(channel, client.id, client._mailbox, group, packed)  # noqa: SLF001
+            runtime.membership_writer.join(channel, client._mailbox, group, packed)  # noqa: SLF001
         elif client.node == owner:
             event = ev.Join(self._scope, channel, client.id, group, packed)
             runtime.membership_writer.join_by_id(event)
@@ -949,7 +949,7 @@ class Overlay:
     def _listen(self, pattern: str, client: Client) -> None:
         """Subscribe `client` to all channels that match `pattern`."""
         self._check_own(client)
-        self._runtime.membership_writer.join(pattern, client.id, client._mailbox, "", PATTERN)  # noqa: SLF001
+        self._runtime.membership_writer.join(pattern, client._mailbox, "", PATTERN)  # noqa: SLF001
 
     def _packed_meta(self, meta: object) -> bytes:
         codec = self._runtime.codec
@@ -997,7 +997,7 @@ class Overlay:
         mailbox = client._mailbox  # noqa: SLF001
         if client._home is not self or mailbox.closed:  # noqa: SLF001
             self._check_own(client)
-        self._runtime.membership_writer.join(check_channel(channel), client.id, mailbox)
+        self._runtime.membership_writer.join(check_channel(channel), mailbox)
 
     def _check_all_own(self, clients: Iterable[Client]) -> None:
         for client in clients:

@@ -140,7 +140,8 @@ class Confirmations:
         """Queue `message` for one member of each queue group; see `queue_groups.pick`."""
         ahead = () if after is None else self._runtime.core.engine.seen_tokens.deltas(after)
         receipt = pick(self._runtime.core, route, message, ahead, refused, full)
-        self._runtime.tally(refused)
+        if refused:
+            self._runtime.tally(refused)
         return receipt
 
     def send(

@@ -31,21 +31,16 @@ class MembershipWriter:
         self._fast_path = fast.enabled
 
     def join(
-        self,
-        channel: str,
-        client: str,
-        mailbox: Inbox,
-        group: str = "",
-        meta: bytes | None = None,
+        self, channel: str, mailbox: Inbox, group: str = "", meta: bytes | None = None
     ) -> None:
-        """Add `client` to `channel`, or update its membership. The change is visible at once.
+        """Add the client of `mailbox` to `channel`, or update its membership.
 
         Raises:
             ClosedError: the node, the scope or the client is closed; nothing was changed.
         """
         runtime = self._runtime
         runtime.check()
-        runtime.core.transaction(self._join, _nothing, channel, client, mailbox, group, meta)
+        runtime.core.transaction(self._join, _nothing, channel, mailbox, group, meta)
 
     def join_by_id(self, join: ev.Join) -> None:
         """Look up a local client by its id, and add it to the channel.
@@ -57,7 +52,7 @@ class MembershipWriter:
         mailbox = self._runtime.core.mailboxes.get(join.client)
         if mailbox is None or mailbox.scope != join.scope:
             raise ClosedError(f"this node has no open client {join.client!r}; nothing was changed")
-        self.join(join.channel, join.client, mailbox, join.group, join.meta)
+        self.join(join.channel, mailbox, join.group, join.meta)
 
     def leave(self, channel: str, client: str, mailbox: Inbox) -> bool:
         """Remove `client` from `channel` at its own request; return whether it was a member.
@@ -125,9 +120,7 @@ class MembershipWriter:
 
     # ---------------------------------------------------------------- under the lock
 
-    def _join(
-        self, channel: str, client: str, mailbox: Inbox, group: str, meta: bytes | None
-    ) -> None:
+    def _join(self, channel: str, mailbox: Inbox, group: str, meta: bytes | None) -> None:
         runtime = self._runtime
         if mailbox.closed:
             raise ClosedError("the client was closed; nothing was changed")
@@ -138,7 +131,8 @@ class MembershipWriter:
         core = runtime.core
         if self._fast_path and join_unwatched(core, channel, mailbox, group, meta or b""):
             return
-        core.engine.handle(ev.Join(mailbox.scope, channel, client, group, meta), monotonic())
+        join = ev.Join(mailbox.scope, channel, mailbox.client, group, meta)
+        core.engine.handle(join, monotonic())
         core.perform()
 
     def _leave(self, channel: str, client: str, mailbox: Inbox) -> bool:

@@ -44,7 +44,8 @@ def pick(
         owners, taken = dict(ungrouped.owners), ungrouped.members
     groups: dict[str, Outcome] = {}
     for group, candidates in route.groups:
-        if all((owner, client) == publication.exclude for client, owner in candidates):
+        exclude = publication.exclude
+        if exclude and all((owner, client) == exclude for client, owner in candidates):
             continue
         owner, outcome = _Picker(core, publication, ahead, full).deliver(group, candidates, refused)
         groups[group] = outcome
@@ -100,7 +101,8 @@ class _Picker:
                 message = self._core.message(
                     channel, self._publication.payload, me, self._publication.headers
                 )
-                self._core.set_age(message, self._publication.max_age_ms)
+                if self._publication.max_age_ms:
+                    self._core.set_age(message, self._publication.max_age_ms)
                 done = deliver_one(self._core, message, member[:1])
             else:
                 done = owner not in refused and self._send(group, member)

@@ -43,7 +43,7 @@ _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
 
 
 class PayloadPacker:
-    """Packs at a third of the cost of `pack` by reusing one packer. Not thread-safe."""
+    """Reuses one msgpack packer, which costs more to make than to use. Not thread-safe."""
 
     __slots__ = ("_default", "_pack")
 
@@ -77,6 +77,10 @@ class PayloadPacker:
         ):
             _check_readable(data, packed)
         return packed
+
+
+_idle_packers: Final[list[PayloadPacker]] = []
+"""For `pack`. A packer in use is not listed, so threads and signal handlers never share one."""
 
 
 def _new_packer(default: Default | None) -> Callable[[object], bytes]:
@@ -145,15 +149,21 @@ def pack(
 ) -> bytes:
     """Pack None, bool, int, float, str, bytes, list and dict; a tuple becomes a list.
 
-    `default` converts other types to plain data. It is user code and may itself publish, so each
-    call uses a new packer.
+    `default` converts other types to plain data. It is user code and may itself publish, so a
+    call with it uses a new packer.
 
     Raises:
         PayloadError: `unpack` could not read `data`, because of its types or its depth.
         PayloadTooLargeError: the result exceeds `limit_bytes`. `what` names it in the message.
     """
     if default is None:
-        return PayloadPacker().pack(data, limit_bytes, what)
+        try:
+            packer = _idle_packers.pop()
+        except IndexError:
+            packer = PayloadPacker()
+        packed = packer.pack(data, limit_bytes, what)
+        _idle_packers.append(packer)
+        return packed
     replaced = False
 
     def tracking_default(value: Any) -> Any:

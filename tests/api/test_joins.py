@@ -105,7 +105,7 @@ async def test_join_overtaken_by_a_close_leaves_no_member() -> None:
         mailbox = mailbox_of(client)
         await client.close()
         with pytest.raises(ClosedError):
-            runtime.membership_writer.join("hall", "alice", mailbox)
+            runtime.membership_writer.join("hall", mailbox)
         assert node.members("hall") == ()
 
 
