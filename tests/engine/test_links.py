@@ -214,3 +214,22 @@ def test_helper_confirms_the_death_of_a_node_that_died_while_greeting_it() -> No
     node.handle(frame_from(PEER, msg.Facts((worker,)), msg.ProbeFor(7, OTHER), seq=2), 0.2)
     sent = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
     assert msg.RelayedAck(7, OTHER, None, refused=True) in sent
+
+
+def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() -> None:
+    node, successor = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
+    linked(node)
+    node.handle(ev.SeedsChanged((PEER_ENDPOINT, successor.endpoint)), 0.2)
+    node.handle(ev.LinkRefused(successor.endpoint), 0.2)
+    node.handle(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 0.3)
+    node.handle(frame_from(PEER, msg.Facts((successor,)), msg.ProbeFor(7, OTHER), seq=2), 0.3)
+    sent = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
+    assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent
+
+
+def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> None:
+    node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
+    linked(node)
+    cluster_of(node).learn_indirectly(None, OTHER, PEER, 0.2)
+    node.handle(frame_from(PEER, msg.Facts((worker,)), seq=2), 0.2)
+    assert ef.Connect(worker.endpoint) in node.take()

@@ -277,7 +277,9 @@ class Cluster:
                 self.candidates[node] = Candidate(node, peer.info, reported_by, now)
             return
         if (known := self.candidates.get(node)) is not None:
-            known.info = known.info or info
+            if known.info is None and info is not None and self.may_dial(info.endpoint):
+                known.info = info  # a digest had named only the id
+                self.connect(info.endpoint)
             return
         if self._candidates_full(reported_by):
             self.limit("candidates_refused", whom=reported_by)

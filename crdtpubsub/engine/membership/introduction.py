@@ -56,8 +56,8 @@ COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
 """A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
-partitions have healed by then. A refusal on this machine is no partition: that link goes
-after `TRIAL_S`."""
+partitions have healed by then. A refusal on this machine nearly always means that the process is
+gone, so that link goes after `TRIAL_S`."""
 DOWN_GREETINGS_PER_S = 50
 REDIALS_PER_ROUND = 2  # per round of HELLOs: a dial costs the driver half a millisecond
 SLACK_S = 0.1
@@ -86,7 +86,9 @@ class Introduction:
             return  # dropped in the meantime
         self._unlink(link, now)
         link.handshaken, link.up, link.link = True, False, number
-        link.refused = False
+        if link.refused and link.until is not None:  # a process has restarted there
+            link.until = now + 4 * TRIAL_S
+        link.refused, link.refusers = False, ()
         cluster.unopened.pop(endpoint, None)
         cluster.nonces.pop(link.nonce, None)
         link.nonce = cluster.rng.getrandbits(63) | 1

@@ -170,7 +170,7 @@ class Liveness:
             return False
         # A refusal is reported once, perhaps before a peer names the node: its HELLO came first.
         link = cluster.links.get(candidate.info.endpoint)
-        return candidate.refused or (link is not None and link.refused)
+        return candidate.refused or (link is not None and node_id in link.refusers)
 
     def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
         """Return the next hop for a probe request: the helper that relayed the last ack.
@@ -272,7 +272,7 @@ class Liveness:
         cluster = self._cluster
         cluster.book.refused(endpoint)
         if (link := cluster.links.get(endpoint)) is not None:
-            link.refused = True
+            link.refused, link.refusers = True, (link.guest, *link.owed)
             if link.spare:
                 cluster.disconnect(endpoint)  # no node has returned
         for candidate in cluster.candidates.values():
