@@ -70,8 +70,8 @@ class Pipe:
         self._connection = connection
         self._what = what
 
-    def send(self, reply: object) -> None:
-        self._connection.send(reply)
+    def send(self, message: object) -> None:
+        self._connection.send(message)
 
     def receive(self, timeout_s: float = RECEIVE_S) -> Any:
         """Return the next value; raise the child's exception, or TimeoutError."""
@@ -127,9 +127,9 @@ class Child(Pipe):
         assert self.process.pid is not None
         return self.process.pid
 
-    def ask(self, reply: object, timeout_s: float = RECEIVE_S) -> Any:
+    def ask(self, message: object, timeout_s: float = RECEIVE_S) -> Any:
         """Send a value, and return the answer."""
-        self.send(reply)
+        self.send(message)
         return self.receive(timeout_s)
 
     def stop(self) -> None:
@@ -252,7 +252,7 @@ def _commit() -> str:
     if given:
         return given
     try:
-        reply = subprocess.run(
+        ran = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--abbrev=10", "--exclude=*"],
             cwd=_ROOT,
             capture_output=True,
@@ -262,7 +262,7 @@ def _commit() -> str:
         )
     except (OSError, subprocess.SubprocessError):
         return "unknown"
-    return reply.stdout.strip()
+    return ran.stdout.strip()
 
 
 def _cpu() -> str:

@@ -95,8 +95,8 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
                 receipt = await confirmed(number)
                 for owner, outcome in receipt.owners.items():
                     word = "refused" if outcome.refused else str(outcome)
-                    reply = told.setdefault(owner, bytearray(messages))
-                    reply[number] = OUTCOMES.index(word)
+                    outcomes = told.setdefault(owner, bytearray(messages))
+                    outcomes[number] = OUTCOMES.index(word)
 
         async def stream() -> None:
             while True:
@@ -107,7 +107,7 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
         await asyncio.gather(*(worker() for _ in range(WORKERS)))
         took_s = monotonic() - began
         streaming.cancel()
-        pipe.send((took_s, {owner: bytes(reply) for owner, reply in told.items()}))
+        pipe.send((took_s, {owner: bytes(outcomes) for owner, outcomes in told.items()}))
         while await pipe.receive_async(1e6) is not None:
             pipe.send(dict(node.stats().counters))
 
@@ -291,9 +291,11 @@ async def settled(talker: Child, listeners: list[Child]) -> int:
 
 def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:
     """Compare the deliveries at one receiver with the receipts."""
-    for number, reply in enumerate(told):
+    for number, told_outcome in enumerate(told):
         came = counts.get(number, 0)
-        word = OUTCOMES[reply] or "not_asked"  # it was down then: its members were not listed
+        word = (
+            OUTCOMES[told_outcome] or "not_asked"
+        )  # it was down then: its members were not listed
         verdict[word] += 1
         verdict["received"] += came
         verdict["duplicated"] += max(came - 1, 0)

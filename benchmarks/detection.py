@@ -66,9 +66,9 @@ async def watcher(pipe: Pipe, seeds: list[str]) -> None:
             pipe.send((monotonic(), down))
 
 
-def _all(watchers: Sequence[Child], *reply: object) -> list[tuple[float, int]]:
+def _all(watchers: Sequence[Child], *command: object) -> list[tuple[float, int]]:
     for child in watchers:
-        child.send(reply)
+        child.send(command)
     return [child.receive() for child in watchers]
 
 

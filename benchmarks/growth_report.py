@@ -52,18 +52,18 @@ def markdown(lines: Rows) -> str:
 
 def tables(lines: Rows, heading: str) -> list[str]:
     """A table for each kind of growth, below a heading of that level."""
-    reply: list[str] = []
+    text: list[str] = []
     for kind, rows in sections(lines).items():
         keys = list(dict.fromkeys(key for row in rows for key in row if key not in _HIDDEN))
         heads = ["case", *(key.replace("_", " ") for key in keys)]
-        reply += [f"{heading} {SECTIONS[kind]}", "", "| " + " | ".join(heads) + " |"]
-        reply += ["|---" * len(heads) + "|"]
-        reply += [
+        text += [f"{heading} {SECTIONS[kind]}", "", "| " + " | ".join(heads) + " |"]
+        text += ["|---" * len(heads) + "|"]
+        text += [
             "| " + " | ".join([row["case"], *(_cell(row.get(key)) for key in keys)]) + " |"
             for row in rows
         ]
-        reply += [""]
-    return reply
+        text += [""]
+    return text
 
 
 def _cell(value: object) -> str:

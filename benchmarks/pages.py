@@ -47,13 +47,13 @@ def headlines(into: Path) -> str:
         for line in peers
         if line["system"] == OURS and line.get("numbers")
     }
-    reply = [
+    text = [
         f"Two processes on {facts['cores']} cores of {facts['cpu']}, CPython {facts['python']}:"
     ]
     for benchmark, case, say in HEADLINES:
         if numbers := ours.get((benchmark, case)):
-            reply.append(f"- {say(numbers)}")
-    return "\n".join([reply[0], "", *reply[1:]]) + "\n"
+            text.append(f"- {say(numbers)}")
+    return "\n".join([text[0], "", *text[1:]]) + "\n"
 
 
 HEADLINES: Final[Sequence[tuple[str, str, Callable[[Mapping[str, Any]], str]]]] = (
@@ -87,11 +87,11 @@ def block(into: Path) -> str:
     """The figures of docs/performance.md, from what is recorded there."""
     peers, growth = lines_of(into / "peers.jsonl"), lines_of(into / "growth.jsonl")
     found = {(x["benchmark"], x["case"]): x for x in lines_of(into / "ours.jsonl") + growth}
-    reply = [*_alone(found), *(_compared(peers) if peers else ())]
+    text = [*_alone(found), *(_compared(peers) if peers else ())]
     if growth:
-        reply += ["## Growth", "", machine(combined_facts(growth)), *EXPLAINED, ""]
-        reply += tables(growth, "###")
-    return "\n".join(reply[:-1]) + "\n" if reply else ""
+        text += ["## Growth", "", machine(combined_facts(growth)), *EXPLAINED, ""]
+        text += tables(growth, "###")
+    return "\n".join(text[:-1]) + "\n" if text else ""
 
 
 def _alone(found: Found) -> list[str]:

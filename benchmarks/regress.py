@@ -82,24 +82,24 @@ def worse(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     Noise is the distance of the median from its own farther end: one bad repeat of three
     makes a figure say little, and it is then asked again rather than believed.
     """
-    reply = []
+    regressions = []
     for name, before in old["figures"].items():
         after = new["figures"].get(name)
         if after is None:
-            reply.append(f"{name}: not measured any more")
+            regressions.append(f"{name}: not measured any more")
             continue
         change = after["ratio"] / before["ratio"] - 1
         if before["better"] == "higher":
             change = -change
         noise = max(MARGIN, _noise(before) + _noise(after))
         if change > noise:
-            reply.append(
+            regressions.append(
                 f"{name}: {before['ratio']} became {after['ratio']}, "
                 f"{change:.0%} worse where {noise:.0%} is noise"
             )
     if new["lost"]:
-        reply.append(f"messages lost: {new['lost']:.0f}")
-    return reply
+        regressions.append(f"messages lost: {new['lost']:.0f}")
+    return regressions
 
 
 def _noise(of: Mapping[str, Any]) -> float:

@@ -130,8 +130,8 @@ def _asked(question: str, case: str, systems: Sequence[str], repeat: int) -> lis
                 _say(f"{question}, {case}, {name}: {error}")
             else:
                 found[name].append(numbers)
-                reply = {key: value and round(value, 2) for key, value in numbers.items()}
-                _say(f"{question}, {case}, {name}: {reply} ({monotonic() - start:.1f} s)")
+                rounded = {key: value and round(value, 2) for key, value in numbers.items()}
+                _say(f"{question}, {case}, {name}: {rounded} ({monotonic() - start:.1f} s)")
     return [
         _line(question, case, name, found[name], reasons.get(name), failed=name in failed)
         for name in systems
@@ -173,8 +173,8 @@ def _versions(name: str) -> dict[str, str]:
         found = program(command[0])
         if command[0] in SYSTEMS[name].programs and found:
             run = [found, *command[1:]]
-            reply = subprocess.run(run, capture_output=True, text=True, check=False, timeout=30)
-            numbers = re.search(r"\d[\d.]*", reply.stdout)
+            ran = subprocess.run(run, capture_output=True, text=True, check=False, timeout=30)
+            numbers = re.search(r"\d[\d.]*", ran.stdout)
             versions[what] = numbers[0] if numbers else "unknown"
     return versions
 

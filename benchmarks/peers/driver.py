@@ -141,10 +141,10 @@ class Driver:
 
     async def members_times(self, channel: str, times: int) -> int:
         """List the members `times` times; return the last count."""
-        reply = 0
+        listed = 0
         for _ in range(times):
-            reply = await self.members(channel)
-        return reply
+            listed = await self.members(channel)
+        return listed
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = WAIT_S) -> bool:
         """Wait until `holds()`, checking after each `ring`; return False on timeout."""

@@ -113,8 +113,8 @@ class ErlangNode:
     def pid(self) -> int:
         return self._process.pid
 
-    def send(self, reply: object) -> None:
-        data = (term(reply) + ".\n").encode()
+    def send(self, message: object) -> None:
+        data = (term(message) + ".\n").encode()
         while data:
             data = data[os.write(self._down, data) :]
 
@@ -133,8 +133,8 @@ class ErlangNode:
             raise RuntimeError(f"{self._name}: {reply['died']}")
         return reply
 
-    def ask(self, reply: object, timeout_s: float = RECEIVE_S) -> Any:
-        self.send(reply)
+    def ask(self, message: object, timeout_s: float = RECEIVE_S) -> Any:
+        self.send(message)
         return self.receive(timeout_s)
 
     def stop(self) -> None:

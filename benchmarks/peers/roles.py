@@ -270,8 +270,8 @@ async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: flo
     for channel, size in sizes.items():
         calls, times, start = 0, 1, monotonic()
         while (took_s := monotonic() - start) < seconds:
-            reply = await driver.members_times(channel, times)
-            assert reply == size, f"{channel}: {reply} and not {size}"
+            listed = await driver.members_times(channel, times)
+            assert listed == size, f"{channel}: {listed} and not {size}"
             calls += times
             if took_s < seconds / 10:
                 times *= 2
@@ -305,13 +305,13 @@ async def lister(pipe: Pipe, driver: Driver, channel: str, members: int, reads: 
     pipe.send("there")
     await pipe.receive_async()
     took_s: list[float] = []
-    reply = 0
+    listed = 0
     for _ in range(reads):
         await asyncio.sleep(0.02)
         start = monotonic()
-        reply = await driver.members(channel)
+        listed = await driver.members(channel)
         took_s.append(monotonic() - start)
-    pipe.send((took_s, reply - members))
+    pipe.send((took_s, listed - members))
     await pipe.receive_async()
 
 

@@ -174,10 +174,10 @@ class Bare(Driver):
         return len(tuple(self._members[channel]))
 
     async def members_times(self, channel: str, times: int) -> int:
-        reply = 0
+        listed = 0
         for _ in range(times):
-            reply = len(tuple(self._members[channel]))
-        return reply
+            listed = len(tuple(self._members[channel]))
+        return listed
 
     def forget_the_dead(self) -> None:
         """Drop members when the connection breaks: the baseline for failure detection."""

@@ -103,10 +103,10 @@ class Ours(Driver):
 
     async def members_times(self, channel: str, times: int) -> int:
         members = self._node.members
-        reply = 0
+        listed = 0
         for _ in range(times):
-            reply = len(members(channel))
-        return reply
+            listed = len(members(channel))
+        return listed
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = WAIT_S) -> bool:
         try:

@@ -96,7 +96,7 @@ def test_record_runs_the_parts_in_order_and_names_a_failed_one(
     argv = ["record", "--quick", "--only", "peers,growth", "--into", str(tmp_path / "new")]
     monkeypatch.setattr("sys.argv", argv)
     assert record.main() == 1
-    reply = capsys.readouterr()
+    output = capsys.readouterr()
     assert asked == [("well", True)]
-    assert "failed: growth" in reply.err
-    assert "| 50 |" in reply.out
+    assert "failed: growth" in output.err
+    assert "| 50 |" in output.out

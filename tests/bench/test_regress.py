@@ -71,6 +71,6 @@ def test_a_release_is_measured_beside_the_floor(monkeypatch: pytest.MonkeyPatch)
 
     figures = {"rate": (ask, (1, 100), "bare-batched", "per_s", "higher")}
     monkeypatch.setattr(regress, "FIGURES", figures)
-    reply = regress.measured(2)
-    assert reply["figures"]["rate"]["ratio"] == 0.5
+    measured = regress.measured(2)
+    assert measured["figures"]["rate"]["ratio"] == 0.5
     assert asked == ["ours", "bare-batched"] * 2
