@@ -246,10 +246,8 @@ def _check_alive(path: Path) -> bool:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         found = os.fstat(fd)
         if os.path.samestat(found, lock.stat()):  # otherwise the file was just recreated
-            if not found.st_size and _is_listening(
-                path
-            ):  # a running node is about to lock it again
-                return True
+            if not found.st_size and _is_listening(path):
+                return True  # a running node is about to lock it again
             _unlink(path)
             _unlink(Path(f"{path}{KEPT_SUFFIX}"))
             _unlink(lock)

@@ -114,10 +114,10 @@ class Addresses:
     def _listen_locally(self, transport: Transport) -> str:
         local = self.seeds.local = Rendezvous(self._cluster)
         for attempt in range(BIND_ATTEMPTS):
-            local.prepare()
             try:
+                local.prepare()
                 bound = transport.bind(local.endpoint)
-            except BindError:  # for example, the directory was deleted after `prepare`
+            except (BindError, ConfigError):  # another node may remove the empty directory
                 if attempt == BIND_ATTEMPTS - 1:
                     raise
             else:

@@ -260,6 +260,28 @@ async def test_leftovers_of_dead_clusters_are_removed() -> None:
         assert Rendezvous("lives").others() == (alive.endpoint,)
 
 
+@async_test
+async def test_a_node_starts_while_another_one_removes_its_empty_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leaving, mkdir = Rendezvous("default"), Path.mkdir
+    leaving.prepare()
+    removed: list[Path] = []
+
+    def mkdir_and_lose(path: Path, mode: int) -> None:
+        try:
+            mkdir(path, mode)
+        finally:
+            if path.parent == leaving.base and not removed:
+                removed.append(path)
+                leaving.leave()
+
+    monkeypatch.setattr(Path, "mkdir", mkdir_and_lose)
+    async with Node() as node:
+        assert removed
+        assert leaving.others() == (node.endpoint,)
+
+
 async def linked(*nodes: Node) -> None:
     async def all_are() -> bool:
         return all(sum(p.linked for p in n.peers()) == len(nodes) - 1 for n in nodes)
