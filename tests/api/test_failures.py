@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from crdtpubsub import ClosedError, Node, QueueFullError
+from crdtpubsub import ClosedError, Node, QueueFullError, fast
 from crdtpubsub.engine import events as ev
 from crdtpubsub.runtime import Bell
 from crdtpubsub.runtime.io_thread import POLLS_FAILED_MAX
@@ -86,6 +86,9 @@ async def all_hear(*fleet: Node) -> None:
 def test_work_that_fails_is_passed_over(
     what: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    if what == "fan_out" and not fast.enabled:
+        pytest.skip("a speed-up, which is off")
+
     @async_test
     async def goes_on() -> None:
         async with nodes(2) as (a, b):

@@ -285,7 +285,7 @@ async def test_forked_child_does_not_wait_for_a_lock_of_its_parent() -> None:
         await client.join("room")
         node.publish_nowait("room", 1)
         with core_of(node).lock:
-            child = forked(lambda: os._exit(client.pending))  # 0: the backlog is the parent's
+            child = forked(lambda: os._exit(client.pending > 1))  # 0 while it is in the batch
         pid, status = await asyncio.to_thread(os.waitpid, child, 0)
         assert (pid, os.waitstatus_to_exitcode(status)) == (child, 0)
         assert client.pending == 1

@@ -9,10 +9,12 @@ from typing import Final
 
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
-from tests.conftest import NIGHTLY
+from tests.conftest import NIGHTLY, scaled
 
 ME, OTHER = NodeId("01" * 16), NodeId("02" * 16)
-CYCLES: Final = int(os.environ.get("CRDTPUBSUB_TEST_CYCLES", "1000000" if NIGHTLY else "10000"))
+CYCLES: Final = int(
+    os.environ.get("CRDTPUBSUB_TEST_CYCLES") or (scaled(1_000_000) if NIGHTLY else 10_000)
+)
 
 
 def _cycles(mine: MemberSet, theirs: MemberSet, count: int) -> None:

@@ -128,7 +128,11 @@ def test_killed_workers_neither_lose_nor_repeat_jobs(tmp_path: Path) -> None:
                     killed += 1
                     await victim.start([a.endpoint])
                     await cluster.works(victim)
-                    await witness.ask("wait_for", channel="jobs", count=8, timeout=20)
+
+                    async def sees_all(witness: Process = witness) -> bool:
+                        return len(await witness.sees("jobs")) >= 8
+
+                    await until(sees_all)  # a cancelled `wait_for` would go on in the child
 
             killing = asyncio.create_task(keep_killing())
             told: dict[str, set[int]] = {}

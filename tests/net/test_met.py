@@ -15,8 +15,9 @@ pytestmark = pytest.mark.net
 
 SUBSCRIBER = """
 import sys
-from crdtpubsub import SyncNode
-with SyncNode("tcp://127.0.0.1:*", name=sys.argv[1], seeds=sys.argv[2:]) as node:
+from crdtpubsub import Config, SyncNode
+patient = Config(suspicion_mult=60)  # a stopped peer stays listed while a command starts
+with SyncNode("tcp://127.0.0.1:*", name=sys.argv[1], seeds=sys.argv[2:], config=patient) as node:
     node.client().join("room")
     print(node.endpoint, flush=True)
     sys.stdin.read()

@@ -32,7 +32,9 @@ def storms(seeds: range) -> None:
     acknowledged = 0
     for seed in seeds:
         confirmed, verdict = storm(seed)
-        assert verdict.valid, (seed, verdict)
+        # Not `valid`: an early partition can keep every message of one world from arriving.
+        wrong = verdict.lost + verdict.duplicated + verdict.unexpected + verdict.open
+        assert not wrong, (seed, verdict)
         acknowledged += verdict.acknowledged
         seen.update(confirmed.world.counters())
     assert acknowledged > 100 * len(seeds)
@@ -46,9 +48,9 @@ def test_confirmations_are_true_during_random_faults(block: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("block", range(100))
+@pytest.mark.parametrize("block", range(20))
 def test_reports_are_true_in_many_worlds(block: int) -> None:
-    storms(range(1000 + 10 * block, 1010 + 10 * block))
+    storms(range(1000 + 50 * block, 1050 + 50 * block))
 
 
 def room(seed: int = 1, nodes: int = 2) -> Confirmed:
