@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Generator, Iterator
 from typing import Final, TypeVar
@@ -118,8 +119,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_collection_finish() -> None:
     """Exempt the collected tests from garbage collection: they live until the end."""
-    gc.collect()
-    gc.freeze()
+    if sys.version_info < (3, 14):  # there Hypothesis would not find the owner of its `Random`
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture(autouse=True)

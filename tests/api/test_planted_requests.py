@@ -54,14 +54,14 @@ def a_death_is_not_told(patch: pytest.MonkeyPatch) -> None:
 
 def who_went_away_had_refused(patch: pytest.MonkeyPatch) -> None:
     """Bug: a departure counts as a refusal, so the next member handles the request again."""
-    plain = requests.Requests._raise_if_over
+    plain = requests.Requester._raise_if_over
 
-    def raise_if_over(self: requests.Requests, asked: PendingRequest, timeout: float) -> None:
+    def raise_if_over(self: requests.Requester, asked: PendingRequest, timeout: float) -> None:
         if not asked.gone:
             plain(self, asked, timeout)
         asked.outcome = asked.outcome or Outcome.REFUSED_NOBODY
 
-    patch.setattr(requests.Requests, "_raise_if_over", raise_if_over)
+    patch.setattr(requests.Requester, "_raise_if_over", raise_if_over)
 
 
 def nothing_is_forgotten(patch: pytest.MonkeyPatch) -> None:
