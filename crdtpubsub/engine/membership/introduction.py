@@ -393,8 +393,7 @@ class Introduction:
         if link.silent_since is None:
             link.silent_since = now
         if link.up and peer is not None and peer.linked:
-            # One indirect ack proves little: in mid-handshake, a peer may not answer directly yet.
-            if peer.indirect_acks < 2 or not peer.up:
+            if not peer.only_relayed:
                 return False
             link.silent_since = max(link.silent_since, peer.answered_at)  # only relayed since
         return now - link.silent_since >= link.patience_s

@@ -44,6 +44,7 @@ CANDIDATE_SILENCES_MAX = 3
 CANDIDATE_NONCES_MAX = 1024
 ACCUSED_PROBE_S = 0.5
 RELAYING_MAX = 1024
+DOUBTED_MAX = 2  # extra probes in a round
 
 
 @dataclass(slots=True)
@@ -353,7 +354,9 @@ class Liveness:
             self._probe_at = now + cluster.config.probe_interval_s
             target = self._detector.next_target(cluster.up())
             suspects = [p.node for p in cluster.peers.values() if p.state is PeerState.SUSPECT]
-            for node_id in dict.fromkeys([*([target] if target else []), *suspects]):
+            # Such a link is redialled unless it answers, and its regular probe may come too late.
+            doubted = [p.node for p in cluster.peers.values() if p.only_relayed][:DOUBTED_MAX]
+            for node_id in dict.fromkeys([*([target] if target else []), *suspects, *doubted]):
                 self.probe(cluster.peers[node_id], now)
         due = self._detector.due(now)
         for nonce, target in due.indirect:

@@ -114,6 +114,12 @@ class Peer:
         """Whether the peer is alive or suspect, so that its members are visible."""
         return self.state is PeerState.ALIVE or self.state is PeerState.SUSPECT
 
+    @property
+    def only_relayed(self) -> bool:
+        """Whether the peer is visible and linked, but its latest acks came through others."""
+        # One indirect ack proves little: in mid-handshake, a peer may not answer directly yet.
+        return self.indirect_acks >= 2 and self.linked and self.up
+
     def sign(self, sign: Sign) -> bool:
         """Apply `sign` according to `TRANSITIONS`; return whether the state changed."""
         before = self.state
