@@ -21,7 +21,7 @@ Set the switch before a node is made. The tests of the API also run with it off:
       crdt/admission.py:dense_keys
     queue for many clients at once          the same clients, in a row     5.4 to 1 us
       runtime/fast/fan_out.py
-    nap instead of a wake-up                callers publish in a stream    2.6 to 1.5 us
+    nap instead of a wake-up                callers publish in a stream    a fifth more throughput
       runtime/fast/nap.py
     keep freed memory, collect early        long messages, many joins      half of a 4 KiB publish
       runtime/fast/memory.py

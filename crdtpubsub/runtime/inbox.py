@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import ClassVar, Final
 
 from crdtpubsub.concurrency.bell import Bell
@@ -13,6 +14,12 @@ __all__ = ["Inbox"]
 
 TUPLE_CHANNELS_MAX: Final = 8
 """Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
+
+
+@lru_cache(maxsize=1024)
+def _only(channel: str) -> tuple[str]:
+    """Return one tuple for all clients of just this channel, which spares the garbage collector."""
+    return (channel,)
 
 
 class Inbox:
@@ -53,7 +60,7 @@ class Inbox:
         """Record that the client has joined `channel`."""
         channels = self.channels
         if not channels:
-            self.channels = (channel,)
+            self.channels = _only(channel)
         elif channels.__class__ is set:
             channels.add(channel)
         elif channel not in channels:
