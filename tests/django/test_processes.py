@@ -131,6 +131,7 @@ async def test_forked_workers_send_as_others_do() -> None:
         running(*gunicorn, "--log-level", "error", "tests.django.server:wsgi", strict=False),
         browser(one) as (ann, _),
     ):
+        await until(lambda: answers(other), timeout=WAIT_S)
         workers = set()
         for number in range(100):
             workers.add((await fetched(other, f"say/{number}"))["worker"])
