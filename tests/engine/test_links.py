@@ -233,3 +233,15 @@ def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> 
     cluster_of(node).learn_indirectly(None, OTHER, PEER, 0.2)
     node.handle(frame_from(PEER, msg.Facts((worker,)), seq=2), 0.2)
     assert ef.Connect(worker.endpoint) in node.take()
+
+
+def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None:
+    """Otherwise `join(wait="all")` of the peer skips this node until a probe tells it."""
+    node, peer = engine(), info_of(PEER, PEER_ENDPOINT)
+    node.handle(frame_from(PEER, msg.Hello(peer, 9), to=ANYBODY), 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    nonce = nonce_on(node, PEER_ENDPOINT)
+    node.handle(ev.OpenScope("chat"), 0.1)
+    node.handle(frame_from(PEER, msg.Welcome(nonce, 9, peer, ()), seq=1), 0.1)
+    assert "chat" in node.info.scopes
+    assert ef.Send((PEER_ENDPOINT,), msg.Facts((node.info,))) in node.take()

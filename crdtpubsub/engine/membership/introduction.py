@@ -24,6 +24,7 @@ from crdtpubsub.wire.messages import (
     ANYBODY,
     CAPABILITIES,
     Echo,
+    Facts,
     Goodbye,
     Hello,
     NodeInfo,
@@ -152,6 +153,7 @@ class Introduction:
             if other != node_id:
                 known.append(info)
         link.guest, link.returned, link.met = node_id, nonce, cluster.met
+        link.announced = cluster.me
         cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
     def send_goodbyes(self) -> None:
@@ -300,6 +302,8 @@ class Introduction:
         if peer is not None and peer.endpoint == link.endpoint and not peer.linked:
             peer.linked = True
             peer.refusal_exempt = False
+            if link.announced not in (None, cluster.me):  # say, a scope was opened since then
+                cluster.send([peer.node], Facts((cluster.me,)))
             new = peer.new
             cluster.link_changed(peer, now)
             if not new and (taken := cluster.inbound.taken(peer.node)) is not None:
