@@ -285,7 +285,6 @@ class Mailbox(Inbox):
     def put_singly(self, run: Run) -> None:
         """Queue the messages of `run` one by one. If interrupted, finish before re-raising."""
         messages, added, dropped = run.messages(prefetch=False), self._added, self.dropped
-        self.due = False  # from here on, every message is either queued or dropped
         try:
             for message in messages:
                 self.queue(message)
@@ -295,6 +294,7 @@ class Mailbox(Inbox):
                 self.queue(message)
             raise
         finally:
+            self.due = False  # only now, or a reader could find the queue empty and go to sleep
             self._fan_out.delivered += self._added - added
 
     def offer(self, message: Message) -> bool:

@@ -371,3 +371,13 @@ def test_reader_beside_a_full_queue_does_not_stop_the_node() -> None:
     assert len(exits) == 20_000, "an Exit is never dropped"
     assert len(taken) - len(exits) + mailbox.dropped == 60_000
     assert mailbox.put(Message("room", b"", SENDER, {}))
+
+
+def test_a_batch_stays_due_until_all_of_it_is_queued() -> None:
+    """A reader in another thread must wait for the rest, because no wake-up follows."""
+    due_meanwhile: list[bool] = []
+    mailbox = Mailbox(fan_out=Pending(lambda *_: due_meanwhile.append(mailbox.due)), max_pending=2)
+    mailbox.due = True
+    mailbox.put_singly(Run("room", NodeId("01" * 16), [b"1", b"2", b"3"]))
+    assert due_meanwhile == [True]
+    assert not mailbox.due
