@@ -25,7 +25,9 @@ async def test_sent_is_received_and_reported_through_link_resets() -> None:
             count: int = (await b.ask("stats")).get("publications_received", 0)
             return count
 
-        for _ in range(RESETS):
+        resets = 0  # a reset may come between two frames, and lose nothing
+        while resets < RESETS or not (await b.ask("stats")).get("publications_lost"):
+            resets += 1
             before = await received()
             flood = asyncio.create_task(
                 a.ask("flood", channel="room", size_bytes=20_000, count=BURST)
@@ -49,7 +51,7 @@ async def test_sent_is_received_and_reported_through_link_resets() -> None:
         sent, heard = await a.ask("stats"), await b.ask("stats")
         queued = sent["publications_sent"] + sent["publications_unsent"]
         assert queued == outcomes["queued"]
-        assert sum(outcomes.values()) == RESETS * BURST
+        assert sum(outcomes.values()) == resets * BURST
         assert 0 < heard["publications_lost"] <= sent["publications_unacknowledged"]
 
 

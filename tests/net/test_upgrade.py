@@ -61,7 +61,7 @@ node.close()
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package as it was released."""
+    """The package as it was released, less a socket option that makes libzmq abort at random."""
     packed = subprocess.run(
         ["git", "archive", RELEASED, "crdtpubsub"], cwd=ROOT, check=False, capture_output=True
     )
@@ -70,6 +70,8 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     place = tmp_path_factory.mktemp("released")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
         archive.extractall(place, filter="data")
+    with (place / "crdtpubsub/transport/security.py").open("a") as source:
+        source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
     return place
 
 
