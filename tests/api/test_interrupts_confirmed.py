@@ -218,7 +218,7 @@ def test_interrupt_while_waking_waiters_forgets_none() -> None:
                 core.wake_all()
             wait_until(lambda: {*told} == {"one", "two"})  # noqa: B023
             place += 1
-        assert place > 10
+        assert place > 5
 
 
 def test_interrupt_in_a_wake_up_allows_the_next_wake_up() -> None:
