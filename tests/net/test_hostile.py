@@ -268,11 +268,11 @@ async def test_a_line_that_flips_bits_breaks_no_node(monkeypatch: pytest.MonkeyP
         await until(linked, timeout=60)
         late = there.client("late")
         deadline_s = time.monotonic() + 60
-        while [m.id for m in here.members("afterwards")] != ["late"]:
+        while not late.pending_bytes:  # late corrupted frames may remove the member again
             assert time.monotonic() < deadline_s
             if not there.members("afterwards"):  # removed by corrupted ranges, and notified
                 await there.join("afterwards", late)
+            await here.publish("afterwards", "still here")
             await asyncio.sleep(0.05)
-        await here.publish("afterwards", "still here")
         while not isinstance(item := await late.get(timeout=10), Message):
             assert item.reason == "removed"
