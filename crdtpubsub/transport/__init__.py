@@ -25,6 +25,7 @@ __all__ = [
     "Failed",
     "FrameIn",
     "HandshakeFailed",
+    "Happening",
     "Refused",
     "Security",
     "Transport",
@@ -33,3 +34,6 @@ __all__ = [
     "ZmqTransport",
     "is_endpoint",
 ]
+
+Happening = TransportEvent
+"""The name of `TransportEvent` in version 0.1.0."""
