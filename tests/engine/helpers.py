@@ -42,7 +42,7 @@ def nonce_on(node: Engine, endpoint: str) -> int:
 
 
 def linked(node: Engine, now: float = 0.1) -> None:
-    """Connect both ways with the peer HER, whose next frame is number 2 on link 1."""
+    """Connect both ways with `PEER`, whose next frame is number 2 on link 1."""
     info = info_of(PEER, PEER_ENDPOINT)
     node.handle(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), now)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), now)

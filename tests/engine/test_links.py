@@ -26,6 +26,7 @@ from tests.engine.helpers import (
     linked,
     nonce_on,
     publication,
+    sent,
 )
 from tests.internals import cluster_of
 
@@ -212,8 +213,7 @@ def test_helper_confirms_the_death_of_a_node_that_died_while_greeting_it() -> No
     node.handle(frame_from(OTHER, msg.Hello(worker, 9), to=ANYBODY), 0.2)
     node.handle(ev.LinkRefused(worker.endpoint), 0.2)
     node.handle(frame_from(PEER, msg.Facts((worker,)), msg.ProbeFor(7, OTHER), seq=2), 0.2)
-    sent = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
-    assert msg.RelayedAck(7, OTHER, None, refused=True) in sent
+    assert msg.RelayedAck(7, OTHER, None, refused=True) in sent(node)
 
 
 def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() -> None:
@@ -223,8 +223,7 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
     node.handle(ev.LinkRefused(successor.endpoint), 0.2)
     node.handle(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 0.3)
     node.handle(frame_from(PEER, msg.Facts((successor,)), msg.ProbeFor(7, OTHER), seq=2), 0.3)
-    sent = [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
-    assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent
+    assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent(node)
 
 
 def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> None:
@@ -245,3 +244,17 @@ def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None
     node.handle(frame_from(PEER, msg.Welcome(nonce, 9, peer, ()), seq=1), 0.1)
     assert "chat" in node.info.scopes
     assert ef.Send((PEER_ENDPOINT,), msg.Facts((node.info,))) in node.take()
+
+
+def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
+    """A refusal is reported once, and may overtake frames: they come on another connection."""
+    node = engine()
+    linked(node)
+    node.handle(ev.Tick(), 0.6)
+    (probe,) = [message for message in sent(node) if isinstance(message, msg.Probe)]
+    cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.6)  # a helper to wait for
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.6)
+    node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.6)
+    node.handle(frame_from(PEER, msg.Ack(probe.nonce, info_of(PEER, PEER_ENDPOINT)), seq=2), 0.6)
+    node.handle(frame_from(OTHER, msg.RelayedAck(1, PEER, None, refused=True)), 0.6)
+    assert not node.listed(PEER)

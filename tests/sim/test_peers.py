@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from statistics import median
 
 import pytest
 
@@ -101,6 +102,18 @@ def test_long_dead_peers_cost_few_links_and_are_found_again(mode: CutMode) -> No
     assert max(len(process.links) for process in world.running()) <= 7 + 5
     world.heal()
     world.run_until_quiet(within=15.0)
+
+
+def test_killed_workers_of_other_machines_keep_no_link() -> None:
+    world = World(29, nodes=12, settle=True)
+    for i in range(2, 12):
+        world.crash(i)
+    world.run_for(6.0)
+    links = []
+    for _ in range(10):  # a trial dial may be under way at any one moment
+        world.run_for(0.1)
+        links.append(len(world.slots[0].links))
+    assert median(links) == 1
 
 
 def test_halves_that_forgot_each_other_fetch_each_node_once() -> None:

@@ -200,9 +200,13 @@ class Detector:
 
     def clear(self, target: NodeId) -> None:
         """Cancel the suspicion and the probe of a peer that answered or is down."""
-        self._deadline = None
         self._suspicions.pop(target, None)
         self._accusers.pop(target, None)
+        self.cancel_probe(target)
+
+    def cancel_probe(self, target: NodeId) -> None:
+        """Cancel the probe of `target`, if there is one, so that its ack is ignored."""
+        self._deadline = None
         if (nonce := self._by_target.pop(target, None)) is not None:
             del self._probing[nonce]
 

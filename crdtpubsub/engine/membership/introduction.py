@@ -13,10 +13,10 @@ Nothing else is sent on a link before it is up.
 
 from __future__ import annotations
 
+from heapq import nsmallest
 from math import log
 
 from crdtpubsub.engine.effects import Bind, Redial
-from crdtpubsub.engine.membership.addresses import is_local
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import PATIENCE_MAX_S, PATIENCE_MIN_S, Link, Peer, PeerState
 from crdtpubsub.names import NodeId
@@ -57,8 +57,11 @@ COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
 """A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
-partitions have healed by then. A refusal on this machine nearly always means that the process is
-gone, so that link goes after `TRIAL_S`."""
+partitions have healed by then. A refusal nearly always means that the process is gone, so that
+link goes after `TRIAL_S`."""
+REFUSED_DIALS_PER_ROUND = 4
+"""Trial dials of peers that refused within that minute, in case a firewall did. Another refusal
+closes the link at once."""
 DOWN_GREETINGS_PER_S = 50
 REDIALS_PER_ROUND = 2  # per round of HELLOs: a dial costs the driver half a millisecond
 SLACK_S = 0.1
@@ -356,7 +359,7 @@ class Introduction:
                 link.until, link.spare = now + TRIAL_S, True
 
     def _dial_down(self, now: float) -> None:
-        """Drop the links of long-down peers, and dial one such peer per round.
+        """Drop the links of refusing and long-down peers, and dial a few of them per round.
 
         Most of these peers are dead, and a link costs file descriptors. Every second round prefers
         peers that went silent: a partition heals, but a refusal means that the process is gone.
@@ -364,15 +367,17 @@ class Introduction:
         cluster = self._cluster
         kept_s = cluster.config.forget_after_s / DOWN_LINK_SHARE
         waiting: list[Peer] = []
+        recently_refused: list[Peer] = []
         for peer in cluster.peers.values():
             if peer.state is not PeerState.DOWN:
                 continue
-            dead = cluster.me.node in peer.refused_by and is_local(peer.endpoint)
-            if not dead and now - peer.down_since < kept_s:
+            dead = cluster.me.node in peer.refused_by
+            recent = now - peer.down_since < kept_s
+            if recent and not dead:
                 continue
             link = cluster.links.get(peer.endpoint)
             if link is None:
-                waiting.append(peer)
+                (recently_refused if recent else waiting).append(peer)
             elif dead and not link.handshaken:
                 link.until = link.until or now + TRIAL_S  # time for a restart at the same port
             elif link.until is None:
@@ -381,8 +386,12 @@ class Introduction:
         silent = [peer for peer in waiting if cluster.me.node not in peer.refused_by]
         if self._silent_first and silent:
             waiting = silent
-        if waiting:
-            peer = min(waiting, key=lambda peer: (peer.dialled_at, peer.number))
+        self._try_in_turn(waiting, 1, now)
+        self._try_in_turn(recently_refused, REFUSED_DIALS_PER_ROUND, now)
+
+    def _try_in_turn(self, peers: list[Peer], count: int, now: float) -> None:
+        """Dial the `count` peers whose last trial is longest ago."""
+        for peer in nsmallest(count, peers, key=lambda peer: (peer.dialled_at, peer.number)):
             peer.dialled_at = now
             self._try(peer.endpoint, now)
 

@@ -318,9 +318,11 @@ class Liveness:
     # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """Replace `peer` as a helper if its link broke."""
+        """If the link to `peer` broke, cancel its probe and replace it as a helper."""
         del now
         if not peer.linked:
+            # The peer may have answered just before it died. That ack would undo the refusal.
+            self._detector.cancel_probe(peer.node)
             self._helper_lost(peer.node)
 
     def replaced(self, node_id: NodeId) -> None:
