@@ -18,6 +18,7 @@ __all__ = ["check_headers", "read_headers"]
 
 _BAGGAGE: Final = "baggage"
 _SECOND_BAGGAGE: Final = "baggage 2"
+_FITTING_CHARS: Final = HEADER_TEXT_BYTES_MAX // 4  # text of this length is never split
 
 
 def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
@@ -31,7 +32,7 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
         raise ConfigError(f"headers must be a dict of str to str, got {shown(headers)}")
     sent = dict(headers)
     baggage: object = sent.get(_BAGGAGE)
-    if isinstance(baggage, str) and len(baggage) > HEADER_TEXT_BYTES_MAX // 4:
+    if isinstance(baggage, str) and len(baggage) > _FITTING_CHARS:
         for number, part in enumerate(_split_baggage(baggage), 1):
             sent[_BAGGAGE if number == 1 else f"{_BAGGAGE} {number}"] = part
     texts: list[object] = [*sent, *sent.values()]  # callers may ignore the type hints
@@ -56,7 +57,11 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
 def read_headers(sent: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of received headers, with split baggage joined again."""
     headers = dict(sent)
-    if _SECOND_BAGGAGE in headers and _BAGGAGE in headers:
+    if (
+        _SECOND_BAGGAGE in headers
+        and _BAGGAGE in headers
+        and len(headers[_BAGGAGE]) + len(headers[_SECOND_BAGGAGE]) > _FITTING_CHARS
+    ):
         number = 2
         while (part := headers.pop(f"{_BAGGAGE} {number}", None)) is not None:
             headers[_BAGGAGE] += part
@@ -66,7 +71,7 @@ def read_headers(sent: Mapping[str, str]) -> dict[str, str]:
 
 def _split_baggage(baggage: str) -> Iterator[str]:
     """Split `baggage` into parts that fit a header, between entries where possible."""
-    length = HEADER_TEXT_BYTES_MAX if baggage.isascii() else HEADER_TEXT_BYTES_MAX // 4
+    length = HEADER_TEXT_BYTES_MAX if baggage.isascii() else _FITTING_CHARS
     start = 0
     while len(baggage) - start > length:
         comma = baggage.rfind(",", start + 1, start + length + 1)

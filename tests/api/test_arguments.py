@@ -224,6 +224,11 @@ def test_baggage_may_be_longer_than_a_header(baggage: str, more: dict[str, str])
     assert check_headers(read_headers(sent)) == sent
 
 
+def test_header_that_is_only_named_like_a_part_of_baggage_stays() -> None:
+    headers = {"baggage": "a=1", "baggage 2": "b=2"}
+    assert read_headers(check_headers(headers)) == headers
+
+
 def test_every_error_is_one_of_ours_and_one_of_pythons() -> None:
     assert issubclass(ConfigError, CrdtPubSubError)
     assert issubclass(ConfigError, ValueError)
