@@ -64,11 +64,11 @@ def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
             given[name] = value
         elif name == "seeds":
             warn(f"{variable} contains no endpoint")
-    if (cluster := given.get("cluster", "")) != (meant := unquote(cluster)):
+    if (cluster := given.get("cluster", "")) != (meant := unquote(cluster.partition(" # ")[0])):
         warn(
-            f"{PREFIX}CLUSTER: the quotes or spaces are a part of the name {shown(cluster)}, so "
-            f"this node does not meet those of cluster {shown(meant)}. Remove them for all nodes "
-            "at the same time"
+            f"{PREFIX}CLUSTER: quotes, spaces or a comment are a part of the name "
+            f"{shown(cluster)}, so this node does not meet those of cluster {shown(meant)}. Remove "
+            "them for all nodes at the same time"
         )
     if secret := _secret(environ, warn):
         given["secret"] = secret
@@ -105,7 +105,7 @@ def _secret(environ: Mapping[str, str], warn: Warn) -> Secrets | None:
     text, path = environ.get(SECRET, ""), unquote(environ.get(SECRET_FILE, ""))
     if not text:
         if path:
-            return read_secret_file(path, SECRET_FILE, warn)
+            return read_secret_file(path, SECRET_FILE, warn, strict=True)
         if SECRET in environ:
             warn(f"{SECRET} is empty: this node uses no secret")
         return None

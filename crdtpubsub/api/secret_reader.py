@@ -1,7 +1,7 @@
 """Read the secrets of a cluster as people save them: in a file, or in a variable.
 
 The reader strips a byte-order mark, quotes, JSON or `NAME=` around the secret, and skips comment
-lines (`#`). Earlier versions kept such wrapping as part of the secret, and a running cluster may
+lines. Earlier versions kept such wrapping as part of the secret, and a running cluster may
 depend on that. If the two readings differ, the node accepts both, as during a rotation, and warns
 how to correct the text. No message shows any part of a secret.
 """
@@ -32,19 +32,33 @@ _KEY: Final = re.compile(r"[0-9A-Fa-f]{64}")
 """The output of `crdtpubsub keygen`; a match always counts as the intended secret."""
 _MAYBE_SECRET: Final = re.compile(r"[^./][^.]{31,}")
 """A value that may be a secret, passed by mistake instead of a path."""
-_NAMES: Final = frozenset({"crdtpubsub_secret", "secret"})
-_ASSIGNMENT: Final = re.compile(r"(?:export\s+|set\s+|\$env:)?([A-Za-z_][\w.-]*)\s*[=:]\s*(.+)")
+_NAMES: Final = ("crdtpubsub_secret", "secret")  # the first wins
+_ASSIGNMENT: Final = re.compile(
+    r"(?:-\s+|export\s+|set\s+|\$env:)?([A-Za-z_][\w.-]*)\s*[=:]\s*(.+)"
+)
 _TRAILING_COMMENT: Final = re.compile(r"\s+#.*\Z")
+_COMMENT: Final = re.compile(r"#|(//|;)\s")
+_MISTAKES: Final = {
+    "a variable that was not expanded": re.compile(r"\A\$(\{.*\}|\(.*\)|[A-Z_]+)\Z"),
+    "the name of a variable without a value": re.compile(r"(?i)secret\s*[=:]\Z"),
+    'JSON without a text under "secret"': re.compile(r"""\A\{\s*["']\w+["']\s*:"""),
+    "invisible characters": re.compile(f"[{INVISIBLE}]"),
+    "a key and stray text": re.compile(rf"""\A(?=.*[\x00- "';=\\]).*\b{_KEY.pattern}\b"""),
+}
+"""Signs that a text is not what its author meant, even after its wrapping is removed."""
 _GAPS: Final = re.compile(rf"[\s{INVISIBLE}]+")
 
 
-def read_secret_file(path: Path | str, option: str, warn: Callable[[str], object]) -> Secrets:
+def read_secret_file(
+    path: Path | str, option: str, warn: Callable[[str], object], *, strict: bool = False
+) -> Secrets:
     """Read the secrets in a file, one a line; the node listens with the first.
 
     Args:
         path: of the file.
         option: what names the file, for messages: `--secret-file`, or a variable.
         warn: receives each warning.
+        strict: earlier versions lacked `option`, so mistakes and other settings are no secrets.
 
     Raises:
         ConfigError: the file cannot be read, or holds no secret that can be used.
@@ -69,7 +83,10 @@ def read_secret_file(path: Path | str, option: str, warn: Callable[[str], object
     if wrong_line:
         raise ConfigError(f"{source} is not valid UTF-8 in line {wrong_line}; save it as UTF-8")
     earlier = _decode(data, "utf-8")[0].splitlines()
-    return _choose(_ParsedSecrets(text), earlier, source, warn, beside="on a line of its own")
+    parsed = _ParsedSecrets(text)
+    if strict and (parsed.other_lines or parsed.complaint(source)):
+        earlier = []
+    return _choose(parsed, earlier, source, warn, beside="on a line of its own")
 
 
 def read_secret_variable(text: str, source: str, warn: Callable[[str], object]) -> Secrets:
@@ -122,24 +139,42 @@ class _ParsedSecrets:
             self.forms["with invisible characters around it"] = None
         if variable and len(lines) > 1:
             self.forms["in several lines"] = None
-        # A variable that holds a single word is a password, even if it begins with `#`.
-        lone = variable and len(lines) == 1 and _GAPS.search(lines[0]) is None
-        lines = lines if lone else [line for line in lines if not _is_comment(line)]
+        # A variable with one line holds passwords, and generators let some begin with `#`.
+        lone = variable and len(lines) == 1 and not lines[0].startswith("# ")
+        self.comments = [] if lone else [line for line in lines if _COMMENT.match(line)]
+        lines = [line for line in lines if line not in self.comments]
         # Pretty-printed JSON, and the lines into which `base64` cuts what it prints.
         whole = self._json(" ".join(lines)) or self._base64("".join(lines))
-        named = [line for line in lines if _named(line) is not None]
-        found = whole or [s for line in named or lines for s in self._line(line)]
-        self.secrets = list(dict.fromkeys(found))
+        named = [(found[0], line) for line in lines if (found := _named(line))]
+        names = {name for name, _ in named}
+        best = next(({name} for name in _NAMES if name in names), names)
+        self._ambiguous = len(best) > 1
+        chosen = [line for name, line in named if name in best] or lines
+        self.secrets = list(dict.fromkeys(whole or [s for x in chosen for s in self._line(x)]))
+        self.other_lines = set(lines) - {*chosen, *self.secrets}
+
+    def complaint(self, source: str) -> str:
+        """Return why the secrets cannot be what was meant, or an empty string."""
+        if not self.secrets:
+            why = "is empty" if self.empty else "contains no secret, only comments or quotes"
+            return f"{source} {why}"
+        if self._ambiguous:
+            return f"{source} must name its secret CRDTPUBSUB_SECRET, since it sets several keys"
+        for mistake, sign in _MISTAKES.items():
+            if any(map(sign.search, self.secrets)):
+                return f"{source} must contain only the secret, and has {mistake}"
+        return _complaint(self.secrets, source)
 
     def _line(self, line: str) -> Iterator[str]:
         """Yield the secrets in one line."""
         if (found := self._json(line)) is not None:
             yield from found
             return
-        if (value := _named(line)) is not None:
+        if (named := _named(line)) is not None:
             self.forms["after the name of a variable"] = None
-            line = trim(value)
-        if (bare := _TRAILING_COMMENT.sub("", line)) != line and _KEY.fullmatch(unquote(bare)):
+            line = trim(named[1])
+        bare = _TRAILING_COMMENT.sub("", line)
+        if bare != line and (unquote(bare) != bare or _KEY.fullmatch(bare)):
             self.forms["before a comment"] = None
             line = bare
         line = self._unquoted(line)
@@ -147,7 +182,8 @@ class _ParsedSecrets:
         if self._commas or any(_KEY.fullmatch(unquote(part)) for part in parts):
             if not self._commas and len(parts) > 1:
                 self.forms["next to another one, with a comma between them"] = None
-            yield from (self._part(self._unquoted(part)) for part in parts)
+            for part in parts:
+                yield from self._line(part) if part != line else [self._part(self._unquoted(part))]
         else:
             yield self._part(line)
 
@@ -192,17 +228,14 @@ class _ParsedSecrets:
         return [key.lower()]
 
 
-def _is_comment(line: str) -> bool:
-    return trim(line).startswith("#")
-
-
-def _named(line: str) -> str | None:
-    """Return the value in a line of an `.env` or YAML file that sets the secret."""
+def _named(line: str) -> tuple[str, str] | None:
+    """Return name and value, if a line of an `.env` or YAML file may set the secret."""
     match = _ASSIGNMENT.fullmatch(line)
     if match is None:
         return None
-    known = match[1].lower() in _NAMES
-    return match[2] if known or _KEY.fullmatch(unquote(match[2])) else None
+    name, value = match[1].lower(), match[2]
+    is_key = _KEY.fullmatch(unquote(_TRAILING_COMMENT.sub("", value)))
+    return (name, value) if name in _NAMES or is_key else None
 
 
 def _choose(
@@ -214,26 +247,28 @@ def _choose(
     beside: str,
 ) -> Secrets:
     """Return the intended secrets, plus the reading of earlier versions if that was valid."""
-    if not parsed.secrets:
-        why = "is empty" if parsed.empty else "contains no secret, only comments or quotes"
-        raise ConfigError(f"{source} {why}")
     legacy = [part for part in map(str.strip, earlier) if part]
     if _complaint(legacy, source):
         legacy = []  # earlier versions rejected this text
-    legacy = [part for part in dict.fromkeys(legacy) if not all(map(_is_comment, part.split("\n")))]
-    form = " and ".join(parsed.forms)
-    if complaint := _complaint(parsed.secrets, source):
+    comments = "\n".join(parsed.comments)
+    legacy = [x for x in dict.fromkeys(legacy) if x in parsed.secrets or trim(x) not in comments]
+    if complaint := parsed.complaint(source):
         if not legacy:
             raise ConfigError(complaint)
-        warn(f"{source} contains the secret {form}. The whole text is used, since {complaint}")
+        warn(f"{complaint}. The whole text is used as the secret, as in earlier versions")
         return tuple(legacy)
     if not legacy or legacy == parsed.secrets:
         return tuple(parsed.secrets)
+    if not parsed.other_lines.isdisjoint(legacy):
+        warn(
+            f"{source} has other lines too, and each of them admits a node, as in earlier versions"
+        )
     warn(
-        f"{source} contains the secret {form}. Earlier versions used the whole text as the secret, "
-        "so both are accepted. To correct it, write only the secret. In a running cluster, first "
-        f"add it to the present text, {beside}, and restart the nodes one by one; then remove the "
-        "rest, and restart them again"
+        f"{source} contains the secret {' and '.join(parsed.forms)}. Earlier versions used the "
+        "whole text as the secret, so both are accepted, but a node that has only the secret and "
+        "starts later may be unable to connect. To correct it, write only the secret. In a running "
+        f"cluster, upgrade all nodes first; add the secret to the present text, {beside}, and "
+        "restart the nodes one by one; then remove the rest, and restart them again"
     )
     if parsed.secrets[0] in legacy:  # the operator is migrating
         return tuple(dict.fromkeys([*parsed.secrets, *legacy]))

@@ -11,6 +11,7 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ConfigError, Node
+from crdtpubsub.api.environment import read_environment
 from crdtpubsub.api.secret_reader import read_secret_file, read_secret_variable
 from crdtpubsub.transport.secret import CurveSecurity, SecretReadings
 from tests.api.helpers import until
@@ -44,6 +45,10 @@ def saved(tmp_path: Path, text: str | bytes) -> Path:
         (f"{OTHER}\n{KEY}\n", [OTHER, KEY]),
         ("a, comma is a part of a passphrase\n", ["a, comma is a part of a passphrase"]),
         (f"# the secret of the cluster\n{KEY}\n", [KEY]),
+        (f"// the secret of the cluster\n; made by keygen in May\n{KEY}\n", [KEY]),
+        (f"DEBUG=1\nSECRET_KEY={'4e' * 32}\nCRDTPUBSUB_SECRET={KEY}\n", [KEY]),
+        (f'DEBUG=1\nCRDTPUBSUB_SECRET="{OTHER}" # of production\n', [OTHER]),
+        (f"production-{KEY}\n", [f"production-{KEY}"]),
         (f"{BOM}# the secret of the cluster\n{KEY}\n# {OTHER}\n", [KEY]),
         ((BOM + KEY + "\r\n").encode("utf-16-le"), [KEY]),
         ((BOM + KEY + "\r\n").encode("utf-16-be"), [KEY]),
@@ -70,7 +75,8 @@ def test_unambiguous_secret_file_is_read_silently(
         (f'{{"secret": "{KEY}"}}\n', "JSON"),
         (f"CRDTPUBSUB_SECRET={KEY}\n", "name of a variable"),
         (f'export CRDTPUBSUB_SECRET="{KEY}"\n', "name of a variable"),
-        (f"CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET={KEY}\n", "name of a variable"),
+        (f"- CRDTPUBSUB_SECRET={KEY}\n", "name of a variable"),
+        (f"KEY={KEY} # of production\n", "comment"),
         (f"secret: {KEY}\n", "name of a variable"),
         (f"{KEY} # of production\n", "comment"),
         (f"{KEY.upper()}\n", "capital"),
@@ -94,13 +100,47 @@ def test_earlier_reading_of_a_secret_is_accepted_beside_the_new(
     assert KEY[:8] not in (said + repr(found)).lower()
 
 
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("${CRDTPUBSUB_SECRET}", "not expanded"),
+        ("CRDTPUBSUB_SECRET=", "without a value"),
+        ('{"secret": null}', "JSON"),
+        (f"{{'secret': '{KEY}'}}", "JSON"),
+        (f'"{KEY}', "stray text"),
+        (f"{KEY}\\n", "stray text"),
+        (OTHER.replace(" ", "\u200b"), "invisible"),
+        (f"API_KEY={'4e' * 32}\nCLUSTER_KEY={KEY}", "several keys"),
+    ],
+)
+def test_mistake_is_named_and_refused_unless_a_cluster_may_run_on_it(
+    text: str, cause: str, tmp_path: Path
+) -> None:
+    path, warnings = saved(tmp_path, text), list[str]()
+    assert read_secret_file(path, "--secret-file", warnings.append) == tuple(text.split("\n"))
+    (warning,) = warnings
+    assert cause in warning
+    assert KEY[:8] not in warning
+    with pytest.raises(ConfigError, match=cause):
+        read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, quiet)
+
+
+def test_other_settings_in_a_secret_file_never_admit_a_node_silently(tmp_path: Path) -> None:
+    path = saved(tmp_path, f"CRDTPUBSUB_CLUSTER=production\nCRDTPUBSUB_SECRET={KEY}\n")
+    assert read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, quiet) == {"secret": (KEY,)}
+    warnings: list[str] = []
+    found = read_secret_file(path, "--secret-file", warnings.append)
+    assert found == SecretReadings(tuple(path.read_text().split()), (KEY,))
+    assert "each of them admits a node" in warnings[0]
+
+
 def test_secret_file_during_a_correction_uses_one_secret(tmp_path: Path) -> None:
     """The corrected line stands beside the old one, which is removed last."""
     for text in (f'{KEY}\n"{KEY}"\n', f'"{KEY}"\n{KEY}\n'):
         found = read_secret_file(saved(tmp_path, text), "--secret-file", [].append)
         assert found == (KEY, f'"{KEY}"')
-    found = read_secret_variable(f'"{KEY}", {KEY}', "CRDTPUBSUB_SECRET", [].append)
-    assert found == (KEY, f'"{KEY}"')
+    for old in (f'"{KEY}"', f'{{"secret": "{KEY}"}}', f"KEY={KEY}"):
+        assert read_secret_variable(f"{old}, {KEY}", "CRDTPUBSUB_SECRET", [].append) == (KEY, old)
 
 
 @pytest.mark.parametrize(
@@ -169,6 +209,7 @@ def test_a_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
         (f" {KEY}\r", (KEY,)),
         (f"{KEY}, {OTHER}", (KEY, OTHER)),
         ("#a-password-of-a-generator", ("#a-password-of-a-generator",)),
+        (f"#a-password-of-a-generator, {KEY}", ("#a-password-of-a-generator", KEY)),
     ],
 )
 def test_unambiguous_secret_variable_is_read_silently(text: str, secrets: tuple[str, ...]) -> None:
