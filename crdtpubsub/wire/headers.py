@@ -16,8 +16,7 @@ from crdtpubsub.wire.limits import HEADER_TEXT_BYTES_MAX, HEADERS_MAX
 
 __all__ = ["check_headers", "read_headers"]
 
-_BAGGAGE: Final = "baggage"
-_SECOND_BAGGAGE: Final = "baggage 2"
+_BAGGAGE: Final = ("baggage", "Baggage")  # many HTTP libraries capitalise names
 _FITTING_CHARS: Final = HEADER_TEXT_BYTES_MAX // 4  # text of this length is never split
 
 
@@ -31,10 +30,11 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
     if not isinstance(unchecked, Mapping):
         raise ConfigError(f"headers must be a dict of str to str, got {shown(headers)}")
     sent = dict(headers)
-    baggage: object = sent.get(_BAGGAGE)
-    if isinstance(baggage, str) and len(baggage) > _FITTING_CHARS:
-        for number, part in enumerate(_split_baggage(baggage), 1):
-            sent[_BAGGAGE if number == 1 else f"{_BAGGAGE} {number}"] = part
+    for name in _BAGGAGE:
+        baggage: object = sent.get(name)
+        if isinstance(baggage, str) and len(baggage) > _FITTING_CHARS:
+            for number, part in enumerate(_split_baggage(baggage), 1):
+                sent[name if number == 1 else f"{name} {number}"] = part
     texts: list[object] = [*sent, *sent.values()]  # callers may ignore the type hints
     try:
         sizes = [len(text.encode()) for text in texts if isinstance(text, str)]
@@ -57,15 +57,12 @@ def check_headers(headers: Mapping[str, str]) -> dict[str, str]:
 def read_headers(sent: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of received headers, with split baggage joined again."""
     headers = dict(sent)
-    if (
-        _SECOND_BAGGAGE in headers
-        and _BAGGAGE in headers
-        and len(headers[_BAGGAGE]) + len(headers[_SECOND_BAGGAGE]) > _FITTING_CHARS
-    ):
-        number = 2
-        while (part := headers.pop(f"{_BAGGAGE} {number}", None)) is not None:
-            headers[_BAGGAGE] += part
-            number += 1
+    for name in _BAGGAGE:
+        if name in headers and len(headers[name] + headers.get(f"{name} 2", "")) > _FITTING_CHARS:
+            number = 2
+            while (part := headers.pop(f"{name} {number}", None)) is not None:
+                headers[name] += part
+                number += 1
     return headers
 
 

@@ -215,11 +215,12 @@ def test_headers_travel_or_are_refused() -> None:
     ],
     ids=lambda text: f"{text[:9]} {len(text)}",
 )
-def test_baggage_may_be_longer_than_a_header(baggage: str, more: dict[str, str]) -> None:
-    headers = {"baggage": baggage, **more}
+@pytest.mark.parametrize("name", ["baggage", "Baggage"])
+def test_baggage_may_be_longer_than_a_header(name: str, baggage: str, more: dict[str, str]) -> None:
+    headers = {name: baggage, **more}
     sent = check_headers(headers)
     assert max(len(text.encode()) for text in sent.values()) <= 4096
-    assert baggage.startswith(sent["baggage"])
+    assert baggage.startswith(sent[name])
     assert read_headers(sent) == headers
     assert check_headers(read_headers(sent)) == sent
 
