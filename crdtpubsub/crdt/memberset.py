@@ -8,7 +8,8 @@ that is seen and not live was removed.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from itertools import chain, filterfalse, repeat
 from typing import Final
 
 from crdtpubsub import fast
@@ -141,10 +142,13 @@ class MemberSet:
     def census(self, owners: Sequence[NodeId]) -> tuple[int, int]:
         """Count the channels and the listed members of `owners`."""
         members = 0
+        names: list[Collection[str]] = [()]
         for state in filter(None, map(self._owners.get, owners)):
-            declared = sum([DECLARATION in clients for clients in state.channels.values()])
+            declared = sum(map(dict.__contains__, state.channels.values(), repeat(DECLARATION)))
             members += len(state.seqs) - declared - sum(map(len, state.unlisted.values()))
-        return len(self.names(owners)), members
+            names.append(state.names())
+        *others, most = sorted(names, key=len)  # copying the largest would take most of the time
+        return len(most) + len(set(filterfalse(most.__contains__, chain(*others)))), members
 
     def by_owner(self, channel: str) -> dict[NodeId, Mapping[str, int]]:
         """Return owner -> client id -> seq for `channel`. A declaration has the client id `''`.
