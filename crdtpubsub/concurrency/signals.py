@@ -1,4 +1,9 @@
-"""Lightweight futures for tasks that wait on a `Bell`. One loop callback wakes them all."""
+"""Lightweight futures for tasks that wait on a `Bell`. One loop callback wakes them all.
+
+A task keeps the exception that ended it, and the traceback keeps the frames of this module. They
+therefore drop their references to task and exception: a cycle would keep the task's subscriptions
+open until the garbage collector runs.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,9 @@ def ring(
                 signal.condition, signal.wakers = ready, wakers
             signal._asyncio_future_blocking = True  # noqa: SLF001  (asyncio's future protocol)
             yield signal
+    except BaseException:
+        signal.result = _nothing
+        raise
     finally:
         signal.condition = None
         wakers.pop(signal, None)
@@ -94,6 +102,7 @@ class Signal:
         if (call := self.call) is not None:
             self.call = None
             (self.context or copy_context()).run(call, self)
+            del call
 
     def should_wake(self, condition: Callable[[], bool], context: Context) -> bool:
         """Subscribe to the next ring, and return whether the task should resume."""
@@ -123,7 +132,10 @@ class Signal:
 
 
 def _raise(error: BaseException) -> None:
-    raise error
+    try:
+        raise error
+    finally:
+        del error
 
 
 class _CallbackChain:
@@ -192,7 +204,7 @@ class _LoopSignals:
             _here.awake = None
             self.schedule()
             raise
-        _here.awake = None
+        _here.awake = call = condition = None
 
 
 def at_once(action: Callable[..., object], then: Callable[[], object], *arguments: object) -> None:

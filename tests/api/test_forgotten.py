@@ -8,7 +8,7 @@ import threading
 import tracemalloc
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -86,6 +86,38 @@ async def test_a_forgotten_subscription_ends_with_a_warning(
             del task
         await until(lambda: not node.count("room") and not other.count("room"))
         await until(lambda: not node.stats().clients)
+
+
+async def raises_in_a_later_handler_call(node: Node) -> None:
+    def fail(messages: list[Message]) -> None:
+        if messages[0].data:
+            raise _JobError
+
+    await node.subscribe("room").handle(fail)
+
+
+@pytest.mark.parametrize("cancel", [True, False])
+@pytest.mark.parametrize("forget", [raises, raises_in_a_later_handler_call])
+@async_test
+async def test_ended_task_frees_its_subscription_without_the_cycle_collector(
+    forget: Callable[[Node], Coroutine[Any, Any, object]], cancel: bool
+) -> None:
+    """An idle worker hardly ever collects, and would swallow jobs meanwhile."""
+    async with nodes(1) as (node,):
+        with forgetting(" to 'room'"), ExitStack() as restore:
+            restore.callback(gc.enable)
+            gc.disable()
+            task = asyncio.create_task(forget(node))
+            await node.wait_for("room", timeout=WAIT_S)
+            if cancel:
+                task.cancel()
+            number = 0
+            while not (await asyncio.wait([task], timeout=0.01))[0]:
+                await node.publish("room", number)
+                number += 1
+            assert task.cancelled() or isinstance(task.exception(), _JobError)
+            del task
+            await until(lambda: not node.count("room"))
 
 
 def test_a_subscription_of_a_thread_that_ended_is_forgotten_too() -> None:
