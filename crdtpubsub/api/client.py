@@ -316,8 +316,11 @@ class Client:
         `async with node.client() as client:` does it at the end of the block.
 
         Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
-        client leaves thousands of channels, other tasks run in between.
+        client leaves thousands of channels, other tasks run in between. In the child of a fork,
+        `close` does nothing.
         """
+        if self._runtime._forked:  # noqa: SLF001  (`sys.exit` leaves the parent's `with` blocks)
+            return
         try:
             await self._home._leave_most(self._mailbox)  # noqa: SLF001
         finally:  # cancelled or not

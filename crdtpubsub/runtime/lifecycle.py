@@ -5,7 +5,9 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
 import weakref
+from types import ModuleType
 from typing import Final, Protocol
 
 __all__ = ["ManagedNode", "register_created", "register_started"]
@@ -27,6 +29,8 @@ class ManagedNode(Protocol):
 _created: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
 _running: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
 _worker_hooks_installed = False  # see `_install_worker_hooks`
+
+_EXIT_THREAD: Final = "crdtpubsub-exit"
 
 EXIT_PRIORITY: Final = -100
 """Exit priority: after the queues and children of `multiprocessing`, which may need a node."""
@@ -63,9 +67,38 @@ def _install_worker_hooks() -> None:
         return
     _worker_hooks_installed = True
     if (util := sys.modules.get("multiprocessing.util")) is not None:
-        util.Finalize(None, _close_all, exitpriority=EXIT_PRIORITY)
+        _add_finalizer(util)
+        # A forkserver's worker imports the main module first, and then clears its finalizers.
+        util.register_after_fork(util, _add_finalizer)
     if (signals := sys.modules.get("celery.signals")) is not None:
         signals.worker_process_shutdown.connect(_close_all, weak=False)
+
+
+def _add_finalizer(util: ModuleType) -> None:
+    util.Finalize(None, _close_in_worker, exitpriority=EXIT_PRIORITY)
+
+
+def _close_in_worker() -> None:
+    """Close the nodes of a `multiprocessing` worker, once its threads have ended."""
+    if sys.modules["multiprocessing"].parent_process() is None or not _running:
+        return  # `atexit` closes those of the main process, after the application's handlers
+    if _other_threads():  # up to 3.12, Python runs finalizers before it joins threads
+        threading.Thread(target=_close_after_threads, name=_EXIT_THREAD).start()
+    else:
+        _close_all()
+
+
+def _close_after_threads() -> None:
+    while threads := _other_threads():
+        threads[0].join()
+    _close_all()
+
+
+def _other_threads() -> list[threading.Thread]:
+    """Return the application's threads that the exit of this process waits for."""
+    this = threading.current_thread()
+    others = [t for t in threading.enumerate() if t is not this and t.name != _EXIT_THREAD]
+    return [thread for thread in others if not thread.daemon and thread.is_alive()]
 
 
 def _forget_in_child() -> None:

@@ -132,3 +132,48 @@ def test_stopped_peer_delays_close_for_a_bounded_time(
         hangs.send_signal(signal.SIGCONT)
     (warning,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert warning.endswith(": 10 for hangs")
+
+
+LATE_PUBLISHER: Final = """
+import atexit, os, sys, threading
+from crdtpubsub import SyncNode
+
+seed, how = sys.argv[1:]
+
+def publish(node=None):
+    node = node or SyncNode.shared(seeds=[seed])
+    node.wait_for("room", timeout=30)
+    node.publish("room", bytes(3_000_000))
+
+def in_a_thread():
+    node = SyncNode.shared(seeds=[seed])
+    threading.Thread(target=lambda: (threading.main_thread().join(), publish(node))).start()
+
+if how == "atexit":
+    atexit.register(lambda: publish(started))
+import multiprocessing.util
+started = SyncNode.shared(seeds=[seed])
+
+if how == "child exits":
+    with started.subscribe("other"):
+        if not os.fork():
+            sys.exit()
+        assert os.wait()[1] == 0
+    publish()
+elif __name__ == "__main__" and how != "atexit":
+    target = publish if how == "forkserver" else in_a_thread
+    child = multiprocessing.get_context(how).Process(target=target)
+    child.start()
+    child.join()
+"""
+
+
+@pytest.mark.parametrize("how", ["atexit", "child exits", "fork", "spawn", "forkserver"])
+def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> None:
+    """Exit handlers, threads that outlive a worker's target, and nodes started by an import."""
+    path = tmp_path / "publisher.py"
+    path.write_text(LATE_PUBLISHER)
+    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
+        command = [sys.executable, "-W", "ignore", str(path), node.endpoint, how]
+        subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True)
+        assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
