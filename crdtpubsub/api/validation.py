@@ -77,6 +77,7 @@ def split_seeds(text: str) -> list[str]:
         listed = json.loads(text) if text.startswith("[") else None
         if isinstance(listed, list):
             return [part if isinstance(part, str) else shown(part) for part in listed]
+    text = re.sub(r"(?s)\A\[(.*://.*)\]\Z", r"\1", text)  # a list of YAML or Python
     text = re.sub(r"(?m)(^|\s)#.*", "", text)  # a remark, as in a list in YAML
     parts = [unquote(part) for part in re.split(r"[\s,;]+", text)]
     return [part for part in parts if part not in ("", "-")]

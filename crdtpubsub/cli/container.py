@@ -9,6 +9,7 @@ The command uses the address of the service, with its own port and name:
 
 from __future__ import annotations
 
+from crdtpubsub.transport.addresses import address_of_interface
 from crdtpubsub.transport.endpoints import each_port, is_everywhere
 from crdtpubsub.transport.options import is_interface
 
@@ -35,7 +36,10 @@ def service_endpoint(bind: str | None) -> str | None:
     if bind is None or not bind.startswith("tcp://"):
         return bind
     endpoint = next(each_port(bind))
-    port = endpoint.rpartition(":")[2]
-    if port in ("*", "0") or is_interface(endpoint):
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    if port in ("*", "0"):
         return None
+    if is_interface(endpoint):
+        address = address_of_interface(host)
+        return address and f"tcp://{address}:{port}"
     return f"tcp://127.0.0.1:{port}" if is_everywhere(endpoint) else endpoint

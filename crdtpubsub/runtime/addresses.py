@@ -13,6 +13,7 @@ from crdtpubsub.errors import BindError, ClosedError, ConfigError
 from crdtpubsub.names import is_name
 from crdtpubsub.native import thread
 from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.first_port import cover_first_port
 from crdtpubsub.runtime.own_address import OwnAddress
 from crdtpubsub.runtime.reports import LOGGED, log
 from crdtpubsub.transport import CurveSecurity, Security
@@ -21,6 +22,7 @@ from crdtpubsub.transport.endpoints import (
     PortError,
     each_port,
     only_this_host,
+    port_range,
     read_endpoint,
     with_port_of,
 )
@@ -51,6 +53,7 @@ class Addresses:
     ) -> None:
         self._bind = bind and _absolute(bind)
         self._bound = ""
+        self.warning = ""  # why other hosts cannot dial this node
         self._own: OwnAddress  # set by `open`
         self._advertise = advertise and _absolute(advertise)
         self._cluster = cluster
@@ -89,8 +92,9 @@ class Addresses:
             _resolve_bind_host(self._bind, closing)
             self._bound = _absolute(_listen_at(self._bind, transport))  # ipc://* is relative
             self._advertise = self._advertise and with_port_of(self._advertise, self._bound)
-            if warning_text := only_this_host(self._bind, self._bound, self._advertise):
-                log.warning("%s", warning_text)
+            self.warning = only_this_host(self._bind, self._bound, self._advertise)
+            if self.warning:
+                log.warning("%s", self.warning)
         advertised = self._advertise or self._bound
         self._own = OwnAddress(self._bind or "", self._bound, advertised)
         return advertised
@@ -128,13 +132,14 @@ class Addresses:
     def poll(self, core: Core, now: float) -> tuple[str, ...] | None:
         """Refresh the seeds; return them if they changed, else None.
 
-        Once per discovery interval, also restore a deleted socket file and check the address of the
-        machine.
+        Once per discovery interval, also restore a deleted socket file, and check the address of
+        the machine and the first port of a range.
         """
         if now >= self._next_poll_at:
             self._next_poll_at = now + self._interval_s
             self._restore(core)
             self._follow_address(core)
+            self._cover_first_port(core)
         elif not self.has_answers:
             return None
         before = self.seeds.current
@@ -177,6 +182,14 @@ class Addresses:
                 core.name,
                 self._own.endpoint,
                 before,
+            )
+
+    def _cover_first_port(self, core: Core) -> None:
+        if ports := port_range(self._bind or ""):
+            with core.lock:
+                peers = [peer.endpoint for peer in core.engine.peers() if peer.up]
+            cover_first_port(
+                core.transport, ports, bound=self._bound, advertised=self.endpoint, peers=peers
             )
 
     def _restore(self, core: Core) -> None:

@@ -24,6 +24,7 @@ __all__ = [
     "is_everywhere",
     "is_for_this_host",
     "only_this_host",
+    "port_range",
     "read_endpoint",
     "with_port_of",
 ]
@@ -177,12 +178,18 @@ def _port(port: str, rule: _Rule) -> str:
 
 def each_port(endpoint: str) -> Iterator[str]:
     """Yield an endpoint for each port of a range, the lowest first; without one, `endpoint`."""
-    prefix, _, port = endpoint.rpartition(":")
-    if not endpoint.startswith("tcp://") or (ports := _PORTS.fullmatch(port)) is None:
+    if not (ports := port_range(endpoint)):
         yield endpoint
-        return
-    for number in range(int(ports[1]), int(ports[2]) + 1):
-        yield f"{prefix}:{number}"
+    for number in ports:
+        yield f"{endpoint.rpartition(':')[0]}:{number}"
+
+
+def port_range(endpoint: str) -> range:
+    """Return the ports of an endpoint such as `tcp://host:7400-7431`; no ports for any other."""
+    ports = _PORTS.fullmatch(endpoint.rpartition(":")[2])
+    if ports is None or not endpoint.startswith("tcp://"):
+        return range(0)
+    return range(int(ports[1]), int(ports[2]) + 1)
 
 
 def with_port_of(endpoint: str, bound: str) -> str:

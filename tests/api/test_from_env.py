@@ -11,9 +11,12 @@ from typing import Any, Final
 
 import pytest
 
-from crdtpubsub import BindError, ConfigError, Node, SyncNode
-from crdtpubsub.api.environment import make_from_environment
-from tests.api.helpers import until
+from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
+from crdtpubsub.api.environment import make_from_environment, read_environment
+from crdtpubsub.cli.container import service_endpoint
+from crdtpubsub.runtime.first_port import cover_first_port
+from crdtpubsub.transport.zmq import ZmqTransport
+from tests.api.helpers import WAIT_S, until
 from tests.coroutines import async_test
 
 SECRET = "s" * 32
@@ -238,3 +241,39 @@ def test_nodes_from_the_environment_meet(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_variable_overridden_by_an_argument_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CRDTPUBSUB_SEEDS", "nonsense")
     assert Node.from_env(seeds=[], name="n").name == "n"
+
+
+@pytest.mark.net
+@async_test
+async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
+    first = free_ports(4)
+    bind, config = f"tcp://127.0.0.1:{first}-{first + 31}", Config(discovery_interval_s=0.1)
+    seeds = [f"tcp://127.0.0.1:{first}"]
+    async with Node(bind) as old, Node(bind, seeds=seeds, config=config) as new:
+        await new.client("c").join("room")
+        await old.close()
+        async with Node(seeds=seeds) as visitor:
+            (member,) = await visitor.wait_for("room", timeout=WAIT_S)
+            assert member.node == new.id
+
+
+@pytest.mark.net
+@pytest.mark.parametrize(("ports", "covered"), [(2, False), (4, False), (5, True)])
+def test_first_port_is_left_to_new_workers_of_a_narrow_range(ports: int, covered: bool) -> None:
+    first = free_ports(1)
+    own, peer = (f"tcp://127.0.0.1:{first + n}" for n in (1, 2))
+    with contextlib.closing(ZmqTransport()) as transport, socket.socket() as visitor:
+        cover_first_port(
+            transport, range(first, first + ports), bound=own, advertised=own, peers=[peer]
+        )
+        assert (visitor.connect_ex(("127.0.0.1", first)) == 0) == covered
+
+
+@pytest.mark.parametrize("text", ["[tcp://a:1, tcp://b:2]", "['tcp://a:1', 'tcp://b:2']"])
+def test_seeds_may_be_a_list_in_brackets(text: str) -> None:
+    given = read_environment({"CRDTPUBSUB_SEEDS": text}, pytest.fail)
+    assert given == {"seeds": ("tcp://a:1", "tcp://b:2")}
+
+
+def test_command_finds_a_service_that_listens_on_an_interface() -> None:
+    assert service_endpoint("tcp://lo:7400-7431") == "tcp://127.0.0.1:7400"
