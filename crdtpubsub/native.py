@@ -20,8 +20,11 @@ __all__ = [
     "Lock",
     "RLock",
     "Thread",
+    "can_yield",
+    "close",
     "get_ident",
     "has_greenlets",
+    "owner_check",
     "selector",
     "sleep",
     "socket",
@@ -38,6 +41,14 @@ def has_greenlets() -> bool:
     """Whether gevent has replaced the threads of this process."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def can_yield() -> bool:
+    """Whether a wait can run other greenlets: not in gevent's hub, where signal handlers run."""
+    if not has_greenlets():
+        return False
+    hub = sys.modules["gevent.hub"]
+    return not isinstance(hub.getcurrent(), hub.Hub)
 
 
 def _original(module: str, name: str) -> Any:
@@ -71,7 +82,15 @@ if not TYPE_CHECKING:
     RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
 get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
 socketpair = _socket.socketpair
+close: Final[Callable[[int], None]] = _original("os", "close")
+"""gevent's `os.close` may run other greenlets. In the child of a fork, they would run twice."""
 _select: Final = _original("select", "select")
+
+
+def owner_check(lock: RLock) -> Callable[[], bool]:
+    """Return a function that tells whether the calling thread holds `lock`."""
+    check: Callable[[], bool] = lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
+    return check
 
 
 def sleep(seconds: float) -> None:

@@ -16,7 +16,7 @@ from threading import TIMEOUT_MAX
 from typing import Any, Final, Protocol, TypeVar
 
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.native import Lock, RLock, has_greenlets
+from crdtpubsub.native import Lock, RLock, can_yield, has_greenlets
 
 __all__ = ["Rung", "here", "next_ring", "run"]
 
@@ -152,7 +152,7 @@ class _GreenletEvent:
 
 def next_ring(bell: Bell, ready: Callable[[], bool], timeout_s: float | None) -> bool:
     """Block until the next ring unless `ready()` is true; return False on timeout."""
-    event: Rung = _GreenletEvent() if has_greenlets() else _ThreadEvent()
+    event: Rung = _GreenletEvent() if can_yield() else _ThreadEvent()
     waker = event.set
     bell.subscribe(waker)
     try:

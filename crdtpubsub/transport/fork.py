@@ -19,6 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from crdtpubsub.native import close
+
 __all__ = ["listens"]
 
 _FILES: Final = Path("/proc/self/fd")
@@ -63,7 +65,7 @@ def _close_in_child() -> None:
     for fds in inherited:
         for fd, inode in fds.items():
             if _inode(fd) == inode:  # else it was closed, and the number is another file's
-                os.close(fd)
+                close(fd)
 
 
 os.register_at_fork(after_in_child=_close_in_child)

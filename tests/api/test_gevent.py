@@ -60,10 +60,37 @@ print("done")
 """
 
 
+SUBPROCESSES = """
+import gevent, subprocess, tempfile
+from crdtpubsub import SyncNode
+
+with SyncNode(), tempfile.TemporaryFile("a+b", 0) as file:
+    for _ in range(5):
+        job = gevent.spawn(file.write, b".")
+        subprocess.run("true")
+        job.join()
+    assert file.seek(0, 2) == 5, "a forked child ran the job too"
+print("done")
+"""
+
+CLOSE_IN_THE_HUB = """
+import gevent
+from crdtpubsub import SyncNode
+
+with SyncNode() as node, node.subscribe("room") as messages:
+    gevent.get_hub().loop.run_callback(node.close)  # where an idle process handles signals
+    assert list(messages) == []
+print("done")
+"""
+
+
+@pytest.mark.parametrize(
+    "work", [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB], ids=["wait", "fork", "signal"]
+)
 @pytest.mark.parametrize("patch", [PATCHED_FIRST, PATCHED_LATE], ids=["first", "late"])
-def test_greenlets_share_a_node_and_go_on_while_one_waits(patch: str) -> None:
+def test_greenlets_share_a_node(patch: str, work: str) -> None:
     ran = subprocess.run(
-        [sys.executable, "-c", patch + WORK],
+        [sys.executable, "-c", patch + work],
         cwd=ROOT,
         check=False,
         capture_output=True,
@@ -71,3 +98,4 @@ def test_greenlets_share_a_node_and_go_on_while_one_waits(patch: str) -> None:
         timeout=60,
     )
     assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr
+    assert "BlockingSwitchOutError" not in ran.stderr

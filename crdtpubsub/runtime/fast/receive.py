@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from weakref import ref
 
 from crdtpubsub import fast
-from crdtpubsub.native import RLock
+from crdtpubsub.native import RLock, close
 from crdtpubsub.transport.base import TransportEvent
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class _LoopReader:
     def __init__(self, fd: int) -> None:
         self.fd = fd
 
-    def __del__(self, _close: Callable[[int], None] = os.close) -> None:
+    def __del__(self, _close: Callable[[int], None] = close) -> None:
         _close(self.fd)
 
 
