@@ -23,7 +23,7 @@ from crdtpubsub.api.validation import (
     read_bind,
     read_seeds,
 )
-from crdtpubsub.api.waits import wait_until_drained, wait_until_flushed
+from crdtpubsub.api.waits import wait_until_closed, wait_until_drained, wait_until_flushed
 from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.signals import at_once
 from crdtpubsub.concurrency.waits import loop_here, wait_until
@@ -31,7 +31,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine import events as ev
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId, check_label
-from crdtpubsub.notebook import forget_earlier_run
+from crdtpubsub.notebook import forget_earlier_run, warn_of_earlier_runs
 from crdtpubsub.runtime import Runtime
 from crdtpubsub.transport import CurveSecurity
 
@@ -235,6 +235,7 @@ class Node(Overlay):
         if loop is not None:
             runtime.loop_receiver.serve(loop, at_once)
         forget_earlier_run(self)
+        warn_of_earlier_runs(runtime)
         return self
 
     @property
@@ -292,10 +293,7 @@ class Node(Overlay):
         """
         runtime = self._runtime
         runtime.stop()
-        if runtime.cannot_wait():
-            return
-        await wait_until(runtime.bell, runtime.ended)
-        runtime.close()
+        await wait_until_closed(runtime)
 
     async def drain(self, *, timeout: float = 10.0) -> None:
         """Leave all channels, wait until published messages have arrived, and close the node.

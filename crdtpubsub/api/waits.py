@@ -9,17 +9,21 @@ from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
+from crdtpubsub.concurrency import threads as blocking
 from crdtpubsub.concurrency.waits import give_way, next_signal, wait_until
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.replication.tokens import NO_LINK
 from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
 from crdtpubsub.runtime import Feed, Runtime, Ticket
+from crdtpubsub.runtime.core import CLOSE_MAX_S
+from crdtpubsub.runtime.runtime import LATE_MAX_S
 
 __all__ = [
     "next_of",
     "wait_for_outcome",
     "wait_for_room",
+    "wait_until_closed",
     "wait_until_drained",
     "wait_until_flushed",
     "wait_until_seen",
@@ -91,6 +95,19 @@ async def wait_for_room(runtime: Runtime, endpoint: str) -> None:
         if now - asked_at >= config.publish_wait_max_s:
             return
         await next_signal(runtime.bell, lambda: sender.room_at(endpoint) is None, left_s)
+
+
+async def wait_until_closed(runtime: Runtime) -> None:
+    """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
+    if runtime.cannot_wait():
+        return
+    # A signal may have interrupted a log handler, whose lock the I/O thread needs in order to log.
+    limit_s = CLOSE_MAX_S + LATE_MAX_S if blocking.here() else None
+    try:
+        await wait_until(runtime.bell, runtime.ended, timeout_s=limit_s)
+    except TimeoutError:
+        return  # the node ends once the caller has moved on
+    runtime.close()
 
 
 async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub import LimitReached, Notice
 from crdtpubsub.cli.output import print_json, shown
-from crdtpubsub.cli.session import add_verb, make_node
+from crdtpubsub.cli.session import add_verb, make_node, warn_of_address
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -32,6 +32,7 @@ async def _run(args: argparse.Namespace) -> int:
     node = make_node(args, "node")
     notices = node.events()
     async with node:
+        warn_of_address(node)
         if args.json:
             record = {"event": "Started", "node": node.id, "name": node.name}
             print_json({**record, "endpoint": node.endpoint})

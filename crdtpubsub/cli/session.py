@@ -20,7 +20,7 @@ from crdtpubsub.api.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
 from crdtpubsub.cli.options import EXITS, number, verb_parser
 from crdtpubsub.cli.output import notify
-from crdtpubsub.transport.endpoints import is_everywhere, only_this_host
+from crdtpubsub.transport.endpoints import is_everywhere
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
@@ -36,6 +36,8 @@ __all__ = [
     "secret_of",
     "seeds_of",
     "wait_for_peers",
+    "warn_of_address",
+    "warn_of_silent",
 ]
 
 TIMEOUT_S: Final = 5.0
@@ -214,12 +216,14 @@ def patience_s(args: argparse.Namespace) -> float:
 async def joined(args: argparse.Namespace, verb: str) -> AsyncIterator[Node]:
     """Run a node with these options, and close it at the end, also after an error."""
     async with make_node(args, verb) as node:
-        if args.bind:
-            listens, others_dial = read_bind(args.bind), node.endpoint
-            bound = listens if args.advertise else others_dial
-            if warning := only_this_host(listens, bound, others_dial):
-                notify(warning)
+        warn_of_address(node)
         yield node
+
+
+def warn_of_address(node: Node) -> None:
+    """Print what a started node has logged about its address; commands show no log."""
+    if warning := node._runtime.address_warning:  # noqa: SLF001
+        notify(warning)
 
 
 async def wait_for_peers(node: Node, args: argparse.Namespace, *, needed: bool = True) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from crdtpubsub.native import RLock
+from crdtpubsub.native import RLock, owner_check
 
 __all__ = ["FairLock"]
 
@@ -22,7 +22,15 @@ class FairLock:
     acquire the lock runs first.
     """
 
-    __slots__ = ("__exit__", "_lock", "_turnstile", "held_here", "postponed", "run_postponed")
+    __slots__ = (
+        "__exit__",
+        "_lock",
+        "_turnstile",
+        "awaited_here",
+        "held_here",
+        "postponed",
+        "run_postponed",
+    )
 
     __exit__: Callable[..., None]
     """A C function: a Python `__exit__` can be interrupted before its first line."""
@@ -30,11 +38,15 @@ class FairLock:
     held_here: Callable[[], bool]
     """Return whether the calling thread holds the lock."""
 
+    awaited_here: Callable[[], bool]
+    """Return whether the calling thread is next in line, so that no other can get the lock."""
+
     def __init__(self) -> None:
         self._turnstile = RLock()  # a handler may interrupt a thread that waits in it
         self._lock = RLock()
         self.__exit__ = self._lock.__exit__
-        self.held_here = self._lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
+        self.held_here = owner_check(self._lock)
+        self.awaited_here = owner_check(self._turnstile)
         self.postponed: deque[Callable[[], object]] = deque()
         self.run_postponed: Callable[[], object] = self.postponed.clear  # until there is a core
 

@@ -14,7 +14,7 @@ from weakref import ref
 
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.names import NodeId
-from crdtpubsub.native import RLock
+from crdtpubsub.native import RLock, owner_check
 from crdtpubsub.runtime.feed import Feed
 from crdtpubsub.runtime.limits import LimitReached
 
@@ -298,10 +298,10 @@ Notice = (
 class NoticeFeed(Feed[Notice]):
     """The unread notices of one reader of `Node.events`. A full feed drops its oldest notice."""
 
-    def __init__(self) -> None:
+    def __init__(self, lock: RLock) -> None:
         super().__init__(FEED_MAX)
         self._missed = 0
-        self._lock = RLock()  # reentrant: a signal handler may read during a read
+        self._lock = lock
 
     def put(self, notice: Notice) -> None:
         """Queue a notice, and wake the reader."""
@@ -331,12 +331,13 @@ class NoticeBoard:
 
     def __init__(self) -> None:
         self._feeds: list[ref[NoticeFeed]] = []
-        self._lock = RLock()
+        self._lock = RLock()  # reentrant: a signal handler may read during a read
+        self.held_here = owner_check(self._lock)
         self._closed = False
 
     def feed(self) -> NoticeFeed:
         """Return a new feed that receives the notices posted from now on."""
-        feed = NoticeFeed()
+        feed = NoticeFeed(self._lock)
         with self._lock:
             if self._closed:
                 feed.closed = True

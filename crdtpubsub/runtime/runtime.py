@@ -98,6 +98,7 @@ class Runtime:
         self._tag = cluster_tag(cluster)
         self._security = security
         self._thread: Thread | None = None
+        self._io_locks: tuple[Callable[[], bool], ...] = ()  # owner checks; see `_assemble`
         self._failed: BaseException | None = None
         self.member_caches = MemberCaches()
         self._closing = self.draining = self._forked = self._ended = False
@@ -213,6 +214,11 @@ class Runtime:
         if not self.running or not self.endpoint:
             return False
         return monotonic() - self.core.sleep_until < LATE_MAX_S
+
+    @property
+    def address_warning(self) -> str:
+        """Why other hosts cannot dial this node although it is meant to accept them, or ''."""
+        return self._addresses.warning
 
     def ended(self) -> bool:
         """Return whether the node has no I/O thread running in this process."""
@@ -415,8 +421,9 @@ class Runtime:
         """Return why the calling thread must not wait for this node, or "" if it may."""
         if self._thread is not None and self._thread.ident == get_ident():
             return "this is the I/O thread of the node, where log handlers run"
-        if self.endpoint and (self.core.lock.held_here() or self.loop_receiver.held_here()):
-            return "this thread is inside another call of the same node"
+        for held_here in self._io_locks:
+            if held_here():
+                return "this thread is inside another call of the same node"
         return ""
 
     def check_can_wait(self) -> None:
@@ -584,6 +591,14 @@ class Runtime:
         self.streams.serve(self.core)
         loop = IOThread(self.core, Decoder(self._tag), self._addresses)
         self.loop_receiver = loop.loop_receiver
+        # Every lock that the I/O thread needs, and that an interrupted caller may hold.
+        self._io_locks = (
+            lock.held_here,
+            lock.awaited_here,
+            self.loop_receiver.held_here,
+            transport.waking_here,
+            self.board.held_here,
+        )
         self.endpoint = endpoint  # last, because this makes the node visible to callers
         return loop
 

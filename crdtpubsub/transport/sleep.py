@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import selectors
 
-from crdtpubsub.native import RLock, socketpair
+from crdtpubsub.native import RLock, owner_check, socketpair
 from crdtpubsub.transport.base import TransportEvent
 
 __all__ = ["Sleep"]
@@ -24,6 +24,7 @@ class Sleep:
         self.gate = RLock()
         self._selector = selector
         self._closing = RLock()  # only against a close() in the middle of a wake()
+        self.waking_here = owner_check(self._closing)
         self._awake = False
         self._out, self._in = socketpair()
         self._out.setblocking(False)
@@ -45,9 +46,9 @@ class Sleep:
         # No wake-up is lost here: the flag is cleared before `poll` returns to its caller.
         if self._awake:
             return
-        self._awake = True
         try:
             with self._closing, contextlib.suppress(OSError):
+                self._awake = True
                 self._in.send(b"!")
         except BaseException:  # an interrupt: a set flag without a byte would block all wake-ups
             self._awake = False

@@ -119,6 +119,8 @@ class ZmqTransport:
         self._selector = selector()
         self._checks = RefusalChecks(self._selector, self.stats)
         self._sleep = Sleep(self._selector)
+        self.waking_here = self._sleep.waking_here
+        """Return whether the calling thread is inside `wake`, which `close` would wait for."""
 
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)  # counts before the first socket only
@@ -152,6 +154,7 @@ class ZmqTransport:
         if path is not None:
             check_path(endpoint, path)
         lock = None if path is None else PathLock(endpoint, path)
+        self._inbound.force_read()  # bind() may consume the signal for a waiting frame
         try:
             ipv6 = 0 if is_interface(endpoint) else needs_ipv6(endpoint)
             self._inbound.socket.setsockopt(zmq.IPV6, ipv6)
@@ -165,7 +168,6 @@ class ZmqTransport:
             raise BindError(endpoint=endpoint, reason=reason) from error
         if lock is not None:
             self._locks.append(lock)
-        self._inbound.force_read()  # bind() may have consumed the signal for a waiting frame
         actual = self._inbound.socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(actual, bytes)
         # A name like localhost needs a dual socket, and that shows IPv4 as [::ffff:127.0.0.1].

@@ -12,6 +12,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from types import FrameType
 
 import pytest
@@ -260,6 +261,30 @@ def test_a_node_may_be_closed_in_the_middle_of_its_own_call(place: int) -> None:
         node.close()
         with pytest.raises(ClosedError):
             node.members("room")
+
+
+@pytest.mark.parametrize(
+    "lock", ["core.lock._turnstile", "core.transport._sleep._closing", "board._lock"]
+)
+def test_handler_never_waits_with_a_lock_that_the_io_thread_needs(lock: str) -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node, attrgetter(lock)(runtime_of(node)):
+        with pytest.raises(WouldBlockError):
+            node.drain()
+        node.close()
+    assert runtime_of(node).ended()
+
+
+def test_close_returns_in_a_signal_that_interrupted_logging(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("crdtpubsub.api.waits.CLOSE_MAX_S", 0.0)
+    monkeypatch.setattr("crdtpubsub.api.waits.LATE_MAX_S", 0.2)
+    with SyncNode("tcp://127.0.0.1:*") as node, caplog.handler.lock:
+        with core_of(node).lock:
+            core_of(node).notes.append(Noted("something_new", "", "somebody"))
+        node.close()
+        assert not runtime_of(node).ended()
+    wait_until(runtime_of(node).ended)
 
 
 def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(

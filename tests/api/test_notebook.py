@@ -85,3 +85,18 @@ def test_a_node_that_still_has_a_name_goes_on(shell: Any) -> None:
             await node.close()
 
     notebook()
+
+
+def test_nodes_that_outputs_keep_running_are_reported(shell: Any) -> None:
+    cell = "from crdtpubsub import Node\nnode = await Node().start()\nnode.client()"
+
+    @async_test
+    async def notebook() -> None:
+        await run(shell, cell)
+        await run(shell, cell)
+        with pytest.warns(UserWarning, match="2 earlier runs of this cell"):
+            await run(shell, cell)
+        for client in shell.user_ns["Out"].values():
+            await client.node.close()
+
+    notebook()
