@@ -176,7 +176,7 @@ def test_cli_uses_the_address_of_the_service_with_another_port(
         ("tcp://*:7400-7431", "tcp://127.0.0.1:7400"),
         ("tcp://10.0.0.5:7400", "tcp://10.0.0.5:7400"),
         ("tcp://10.0.0.5:*", None),
-        ("tcp://lo:7400", None),
+        ("tcp://lo:7400", "tcp://127.0.0.1:7400"),
         ("ipc:///run/node.sock", "ipc:///run/node.sock"),
         (None, None),
     ],

@@ -13,7 +13,6 @@ import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
 from crdtpubsub.api.environment import make_from_environment, read_environment
-from crdtpubsub.cli.container import service_endpoint
 from crdtpubsub.runtime.first_port import cover_first_port
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.api.helpers import WAIT_S, until
@@ -273,7 +272,3 @@ def test_first_port_is_left_to_new_workers_of_a_narrow_range(ports: int, covered
 def test_seeds_may_be_a_list_in_brackets(text: str) -> None:
     given = read_environment({"CRDTPUBSUB_SEEDS": text}, pytest.fail)
     assert given == {"seeds": ("tcp://a:1", "tcp://b:2")}
-
-
-def test_command_finds_a_service_that_listens_on_an_interface() -> None:
-    assert service_endpoint("tcp://lo:7400-7431") == "tcp://127.0.0.1:7400"

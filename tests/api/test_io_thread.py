@@ -133,6 +133,9 @@ class Turns:
     def take_back(self) -> None: ...
     def wake(self) -> None: ...
 
+    def waking_here(self) -> bool:
+        return False
+
 
 def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
     monkeypatch: pytest.MonkeyPatch,
