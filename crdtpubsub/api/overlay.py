@@ -63,7 +63,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Overlay"]
 
-_YIELD_EVERY: Final = 512
+_BURST_BYTES: Final = 4 * 1024 * 1024
+"""A publishing loop yields after this much, a quarter of a default queue. Otherwise it would starve
+the I/O thread, and overrun the readers in its own event loop."""
+_MESSAGE_COST_BYTES: Final = _BURST_BYTES // 512
 _AHEAD_MAX: Final = 256
 
 _NODE_OF: Final = attrgetter("node")
@@ -80,7 +83,7 @@ class Overlay:
         """Operate on the channels of `scope`, and read them through `views`."""
         self._runtime = runtime
         self._scope = scope
-        self._published = 0
+        self._burst_bytes = 0
         self._check_process = runtime.check_process  # one object for all clients
         self._publish_fast = runtime.streams.publish
         self._payload_max = runtime.config.payload_bytes_max
@@ -592,9 +595,9 @@ class Overlay:
             receipt, full = self._publish(channel, payload, headers, exclude, after, max_age_s)
             for endpoint in full:
                 await wait_for_room(self._runtime, endpoint)
-        self._published += 1
-        if self._published % _YIELD_EVERY == 0:
-            await give_way()  # or a publishing loop would starve other tasks and the I/O thread
+        self._burst_bytes += len(payload) + _MESSAGE_COST_BYTES  # `_pace`, without a call
+        if self._burst_bytes >= _BURST_BYTES:
+            await self._pace(b"")
         return receipt
 
     async def send(
@@ -639,6 +642,7 @@ class Overlay:
         )
         for endpoint in full:
             await wait_for_room(self._runtime, endpoint)
+        await self._pace(payload)
         return receipt
 
     def publish_nowait(
@@ -910,7 +914,16 @@ class Overlay:
         )
         if ticket.open:
             await wait_for_outcome(ticket)
+        else:
+            await self._pace(payload)
         return ticket.receipt(self._runtime.confirmations.requests.names_of)
+
+    async def _pace(self, payload: bytes) -> None:
+        """Count a message that was sent without waiting, and yield at the end of a burst."""
+        self._burst_bytes += len(payload) + _MESSAGE_COST_BYTES
+        if self._burst_bytes >= _BURST_BYTES:
+            self._burst_bytes = 0
+            await give_way()
 
     def _publish(
         self,

@@ -108,3 +108,23 @@ def test_an_iterator_goes_on_after_a_signal_handler_that_raised() -> None:
 
 def _bell(messages: SyncSubscription) -> Bell:
     return mailbox_of(messages.client).bell
+
+
+@pytest.mark.parametrize("confirm", [None, WAIT_S])
+@pytest.mark.parametrize("verb", ["publish", "send"])
+@pytest.mark.parametrize(("count", "size"), [(30, 1_000_000), (1000, 30_000)])
+@async_test
+async def test_reader_in_the_loop_of_the_publisher_loses_no_burst(
+    verb: str, confirm: float | None, count: int, size: int
+) -> None:
+    async with Node() as node, node.subscribe("room") as messages:
+
+        async def read() -> list[int]:
+            return [len(message.data) async for message in messages]
+
+        reading = asyncio.create_task(read())
+        to = "room" if verb == "publish" else messages.client.address
+        for _ in range(count):
+            await getattr(node, verb)(to, bytes(size), confirm=confirm)
+        await messages.close()
+        assert await reading == [size] * count
