@@ -46,8 +46,8 @@ class Client:
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    _subscribed = False
-    """Whether a `Subscription` owns this client, so that garbage collection closes it."""
+    _finalizer: _Finalizer | None = None
+    """Set if a `Subscription` owns this client, so that garbage collection closes it."""
 
     def __init__(self, home: Overlay, client_id: str, mailbox: Inbox) -> None:
         """Use `Node.client` instead."""
@@ -287,18 +287,6 @@ class Client:
         except ClosedError:
             raise StopAsyncIteration from None
 
-    def __del__(self, _warn: Callable[..., None] = warnings.warn) -> None:
-        if not self._subscribed or self._mailbox.closed:
-            return
-        channels = sorted([*self._mailbox.channels])
-        if self._home._abandon(self._mailbox) and channels:  # noqa: SLF001
-            _warn(
-                f"unclosed subscription to {', '.join(map(repr, channels[:4]))} of client "
-                f"{self.id!r} on node {self.node.name!r}; use `with`, or call close()",
-                ResourceWarning,
-                source=self._mailbox,  # made with it; CPython 3.11 cannot trace objects with a dict
-            )
-
     async def __aenter__(self) -> Self:
         return self
 
@@ -328,6 +316,39 @@ class Client:
 
     def _shut(self) -> None:
         self._home._close_client(self.id, self._mailbox)  # noqa: SLF001
+        if self._finalizer is not None:
+            self._finalizer.disarm()
+
+
+class _Finalizer:
+    """The part of a subscription's client that notices its collection, while it is armed."""
+
+    __slots__ = ("_home", "_mailbox")
+
+    def __init__(self, home: Overlay, mailbox: Inbox) -> None:
+        self._home = home
+        self._mailbox = mailbox
+
+    def disarm(self) -> None:
+        """Drop `__del__`: Python ignores the `sys.exit` of a signal handler that runs in one."""
+        self.__class__ = _Finalizer
+
+
+class _ArmedFinalizer(_Finalizer):
+    __slots__ = ()
+
+    def __del__(self, _warn: Callable[..., None] = warnings.warn) -> None:
+        mailbox = getattr(self, "_mailbox", None)  # not there if `__init__` was interrupted
+        if mailbox is None or mailbox.closed:
+            return
+        channels = sorted([*mailbox.channels])
+        if self._home._abandon(mailbox) and channels:  # noqa: SLF001
+            _warn(
+                f"unclosed subscription to {', '.join(map(repr, channels[:4]))} of client "
+                f"{mailbox.client!r} on node {self._home.node.name!r}; use `with`, or call close()",
+                ResourceWarning,
+                source=mailbox,  # made with it; CPython 3.11 cannot trace objects with a dict
+            )
 
 
 async def _handle(
@@ -380,7 +401,7 @@ class Subscription:
     ) -> None:
         """Use `Node.subscribe` instead."""
         self.client = client
-        client._subscribed = True  # noqa: SLF001
+        client._finalizer = _ArmedFinalizer(client._home, client._mailbox)  # noqa: SLF001
         self.exits: list[Exit] = []
         """One `Exit` for each membership that was ended by others."""
         self._channels = channels

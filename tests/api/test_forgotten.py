@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import threading
 import tracemalloc
 import warnings
@@ -267,3 +268,14 @@ async def test_full_queue_may_close_a_client_of_a_closed_scope() -> None:
         async with node.subscribe("room") as messages:
             await node.publish("room", 1)
             assert (await messages.get(timeout=WAIT_S)).data == 1
+
+
+def test_closed_subscription_is_collected_without_running_python_code() -> None:
+    """Python would ignore the `sys.exit` of a SIGTERM handler that runs there."""
+    with SyncNode() as node:
+        subscription, calls = node.subscribe("room"), list[str]()
+        subscription.close()
+        sys.setprofile(lambda frame, _event, _arg: calls.append(frame.f_code.co_name))
+        del subscription
+        sys.setprofile(None)
+    assert "__del__" not in calls
