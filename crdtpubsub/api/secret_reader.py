@@ -139,8 +139,8 @@ class _ParsedSecrets:
             self.forms["with invisible characters around it"] = None
         if variable and len(lines) > 1:
             self.forms["in several lines"] = None
-        # A variable with one line holds passwords, and generators let some begin with `#`.
-        lone = variable and len(lines) == 1 and not lines[0].startswith("# ")
+        # A variable that begins with a single word holds a password, which may begin with `#`.
+        lone = variable and len(lines) == 1 and not _GAPS.search(trim(lines[0].partition(",")[0]))
         self.comments = [] if lone else [line for line in lines if _COMMENT.match(line)]
         lines = [line for line in lines if line not in self.comments]
         # Pretty-printed JSON, and the lines into which `base64` cuts what it prints.
@@ -149,7 +149,8 @@ class _ParsedSecrets:
         names = {name for name, _ in named}
         best = next(({name} for name in _NAMES if name in names), names)
         self._ambiguous = len(best) > 1
-        chosen = [line for name, line in named if name in best] or lines
+        settings = {line for name, line in named if name in best}
+        chosen = [x for x in lines if not named or x in settings or _KEY.fullmatch(unquote(x))]
         self.secrets = list(dict.fromkeys(whole or [s for x in chosen for s in self._line(x)]))
         self.other_lines = set(lines) - {*chosen, *self.secrets}
 

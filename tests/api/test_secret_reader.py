@@ -134,6 +134,18 @@ def test_other_settings_in_a_secret_file_never_admit_a_node_silently(tmp_path: P
     assert "each of them admits a node" in warnings[0]
 
 
+def test_bare_key_counts_beside_a_named_one(tmp_path: Path) -> None:
+    path = saved(tmp_path, f"{KEY}\nold: {'4e' * 32}\n")
+    given = read_environment({"CRDTPUBSUB_SECRET_FILE": str(path)}, [].append)
+    assert given["secret"][:2] == (KEY, "4e" * 32)
+
+
+@pytest.mark.parametrize("text", ["#put the real key here", "// put the real key here"])
+def test_comment_in_a_variable_is_no_secret(text: str) -> None:
+    with pytest.raises(ConfigError, match="only comments"):
+        read_secret_variable(text, "CRDTPUBSUB_SECRET", quiet)
+
+
 def test_secret_file_during_a_correction_uses_one_secret(tmp_path: Path) -> None:
     """The corrected line stands beside the old one, which is removed last."""
     for text in (f'{KEY}\n"{KEY}"\n', f'"{KEY}"\n{KEY}\n'):
