@@ -30,8 +30,6 @@ _created: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
 _running: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
 _worker_hooks_installed = False  # see `_install_worker_hooks`
 
-_EXIT_THREAD: Final = "crdtpubsub-exit"
-
 EXIT_PRIORITY: Final = -100
 """Exit priority: after the queues and children of `multiprocessing`, which may need a node."""
 
@@ -79,26 +77,13 @@ def _add_finalizer(util: ModuleType) -> None:
 
 
 def _close_in_worker() -> None:
-    """Close the nodes of a `multiprocessing` worker, once its threads have ended."""
+    """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
     if sys.modules["multiprocessing"].parent_process() is None or not _running:
         return  # `atexit` closes those of the main process, after the application's handlers
-    if _other_threads():  # up to 3.12, Python runs finalizers before it joins threads
-        threading.Thread(target=_close_after_threads, name=_EXIT_THREAD).start()
-    else:
-        _close_all()
-
-
-def _close_after_threads() -> None:
-    while threads := _other_threads():
-        threads[0].join()
+    # Up to 3.12, a worker runs finalizers first, then prints its error, and then joins its threads.
+    if isinstance(sys.exception(), SystemExit | None):
+        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001  (idempotent)
     _close_all()
-
-
-def _other_threads() -> list[threading.Thread]:
-    """Return the application's threads that the exit of this process waits for."""
-    this = threading.current_thread()
-    others = [t for t in threading.enumerate() if t is not this and t.name != _EXIT_THREAD]
-    return [thread for thread in others if not thread.daemon and thread.is_alive()]
 
 
 def _forget_in_child() -> None:
