@@ -185,7 +185,9 @@ class Addresses:
             )
 
     def _cover_first_port(self, core: Core) -> None:
-        if ports := port_range(self._bind or ""):
+        ports = port_range(self._bind or "")
+        # A port that no seed names may belong to another service with the same range.
+        if ports and any(seed.endswith(f":{ports[0]}") for seed in self._seeds):
             with core.lock:
                 peers = [peer.endpoint for peer in core.engine.peers() if peer.up]
             cover_first_port(

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from crdtpubsub.errors import BindError
 from crdtpubsub.native import socket
+from crdtpubsub.runtime.reports import log
 from crdtpubsub.transport.base import Transport
 from crdtpubsub.transport.refusal import address_of
 
@@ -35,6 +36,7 @@ def cover_first_port(
     if 2 * workers < len(ports) and _is_free(endpoint):
         with suppress(BindError):  # another worker was faster
             transport.bind(endpoint)
+            log.info("the node at %s now also listens on %s, which seeds name", bound, endpoint)
 
 
 def _is_free(endpoint: str) -> bool:
