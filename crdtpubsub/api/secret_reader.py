@@ -141,8 +141,8 @@ class _ParsedSecrets:
             self.forms["in several lines"] = None
         # A variable that begins with a single word holds a password, which may begin with `#`.
         lone = variable and len(lines) == 1 and not _GAPS.search(trim(lines[0].partition(",")[0]))
-        self.comments = [] if lone else [line for line in lines if _COMMENT.match(line)]
-        lines = [line for line in lines if line not in self.comments]
+        self._comments = [] if lone else [line for line in lines if _COMMENT.match(line)]
+        lines = [line for line in lines if line not in self._comments]
         # Pretty-printed JSON, and the lines into which `base64` cuts what it prints.
         whole = self._json(" ".join(lines)) or self._base64("".join(lines))
         named = [(found[0], line) for line in lines if (found := _named(line))]
@@ -153,6 +153,11 @@ class _ParsedSecrets:
         chosen = [x for x in lines if not named or x in settings or _KEY.fullmatch(unquote(x))]
         self.secrets = list(dict.fromkeys(whole or [s for x in chosen for s in self._line(x)]))
         self.other_lines = set(lines) - {*chosen, *self.secrets}
+
+    def is_comment(self, part: str) -> bool:
+        """Return whether a part of the text lies wholly within its comments."""
+        comments = "\n".join(self._comments)
+        return part not in self.secrets and all(trim(x) in comments for x in part.splitlines())
 
     def complaint(self, source: str) -> str:
         """Return why the secrets cannot be what was meant, or an empty string."""
@@ -251,8 +256,7 @@ def _choose(
     legacy = [part for part in map(str.strip, earlier) if part]
     if _complaint(legacy, source):
         legacy = []  # earlier versions rejected this text
-    comments = "\n".join(parsed.comments)
-    legacy = [x for x in dict.fromkeys(legacy) if x in parsed.secrets or trim(x) not in comments]
+    legacy = [part for part in dict.fromkeys(legacy) if not parsed.is_comment(part)]
     if complaint := parsed.complaint(source):
         if not legacy:
             raise ConfigError(complaint)

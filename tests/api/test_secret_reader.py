@@ -140,7 +140,9 @@ def test_bare_key_counts_beside_a_named_one(tmp_path: Path) -> None:
     assert given["secret"][:2] == (KEY, "4e" * 32)
 
 
-@pytest.mark.parametrize("text", ["#put the real key here", "// put the real key here"])
+@pytest.mark.parametrize(
+    "text", ["#put the real key here", "// put the real key here", "# put the real\r\n# key here"]
+)
 def test_comment_in_a_variable_is_no_secret(text: str) -> None:
     with pytest.raises(ConfigError, match="only comments"):
         read_secret_variable(text, "CRDTPUBSUB_SECRET", quiet)
