@@ -78,12 +78,16 @@ def _add_finalizer(util: ModuleType) -> None:
 
 def _close_in_worker() -> None:
     """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
-    if sys.modules["multiprocessing"].parent_process() is None or not _running:
+    multiprocessing = sys.modules["multiprocessing"]
+    if multiprocessing.current_process().name == "MainProcess" or not _running:
         return  # `atexit` closes those of the main process, after the application's handlers
-    # Up to 3.12, a worker runs finalizers first, then prints its error, and then joins its threads.
-    if isinstance(sys.exception(), SystemExit | None):
-        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001  (idempotent)
-    _close_all()
+    try:
+        # Up to 3.12, a worker runs finalizers, then prints its error, and then joins its threads.
+        # A worker of billiard, which has no `parent_process`, never joins them.
+        if multiprocessing.parent_process() and isinstance(sys.exception(), SystemExit | None):
+            threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001  (idempotent)
+    finally:
+        _close_all()
 
 
 def _forget_in_child() -> None:

@@ -160,6 +160,11 @@ if how == "child exits":
             sys.exit()
         assert os.wait()[1] == 0
     publish()
+elif how == "billiard":
+    import billiard
+    child = billiard.Process(target=publish)
+    child.start()
+    child.join()
 elif __name__ == "__main__" and how != "atexit":
     target = publish if how == "forkserver" else in_a_thread
     child = multiprocessing.get_context(how).Process(target=target)
@@ -168,9 +173,23 @@ elif __name__ == "__main__" and how != "atexit":
 """
 
 
-@pytest.mark.parametrize("how", ["atexit", "child exits", "fork", "spawn", "forkserver"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "atexit",
+        "child exits",
+        pytest.param("billiard", marks=pytest.mark.nightly),
+        "fork",
+        "spawn",
+        "forkserver",
+    ],
+)
 def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> None:
     """Exit handlers, threads that outlive a worker's target, and nodes started by an import."""
+    if how == "billiard":
+        pytest.importorskip(
+            "billiard", reason="celery is not installed: pip install -e '.[nightly]'"
+        )
     path = tmp_path / "publisher.py"
     path.write_text(LATE_PUBLISHER)
     with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
