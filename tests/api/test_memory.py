@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from crdtpubsub import Config, SyncNode
+from crdtpubsub import Config, SyncNode, fast
 from crdtpubsub.runtime.fast import memory
 
 ROUNDS = 50
@@ -32,6 +32,7 @@ def test_memory_that_is_freed_and_taken_again_brings_no_faults() -> None:
     assert int(done.stdout) < ROUNDS * PAGES // 10  # without: each page of each round
 
 
+@pytest.mark.skipif(not fast.enabled, reason="a speed-up, which is off")
 @pytest.mark.parametrize("wanted", [True, False])
 def test_members_that_join_together_are_collected_in_batches(wanted: bool) -> None:
     """One late collection of them all stops the process. A disabled collector stays disabled."""
@@ -52,8 +53,8 @@ def test_members_that_join_together_are_collected_in_batches(wanted: bool) -> No
         finally:
             gc.callbacks.remove(note)
             gc.enable()
-        bites = len(clients) // Config().transfer_births
-    assert len(collected) >= bites if wanted else not collected
+        batches = len(clients) // Config().transfer_births
+    assert len(collected) >= batches if wanted else not collected
 
 
 def test_objects_of_earlier_batches_do_not_gather() -> None:
