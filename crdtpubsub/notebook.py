@@ -30,12 +30,14 @@ _runs: Final = WeakKeyDictionary[_Running, tuple[str, int]]()  # the cell's text
 
 
 def _shell() -> Any:
+    """Return the running IPython shell, or None outside IPython."""
     ipython = sys.modules.get("IPython")
     return None if ipython is None else ipython.get_ipython()
 
 
 def warn_of_earlier_runs(runtime: _Running) -> None:
     """Warn if the nodes of this cell pile up, because tasks or outputs refer to them."""
+    # IPython keeps the text of every cell that has run in `_ih`, the current one last.
     if (shell := _shell()) is None or not (cells := shell.user_ns.get("_ih")):
         return
     _runs[runtime] = cells[-1], len(cells)
