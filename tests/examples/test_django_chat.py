@@ -37,18 +37,11 @@ async def served() -> AsyncIterator[int]:
         yield port
 
 
-async def until_told(socket: Any, holds: Callable[[Any], object]) -> Any:
-    """The first thing that a browser is told of which that holds."""
-    while not holds(told := await heard(socket)):
-        pass
-    return told
-
-
-async def worker_of(socket: Any, name: str, told: Any) -> int:
-    """Return the pid of the worker that serves the socket, from the presence list."""
-    while not (found := re.findall(rf"\b{name} on worker (\d+)", str(told.get("online")))):
+async def until_told(socket: Any, holds: Callable[[Any], object], told: Any = None) -> Any:
+    """Return the first message for which `holds` is true, starting with `told`, if given."""
+    while told is None or not holds(told):
         told = await heard(socket)
-    return int(found[0])
+    return told
 
 
 async def say(text: str) -> None:
@@ -60,14 +53,17 @@ async def say(text: str) -> None:
 @async_test
 async def test_everybody_is_listed_on_every_worker_until_it_dies() -> None:
     async with served() as port, AsyncExitStack() as stack:
-        sockets = {}
+        sockets, first_lists = {}, {}
         workers: dict[str, int] = {}
         while len(set(workers.values())) < 2:
             name = f"v{len(sockets)}"
             sockets[name], told = await stack.enter_async_context(browser(port, f"?name={name}"))
-            workers[name] = await worker_of(sockets[name], name, told)
+            first_lists[name] = told  # it has the visitor's own name, and may be complete already
+            workers[name] = int(re.findall(rf"\b{name} on worker (\d+)", str(told))[0])
         for name, socket in sockets.items():
-            await until_told(socket, lambda t: len(t.get("online", ())) == len(sockets))
+            await until_told(
+                socket, lambda t: len(t.get("online", ())) == len(sockets), first_lists[name]
+            )
             await socket.send(json.dumps(f"{name} speaks"))
         for socket in sockets.values():
             await until_told(socket, lambda t: t.get("text") == f"{name} speaks")
