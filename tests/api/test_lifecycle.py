@@ -214,7 +214,8 @@ async def test_a_close_that_was_cancelled_closes() -> None:
     await asyncio.sleep(0)
     closing.cancel()
     await asyncio.gather(closing, return_exceptions=True)
-    await until(lambda: "closed" in repr(node))
+    assert "closed" in repr(node)
+    await until(lambda: held()[0] == [])
 
 
 @async_test
