@@ -296,19 +296,19 @@ class Client:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self.close()
+        # `sys.exit` in a forked child leaves the parent's blocks. An error would replace its code.
+        if not self._runtime._forked:  # noqa: SLF001
+            await self.close()
 
     async def close(self) -> None:
         """Leave all channels, without an `Exit`, and receive no more messages. Idempotent.
 
-        `async with node.client() as client:` does it at the end of the block.
+        `async with node.client() as client:` does it at the end of the block, except in the child
+        of a fork: the client belongs to the parent.
 
         Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
-        client leaves thousands of channels, other tasks run in between. In the child of a fork,
-        `close` does nothing.
+        client leaves thousands of channels, other tasks run in between.
         """
-        if self._runtime._forked:  # noqa: SLF001  (`sys.exit` leaves the parent's `with` blocks)
-            return
         try:
             await self._home._leave_most(self._mailbox)  # noqa: SLF001
         finally:  # cancelled or not
@@ -446,7 +446,7 @@ class Subscription:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self.close()
+        await self.client.__aexit__(kind, error, trace)
 
     async def get(self, *, timeout: float | None = None) -> Message:
         """Return the next message. Exits are added to `exits`.

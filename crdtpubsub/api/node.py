@@ -285,7 +285,8 @@ class Node(Overlay):
 
         The clients of this node are closed, and messages in their queues can still be read. `close`
         can be called from any thread and event loop, several times at once, and while the node
-        starts. A cancelled `close` still closes the node.
+        starts. A cancelled `close` still closes the node. The blocking call returns after 13 s at
+        the latest: a signal handler may have interrupted code that the node has to wait for.
 
         A node that is still open is closed when its process exits, also in a worker of
         `multiprocessing` or Celery, or when it is garbage-collected, with a `ResourceWarning`. If

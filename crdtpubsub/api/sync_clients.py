@@ -144,7 +144,7 @@ class SyncClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.close()
+        run(self._client.__aexit__(kind, error, trace))
 
     def close(self) -> None:
         """Blocking version of `Client.close`."""
@@ -189,7 +189,7 @@ class SyncSubscription:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.close()
+        run(self._subscription.__aexit__(kind, error, trace))
 
     def get(self, *, timeout: float | None = None) -> Message:
         """Blocking version of `Subscription.get`."""

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -584,6 +585,14 @@ def test_blocking_calls_raise_in_a_forked_child() -> None:
         assert in_a_child(calls) == [ForkedError.__name__] * len(calls)
         node.publish("room", "after")
         assert data(client.get(timeout=WAIT_S)) == "after"
+
+
+def test_forked_child_leaves_the_blocks_of_its_parent_but_cannot_close_their_clients() -> None:
+    with SyncNode() as node, node.client() as client, node.subscribe("room") as room:
+        assert in_a_child([client.close, room.close]) == [ForkedError.__name__] * 2
+        ends = [partial(block.__exit__, None, None, None) for block in (room, client, node)]
+        assert in_a_child(ends) == ["None"] * 3
+        assert node.count("room") == 1
 
 
 def test_watches_and_events_raise_an_error_in_a_forked_child() -> None:
