@@ -53,8 +53,12 @@ class PayloadPacker:
 
     def pack(self, data: Any, limit_bytes: int = PAYLOAD_BYTES_MAX, what: str = "payload") -> bytes:
         """Pack `data`. See `pack`."""
-        if type(data) in _SIZED and len(data) > limit_bytes:  # packing it would take seconds
-            raise PayloadTooLargeError(what=what, size_bytes=len(data), limit_bytes=limit_bytes)
+        if type(data) in _SIZED:
+            size_bytes = len(data)
+        else:
+            size_bytes = _view_bytes(data) if type(data) is memoryview else 0
+        if size_bytes > limit_bytes:  # packing it would take seconds
+            raise PayloadTooLargeError(what=what, size_bytes=size_bytes, limit_bytes=limit_bytes)
         try:
             packed: bytes = self._pack(data)
         except MemoryError:
@@ -87,6 +91,13 @@ def _new_packer(default: Default | None) -> Callable[[object], bytes]:
     packer = msgpack.Packer(default=default, autoreset=True, use_bin_type=True)
     pack: Callable[[object], bytes] = packer.pack
     return pack
+
+
+def _view_bytes(view: memoryview) -> int:
+    try:
+        return view.nbytes
+    except ValueError:  # the view was released; packing reports that
+        return 0
 
 
 def _error_text(error: Exception) -> str:

@@ -119,14 +119,27 @@ def _peak_below(limit_bytes: int) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     "kind",
-    [bytes, bytearray, lambda size: "x" * size, lambda size: [0] * size],
-    ids=["bytes", "bytearray", "str", "list"],
+    [
+        bytes,
+        bytearray,
+        lambda size: "x" * size,
+        lambda size: [0] * size,
+        lambda size: memoryview(bytes(size)).cast("d"),
+    ],
+    ids=["bytes", "bytearray", "str", "list", "memoryview"],
 )
 def test_too_long_data_is_refused_before_packing(kind: Callable[[int], Any]) -> None:
     data = kind(2**22)
     with _peak_below(2**20), pytest.raises(PayloadTooLargeError) as refused:
         PayloadPacker().pack(data, 2**20)
     assert (refused.value.size_bytes, refused.value.limit_bytes) == (2**22, 2**20)
+
+
+def test_released_memoryview_is_a_payload_error() -> None:
+    with memoryview(b"data") as view:
+        assert unpack(pack(view)) == b"data"
+    with pytest.raises(PayloadError, match="released"):
+        pack(view)
 
 
 def test_packer_releases_the_memory_of_a_long_payload() -> None:
