@@ -197,6 +197,15 @@ def test_cli_node_listens_where_the_environment_says(world: str) -> None:
 
 
 @net
+@pytest.mark.parametrize("verb", [("node",), ("sub", "room")], ids=" ".join)
+def test_cli_warns_of_an_address_that_other_hosts_cannot_dial(
+    world: str, verb: tuple[str, ...]
+) -> None:
+    with running(world, *verb, "--bind", "tcp://lo:*", "--insecure") as command:
+        assert "tcp://lo:* leads to tcp://127.0.0.1:" in command.word()
+
+
+@net
 def test_cli_reports_a_taken_port_without_naming_the_environment(world: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         done = run(world, "node", "--bind", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
