@@ -16,6 +16,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub.cli.__main__ import main
 from tests.api.cli import ROOT, running
+from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 SECRET = "a secret for the tests of the doctor"
@@ -59,13 +60,6 @@ def node(world: str, **options: Any) -> Iterator[str]:
     """Run a node in this process, because starting another process costs a second."""
     with SyncNode(**options) as started:
         yield started.endpoint
-
-
-def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        port: int = taken.getsockname()[1]
-        return port
 
 
 TCP = ("--bind", "tcp://127.0.0.1:*")

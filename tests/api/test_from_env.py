@@ -17,6 +17,7 @@ from crdtpubsub.runtime.first_port import cover_first_port
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.api.helpers import WAIT_S, until
 from tests.coroutines import async_test
+from tests.ports import free_port
 
 SECRET = "s" * 32
 
@@ -160,16 +161,6 @@ def test_a_warning_names_the_line_that_reads_the_environment(
         assert caught[0].filename == __file__
 
 
-def free_ports(count: int) -> int:
-    """Return the first of `count` consecutive free ports below the ephemeral range."""
-    for first in range(20_000 + os.getpid() % 5_000, 30_000, count):
-        with contextlib.ExitStack() as taken, contextlib.suppress(OSError):
-            for port in range(first, first + count):
-                taken.enter_context(socket.create_server(("", port)))
-            return first
-    raise AssertionError("all ports are taken")
-
-
 @pytest.mark.net
 @pytest.mark.parametrize("bind", ["tcp://*:{first}-{last}", "tcp://0.0.0.0:*"])
 def test_workers_with_the_same_variables_share_a_host(
@@ -179,7 +170,7 @@ def test_workers_with_the_same_variables_share_a_host(
 
     @async_test
     async def share() -> None:
-        first = free_ports(4)
+        first = free_port(count=4)
         for name, text in {
             "BIND": bind.format(first=first, last=first + 3),
             "ADVERTISE": "tcp://127.0.0.1:*",
@@ -245,7 +236,7 @@ def test_variable_overridden_by_an_argument_is_not_read(monkeypatch: pytest.Monk
 @pytest.mark.net
 @async_test
 async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
-    first = free_ports(4)
+    first = free_port(count=4)
     bind, config = f"tcp://127.0.0.1:{first}-{first + 31}", Config(discovery_interval_s=0.1)
     seeds = [f"tcp://127.0.0.1:{first}"]
     async with Node(bind) as old, Node(bind, seeds=seeds, config=config) as new:
@@ -259,7 +250,7 @@ async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
 @pytest.mark.net
 @pytest.mark.parametrize(("ports", "covered"), [(2, False), (4, False), (5, True)])
 def test_first_port_is_left_to_new_workers_of_a_narrow_range(ports: int, covered: bool) -> None:
-    first = free_ports(1)
+    first = free_port()
     own, peer = (f"tcp://127.0.0.1:{first + n}" for n in (1, 2))
     with contextlib.closing(ZmqTransport()) as transport, socket.socket() as visitor:
         cover_first_port(

@@ -16,7 +16,8 @@ from typing import Final
 
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
-from tests.net.cluster import Cluster, Process, Proxy, free_port
+from tests.net.cluster import Cluster, Process, Proxy
+from tests.ports import free_port
 
 __all__ = ["Mesh"]
 

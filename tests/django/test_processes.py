@@ -21,7 +21,8 @@ from tests.asgi.workers import answers
 from tests.coroutines import async_test
 from tests.django.helpers import HELLO, joined, server
 from tests.django.running import WAIT_S, browser, fetched, heard, running
-from tests.net.cluster import ROOT, free_port, suspend
+from tests.net.cluster import ROOT, suspend
+from tests.ports import free_port
 from tests.socketio.servers import Cluster, visits
 
 pytestmark = pytest.mark.net

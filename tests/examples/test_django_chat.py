@@ -18,7 +18,7 @@ from tests.coroutines import async_test
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.examples.browser import Tab, installed
 from tests.examples.browser import browser as chromium
-from tests.net.cluster import free_port
+from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 

@@ -15,7 +15,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.coroutines import async_test
-from tests.net.cluster import free_port
+from tests.ports import free_port
 from tests.project.test_docs import programs
 
 for needed in ("fastapi", "flask", "gunicorn", "uvicorn", "websockets"):

@@ -28,6 +28,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
+from tests.ports import free_port
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 STRICT: Final = ("-X", "dev", "-W", "error")
 WAIT_S: Final = 20.0
@@ -448,13 +450,6 @@ async def until_down(process: Process, *nodes: str) -> float:
         return all(states.get(node, "down") == "down" for node in nodes)
 
     return await until(gone)
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
 
 
 def cpu_s(pid: int) -> float:

@@ -12,8 +12,9 @@ from typing import Any, Final
 
 import pytest
 
-from tests.net.cluster import free_port, suspend
+from tests.net.cluster import suspend
 from tests.net.test_lifecycle import ended, script
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

@@ -15,8 +15,9 @@ import pytest
 
 from crdtpubsub import SyncNode
 from tests.api.helpers import wait_until
-from tests.net.cluster import ROOT, free_port, suspend
+from tests.net.cluster import ROOT, suspend
 from tests.net.test_lifecycle import script
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

@@ -26,7 +26,8 @@ from tests import tools
 from tests.api.helpers import nodes, serving, until
 from tests.coroutines import async_test
 from tests.internals import runtime_of
-from tests.net.cluster import ROOT, free_port
+from tests.net.cluster import ROOT
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(60)]
 

@@ -41,7 +41,7 @@ from crdtpubsub.transport import (
 )
 from crdtpubsub.transport import early_dials as eager
 from crdtpubsub.transport.options import OUTBOUND_OPTIONS
-from tests.net.cluster import free_port
+from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 

@@ -18,7 +18,8 @@ import pytest
 
 from crdtpubsub import Codec, SyncNode
 from tests.internals import engine_of
-from tests.net.cluster import ROOT, free_port
+from tests.net.cluster import ROOT
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
