@@ -24,6 +24,10 @@ CHECKS_MAX: Final = 256
 CHECK_TIMEOUT_S: Final = 1.0
 """Black holes and stopped processes do not answer; the check ends silently."""
 
+STALLED_S: Final = 0.02
+"""A check of this age is repeated if ZeroMQ's own dial fails. Linux can drop a handshake without a
+reset while it closes the listener, which hit 3 of 5,000 killed processes on a busy machine."""
+
 TRIES_MAX: Final = 4
 
 Address = tuple[socket.AddressFamily, tuple[str | int | bytes, ...] | str]
@@ -71,6 +75,11 @@ class RefusalChecks:
         check = _Check(endpoint, address, deadline_s=monotonic() + CHECK_TIMEOUT_S)
         self._checks[endpoint] = check
         self._dial(check, out)
+
+    def is_stalled(self, endpoint: str) -> bool:
+        """Return whether a check of `endpoint` has been pending for `STALLED_S`."""
+        check = self._checks.get(endpoint)
+        return check is not None and check.deadline_s - monotonic() < CHECK_TIMEOUT_S - STALLED_S
 
     def cancel(self, endpoint: str) -> None:
         """Cancel the check of `endpoint`. Idempotent."""

@@ -469,8 +469,9 @@ class ZmqTransport:
         self._check(link, out)
 
     def _check(self, link: Link, out: list[TransportEvent]) -> None:
-        """Start a refusal check, at most once per dial and once per disconnection."""
-        if link.address is not None and not link.checked:
+        """Start a refusal check, once per dial and per disconnection, or again if it stalls."""
+        due = not link.checked or self._checks.is_stalled(link.endpoint)
+        if due and link.address is not None:
             link.checked = True
             self._checks.start(link.endpoint, link.address, out)
 

@@ -435,6 +435,19 @@ def test_a_check_that_is_reset_at_once_does_not_end_the_poll(make: Make) -> None
     assert Refused("tcp://127.0.0.1:1") in until(a, Refused("tcp://127.0.0.1:1"))
 
 
+def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) -> None:
+    a, b = make(), make()
+    there = b.bind(f"tcp://127.0.0.1:{free_port()}")
+    a.connect(there)
+    until(a, Connected(there))
+    b.close()
+    with socket.create_server(("127.0.0.1", port_of(there))) as dying:
+        until(a, Disconnected(there))
+        silent, _address = dying.accept()
+    with silent:
+        until(a, Refused(there))
+
+
 # ---------------------------------------------------------------- bounds
 
 
