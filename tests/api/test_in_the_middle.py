@@ -297,13 +297,13 @@ def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(
     here.wait_for("jobs", 1, timeout=WAIT_S)
     waits: dict[str, Callable[[], object]] = {
         "confirm": lambda: here.publish("room", "hello", confirm=WAIT_S),
-        "request": lambda: here.request("jobs", "work", timeout=0.001),
+        "request": lambda: here.request("jobs", "work", timeout=WAIT_S),
         "wait_for": lambda: here.wait_for("jobs", 1, timeout=WAIT_S),
         "synced": lambda: here.synced(timeout=WAIT_S),
         "converged": lambda: here.converged(timeout=WAIT_S),
         "met": lambda: here.met(timeout=WAIT_S),
         "drain": here.drain,
-        "get": lambda: client.get(timeout=0.001),
+        "get": lambda: client.get(timeout=WAIT_S),
     }
 
     def ask() -> None:
