@@ -37,11 +37,11 @@ async def served() -> AsyncIterator[int]:
         yield port
 
 
-async def until_told(socket: Any, holds: Callable[[Any], object], told: Any = None) -> Any:
-    """Return the first message for which `holds` is true, starting with `told`, if given."""
-    while told is None or not holds(told):
-        told = await heard(socket)
-    return told
+async def receive_until(socket: Any, matches: Callable[[Any], object], first: Any = None) -> None:
+    """Receive until a message matches. `first` is a message that the caller has already read."""
+    message = first or await heard(socket)
+    while not matches(message):
+        message = await heard(socket)
 
 
 async def say(text: str) -> None:
@@ -57,25 +57,25 @@ async def test_everybody_is_listed_on_every_worker_until_it_dies() -> None:
         workers: dict[str, int] = {}
         while len(set(workers.values())) < 2:
             name = f"v{len(sockets)}"
-            sockets[name], told = await stack.enter_async_context(browser(port, f"?name={name}"))
-            first_lists[name] = told  # it has the visitor's own name, and may be complete already
-            workers[name] = int(re.findall(rf"\b{name} on worker (\d+)", str(told))[0])
+            sockets[name], online = await stack.enter_async_context(browser(port, f"?name={name}"))
+            first_lists[name] = online  # it has the visitor's own name, and may be complete already
+            workers[name] = int(re.findall(rf"\b{name} on worker (\d+)", str(online))[0])
         for name, socket in sockets.items():
-            await until_told(
+            await receive_until(
                 socket, lambda t: len(t.get("online", ())) == len(sockets), first_lists[name]
             )
             await socket.send(json.dumps(f"{name} speaks"))
         for socket in sockets.values():
-            await until_told(socket, lambda t: t.get("text") == f"{name} speaks")
+            await receive_until(socket, lambda t: t.get("text") == f"{name} speaks")
         await fetched(port, "ring", "POST")
         await say("lunch is ready")
         for socket in sockets.values():
-            await until_told(socket, lambda t: t.get("text") == "Somebody rings.")
-            await until_told(socket, lambda t: t.get("text") == "lunch is ready")
+            await receive_until(socket, lambda t: t.get("text") == "Somebody rings.")
+            await receive_until(socket, lambda t: t.get("text") == "lunch is ready")
         os.kill(workers["v0"], signal.SIGKILL)
         left = [name for name, worker in workers.items() if worker != workers["v0"]]
         for name in left:
-            await until_told(sockets[name], lambda t: len(t.get("online", ())) == len(left))
+            await receive_until(sockets[name], lambda t: len(t.get("online", ())) == len(left))
             del sockets[name]
 
 
