@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from threading import Event, RLock, Thread
@@ -102,6 +101,7 @@ class LocalLayer:
         # The latest inbox of each task; None while the task has only its first.
         self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox | None]()
         self._listed: dict[str, Client] = {}  # for normal channels in groups
+        self._closing: set[Client] = set()  # no longer in use, but still members
         self._hung: dict[NodeId, float] = {}  # node id -> until when the node counts as hung
         self._lock = RLock()
         self._thread: Thread | None = None
@@ -112,6 +112,10 @@ class LocalLayer:
     def usable(self) -> bool:
         """Whether the node runs in this process."""
         return self._pid == os.getpid() and self.node.healthy
+
+    def check(self) -> None:
+        """Raise ClosedError if the node has ended, and ForkedError in the child of a fork."""
+        self.scope.count(GROUP)
 
     # ---------------------------------------------------------------- inboxes
 
@@ -317,16 +321,25 @@ class LocalLayer:
         self.kept.clear()
         for channel in [*self.inboxes]:
             await self._close_inbox(channel)
-        while self._listed:
-            await self._listed.popitem()[1].close()
+        with self._lock:
+            while self._listed:
+                self._closing.add(self._listed.popitem()[1])
+        await self._finish_closing()
+
+    async def _finish_closing(self) -> None:
+        """Close the unused clients, also those that another thread has begun to close."""
+        for client in [*self._closing]:
+            await client.close()
+            self._closing.discard(client)
 
     async def _close_inbox(self, channel: str) -> list[Kept]:
         """Close an inbox, and return its unread messages."""
         with self._lock:
             inbox = self.inboxes.pop(channel, None)
-        if inbox is None:
-            return []
-        await inbox.client.close()
+            if inbox is None:
+                return []
+            self._closing.add(inbox.client)
+        await self._finish_closing()
         left: list[Kept] = []
         with suppress(ClosedError):
             while True:
@@ -355,7 +368,7 @@ class LocalLayer:
                         return
 
     async def _maintain(self) -> None:
-        self.scope.count(GROUP)  # raises if the node has ended
+        self.check()
         await close_dropped()
         if monotonic() >= self._sweep_at:
             self._sweep_at = monotonic() + SWEEP_S
@@ -377,20 +390,22 @@ class LocalLayer:
                     self.kept.put_back(channel, await self._close_inbox(channel))
 
 
-_dropped: Final = deque[LocalLayer]()
+_dropped: Final = set[LocalLayer]()
 """The local parts of garbage-collected layers, such as those of `override_settings`."""
 
 
 def drop(layers: dict[str, LocalLayer]) -> None:
     """Queue layers for `close_dropped`. The caller is a finalizer, which must not wait."""
-    _dropped.extend(layers.values())
+    _dropped.update(layers.values())
 
 
 async def close_dropped() -> None:
     """Close the dropped layers, so that the next test sees none of their members."""
-    while _dropped:
-        with suppress(IndexError, ClosedError, ForkedError):  # another thread was faster
-            await _dropped.popleft().close()
+    for layer in [*_dropped]:
+        with suppress(ClosedError, ForkedError):
+            layer.check()  # before its lock is taken, which a fork may have copied while held
+            await layer.close()
+        _dropped.discard(layer)  # only now: another thread must not skip a half-closed layer
 
 
 def _address(channel: str) -> Address | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable
 from time import monotonic
 from typing import Any, ClassVar, Final
@@ -14,6 +15,7 @@ from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 from django.test import override_settings
 
+from crdtpubsub import Client
 from crdtpubsub.django import ChannelLayer, inbox, kept, local
 from crdtpubsub.runtime import message as message_module
 from tests.api.helpers import WAIT_S
@@ -231,6 +233,30 @@ def test_layers_of_overridden_settings_leave_nothing_behind() -> None:
         ):
             asyncio.run(test())
         gc.collect()  # warnings are errors
+
+
+@pytest.mark.parametrize("normal", [False, True])
+@async_test
+async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal: bool) -> None:
+    close, closing, resume = Client.close, threading.Event(), threading.Event()
+
+    async def stalled_close(client: Client) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            closing.set()
+            resume.wait(WAIT_S)
+        await close(client)
+
+    layer = server()
+    await layer.send("jobs", HELLO)  # starts the maintenance thread
+    await layer.group_add("room", "jobs" if normal else await layer.new_channel())
+    monkeypatch.setattr(Client, "close", stalled_close)
+    del layer
+    gc.collect()
+    try:
+        assert closing.wait(WAIT_S)
+        assert await server().group_channels("room") == []
+    finally:
+        resume.set()
 
 
 def test_channel_names_of_a_closed_event_loop_expire(later: Callable[[float], None]) -> None:
