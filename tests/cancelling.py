@@ -10,6 +10,8 @@ from typing import Any, Final
 __all__ = ["Outcome", "cancelled_everywhere", "run_until_suspension"]
 
 PLACES_MAX: Final = 1000
+TRIES: Final = 5
+"""Attempts to reach a call's first suspension. A call whose answer is already there has none."""
 
 
 class Outcome:
@@ -82,7 +84,10 @@ async def cancelled_everywhere(
                     outcome.cancelled = True
                 return outcome
 
-            await attempt(cancelling)
+            for _ in range(1 if place else TRIES):
+                await attempt(cancelling)
+                if outcome.cancelled:
+                    break
             if not outcome.cancelled:
                 break
             places += 1

@@ -48,12 +48,13 @@ async def test_a_flush_is_not_held_up_by_what_is_published_after_it() -> None:
         thread = threading.Thread(target=publish)
         thread.start()
         try:
+            await until(lambda: reader.client.pending)
             for _ in range(5):
                 await here.flush(timeout=WAIT_S)
+            assert thread.is_alive()
         finally:
             over.set()
             thread.join()
-        assert reader.client.pending
 
 
 @async_test

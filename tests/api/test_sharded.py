@@ -160,7 +160,10 @@ async def test_requests_and_queue_groups_find_their_members() -> None:
             worker = scope.client(f"worker {n}")
             await worker.join("work", queue="workers", wait="all", timeout=WAIT_S)
             workers.append(worker)
-        with pytest.raises(QueueFullError, match="try again, or use publish"):
+        with (
+            core_of(others[0].node).lock,  # or the answers may arrive within the call
+            pytest.raises(QueueFullError, match="try again, or use publish"),
+        ):
             here.publish_nowait("work", 0)
         for number in range(10):
             receipt = await here.publish("work", number)

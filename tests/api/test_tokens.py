@@ -74,7 +74,7 @@ async def test_met_of_a_single_node_times_out() -> None:
         waiting = asyncio.create_task(alone.met())
         async with Node("tcp://127.0.0.1:*", seeds=[alone.endpoint]) as other:
             assert [peer.node for peer in await waiting] == [other.id]
-            waiting = asyncio.create_task(other.met())
+            waiting = asyncio.create_task(other.met(2))
             await asyncio.sleep(0)
         with pytest.raises(ClosedError):
             await waiting

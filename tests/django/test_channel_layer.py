@@ -147,7 +147,8 @@ async def test_messages_of_one_sender_keep_their_order() -> None:
 
 
 @async_test
-async def test_a_full_consumer_keeps_what_it_has(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_full_consumer_keeps_what_it_has(caplog, monkeypatch) -> None:
+    monkeypatch.setattr("crdtpubsub.django.local.SEND_S", WAIT_S)  # a late refusal is not raised
     caplog.set_level(logging.INFO)
     here, there = server(0, capacity=3), server(1, capacity=3)
     full, other = await joined(here, "room"), await joined(here, "room")
