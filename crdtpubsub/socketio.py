@@ -269,7 +269,9 @@ class _Base(BaseManager):
 
     def _log(self, what: object, error: Exception) -> None:
         if isinstance(error, NoMembersError):
-            self._get_logger().warning("%s reached nobody: no server is running", what)
+            self._get_logger().warning(
+                "%s reached nobody: no server is running, or none answered in time", what
+            )
         else:
             self._get_logger().error("%s failed: %s", what, error)
 

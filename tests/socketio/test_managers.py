@@ -216,7 +216,8 @@ def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) 
     SyncNode.shared().close()
     manager.emit("news", 4)  # and starts another
     SyncNode.shared().close()
-    assert caplog.messages == ["emit reached nobody: no server is running"] * 3
+    warning = "emit reached nobody: no server is running, or none answered in time"
+    assert caplog.messages == [warning] * 3
 
 
 @async_test
