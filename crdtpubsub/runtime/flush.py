@@ -104,7 +104,8 @@ class FinalFlush:
         self._core = core
         self._deadline = now + core.close_max_s
         self._silence_s = core.config.suspicion_min_s(1)
-        self._owed: dict[NodeId, int] = {}
+        self._undelivered: dict[NodeId, int] = {}  # also to peers that are down
+        self._owed: dict[NodeId, int] = {}  # of the peers that this node waits for
         self._last_owing: set[NodeId] | None = None  # the keys of `_owed` at the last check
         # Per peer: the count it owes, when it last accepted a frame (a long message has many
         # frames), and when either value last changed.
@@ -116,6 +117,7 @@ class FinalFlush:
         with core.lock:
             listed, link_of = core.engine.listed, core.engine.link_of
             counts = sorted(owed(core).items())
+            self._undelivered = {node_id: n for node_id, n in counts if n}
             self._owed = {
                 node_id: n for node_id, n in counts if (listed(node_id) if n else link_of(node_id))
             }
@@ -137,16 +139,16 @@ class FinalFlush:
         return tuple([node_id for node_id in linked if node_id not in self._owed])
 
     def give_up(self) -> None:
-        """Drop and count the messages that slow peers have not accepted, and log one warning."""
-        core, self._owed = self._core, {node_id: n for node_id, n in self._owed.items() if n}
-        if not self._owed:
+        """Drop and count the messages that peers have not accepted, and log one warning."""
+        core, counts = self._core, self._undelivered
+        if not counts:
             return
         with core.lock:
             names = {peer.node: peer.name for peer in core.engine.peers()}
-            core.sender.give_up(self._owed)
+            core.sender.give_up(counts)
         if core.close_max_s:  # else `drain` has raised an error with this information
             dropped = [
-                f"{n} for {names.get(node_id, node_id[:8])}" for node_id, n in self._owed.items()
+                f"{n} for {names.get(node_id, node_id[:8])}" for node_id, n in counts.items()
             ]
             text = "%s: closed, and dropped messages that peers did not accept in time: %s"
             log.warning(text, core.name, ", ".join(dropped))

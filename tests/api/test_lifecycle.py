@@ -303,8 +303,9 @@ async def test_changes_made_before_close_reach_a_slow_peer() -> None:
         assert slow.count("stays") == len(clients)
 
 
+@pytest.mark.parametrize("state", ["alive", "suspect", "down"])
 def test_messages_that_a_hung_peer_did_not_take_are_reported(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, state: str
 ) -> None:
     @async_test
     async def node_id() -> None:
@@ -315,6 +316,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
             async with stalled(hangs):
                 for number in range(100):
                     node.publish_nowait("room", [number, b"x" * 5000])
+                await until(lambda: state == "alive" or node.peers()[0].state in (state, "down"))
                 await asyncio.wait_for(node.close(), WAIT_S)
             lost = [notice async for notice in notices if isinstance(notice, Lost)]
             assert sum(notice.publications for notice in lost) == 100
