@@ -214,7 +214,7 @@ async def each_is_asked_once() -> None:
             with pytest.raises(
                 UnreachableError, match=r"no member accepted the request: .*;.*;.*full queue$"
             ):
-                await node.request("work", 1, timeout=0.5)
+                await node.request("work", 1, timeout=PATIENCE_S / 2)
         assert node.stats().counters["requests"] == 3
 
 

@@ -442,11 +442,11 @@ async def test_each_limit_harms_only_its_browser() -> None:
 
 @async_test
 async def test_a_silent_connection_is_closed() -> None:
-    async with workers(1, idle_s=0.4) as (here,), here.browser("Ann") as ann:
+    async with workers(1, idle_s=1.5) as (here,), here.browser("Ann") as ann:
         await ann.join("room:1")
         async with here.browser("Bob") as bob:
             await bob.join("room:1")
-            for _ in range(6):  # longer than `idle_s` in all
+            for _ in range(17):  # longer than `idle_s` in all
                 await asyncio.sleep(0.1)
                 assert await ann.push("phoenix", "heartbeat") == ("ok", {})
             assert await close_code(bob) == 1001

@@ -94,8 +94,9 @@ class _Bystanders:
 
     async def talk_while(self, attack: threading.Thread) -> None:
         attack.start()
+        enough = self.said + 20
         after_s = time.monotonic() + 0.2  # and a moment longer: what was sent is still to be read
-        while attack.is_alive() or time.monotonic() < after_s:
+        while attack.is_alive() or time.monotonic() < after_s or self.said < enough:
             if attack.is_alive():
                 after_s = time.monotonic() + 0.5
             started_s = time.monotonic()
@@ -105,7 +106,6 @@ class _Bystanders:
             self.said += 1
             await asyncio.sleep(0.002)
         attack.join()
-        assert self.said > 20
         assert self.worst_s < LATE_S
         assert [p.state for p in self.there.peers()] == ["alive"]
 

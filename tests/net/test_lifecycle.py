@@ -25,10 +25,12 @@ WAIT_S: Final = 20.0
 IDLE_S: Final = 5.0
 
 LISTENS: Final = """
-import asyncio
+import asyncio, signal
 from crdtpubsub import Node
 
 async def main():
+    # A loop without any handler misses a signal that arrives just as it begins to wait.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
     async with Node(name="listener") as node:
         async with node.subscribe("room") as messages:
             print("ready", node.endpoint, flush=True)
