@@ -231,8 +231,8 @@ class WouldBlockError(CrdtPubSubError, RuntimeError):
 
     Raised by: calls that wait (`confirm=`, `request`, `wait_for`, `synced`, `drain`, `get`), when a
         signal handler or a finalizer makes them inside another call of the same node and thread,
-        or a log handler in the node's own I/O thread; and calls of the asyncio API in a thread
-        that runs no asyncio event loop.
+        or in the node's own I/O thread; and calls of the asyncio API in a thread that runs
+        no asyncio event loop.
     State: unchanged; nothing was sent.
     Do: publish without `confirm=`; or set an event in the handler, and make the call in another
         thread or task.

@@ -19,9 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 __all__ = [
     "Lock",
     "RLock",
+    "SimpleQueue",
     "Thread",
     "can_yield",
     "close",
+    "cooperative_rlock",
     "get_ident",
     "has_greenlets",
     "owner_check",
@@ -34,6 +36,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     import socket
+    from queue import SimpleQueue
     from threading import Lock, RLock
 
 
@@ -59,6 +62,7 @@ def _original(module: str, name: str) -> Any:
 
 if not TYPE_CHECKING:
     Lock = _original("_thread", "allocate_lock")
+    SimpleQueue = _original("queue", "SimpleQueue")
 
     class _GuardedRLock(_thread.RLock):
         """A lock that Ctrl-C cannot leave locked as a `with` begins.
@@ -85,6 +89,11 @@ socketpair = _socket.socketpair
 close: Final[Callable[[int], None]] = _original("os", "close")
 """gevent's `os.close` may run other greenlets. In the child of a fork, they would run twice."""
 _select: Final = _original("select", "select")
+
+
+def cooperative_rlock() -> RLock:
+    """Return a lock whose holder may yield to other greenlets; without gevent, an `RLock`."""
+    return threading.RLock() if has_greenlets() else RLock()
 
 
 def owner_check(lock: RLock) -> Callable[[], bool]:

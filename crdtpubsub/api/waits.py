@@ -101,7 +101,7 @@ async def wait_until_closed(runtime: Runtime) -> None:
     """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
     if runtime.cannot_wait():
         return
-    # A signal may have interrupted a log handler, whose lock the I/O thread needs in order to log.
+    # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.
     limit_s = CLOSE_MAX_S + LATE_MAX_S if blocking.here() else None
     try:
         await wait_until(runtime.bell, runtime.ended, timeout_s=limit_s)

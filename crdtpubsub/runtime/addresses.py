@@ -14,8 +14,9 @@ from crdtpubsub.names import is_name
 from crdtpubsub.native import thread
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.first_port import cover_first_port
+from crdtpubsub.runtime.logs import log
 from crdtpubsub.runtime.own_address import OwnAddress
-from crdtpubsub.runtime.reports import LOGGED, log
+from crdtpubsub.runtime.reports import LOGGED
 from crdtpubsub.transport import CurveSecurity, Security
 from crdtpubsub.transport.base import Transport
 from crdtpubsub.transport.endpoints import (

@@ -440,8 +440,8 @@ class Core:
     def report_notes(self) -> None:
         """Log the queued notes, and pass them to the readers of `events`.
 
-        Only the I/O thread may call this: a log handler may wait for the event loop that a joining
-        or publishing caller is running in.
+        Only the I/O thread may call this. Other threads would run the log handlers themselves, and
+        a handler may wait for the caller's event loop.
         """
         while self.notes:
             self.reporter.report(self.notes.popleft())

@@ -9,7 +9,8 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.reports import LOGGED, log
+from crdtpubsub.runtime.logs import log
+from crdtpubsub.runtime.reports import LOGGED
 from crdtpubsub.transport.refusal import address_of
 
 __all__ = ["Dialer"]

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, ParamSpec
 
-from crdtpubsub.runtime.reports import LOGGED, log
+from crdtpubsub.runtime.logs import log
+from crdtpubsub.runtime.reports import LOGGED
 
 if TYPE_CHECKING:
     from crdtpubsub.runtime.core import Core

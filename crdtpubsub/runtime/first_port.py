@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from crdtpubsub.errors import BindError
 from crdtpubsub.native import socket
-from crdtpubsub.runtime.reports import log
+from crdtpubsub.runtime.logs import log
 from crdtpubsub.transport.base import Transport
 from crdtpubsub.transport.refusal import address_of
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.reports import log
+from crdtpubsub.runtime.logs import log
 from crdtpubsub.wire.messages import Probe
 
 __all__ = ["Backlog", "FinalFlush", "owed", "request_acks"]

@@ -20,7 +20,8 @@ from crdtpubsub.runtime.fast.nap import NAP_S, should_nap
 from crdtpubsub.runtime.fast.receive import LoopReceiver
 from crdtpubsub.runtime.flush import FinalFlush, request_acks
 from crdtpubsub.runtime.limits import LIMITS
-from crdtpubsub.runtime.reports import LOGGED, log
+from crdtpubsub.runtime.logs import log
+from crdtpubsub.runtime.reports import LOGGED
 from crdtpubsub.transport.base import (
     Connected,
     Disconnected,

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-import traceback
 from collections import Counter
 from collections.abc import Mapping
 from time import monotonic
-from typing import Any, Final
 
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.engine import effects as ef
@@ -15,27 +13,9 @@ from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime import notices
 from crdtpubsub.runtime.limits import LIMIT_NOTICES, TRANSPORT_LIMITS
+from crdtpubsub.runtime.logs import log
 
-__all__ = ["LOGGED", "Reporter", "log"]
-
-
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger that survives exceptions from the application's handlers and filters.
-
-    Such an exception is printed, as `logging` does, and stops neither the node nor the caller.
-    """
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        """Log like `Logger.log`, but print exceptions instead of raising them."""
-        try:
-            super().log(level, msg, *args, stacklevel=2, **kwargs)
-        except Exception:  # noqa: BLE001  (for example, a handler uses a closed event loop)
-            if logging.raiseExceptions:
-                traceback.print_exc()
-
-
-log: Final = _SafeLogger(logging.getLogger("crdtpubsub"))
-log.logger.addHandler(logging.NullHandler())  # an application that configures no logging sees none
+__all__ = ["LOGGED", "Reporter"]
 
 REPORT_INTERVAL_S = 0.1
 

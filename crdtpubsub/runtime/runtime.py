@@ -47,13 +47,13 @@ from crdtpubsub.runtime.flush import Backlog, owed, request_acks
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.io_thread import GOODBYE_S, IOThread
 from crdtpubsub.runtime.lifecycle import register_created, register_started
+from crdtpubsub.runtime.logs import log, log_thread
 from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.member_cache import MemberCaches
 from crdtpubsub.runtime.memberships import MembershipWriter
 from crdtpubsub.runtime.message import CodedMessage
 from crdtpubsub.runtime.notices import REFUSED, NoticeBoard
 from crdtpubsub.runtime.receipts import Outcome, Receipt, receipt_of
-from crdtpubsub.runtime.reports import log
 from crdtpubsub.transport import Security
 from crdtpubsub.transport.zmq import ZmqTransport
 from crdtpubsub.wire.codec import Decoder, Encoder, cluster_tag
@@ -420,7 +420,7 @@ class Runtime:
     def cannot_wait(self) -> str:
         """Return why the calling thread must not wait for this node, or "" if it may."""
         if self._thread is not None and self._thread.ident == get_ident():
-            return "this is the I/O thread of the node, where log handlers run"
+            return "this is the I/O thread of the node"
         for held_here in self._io_locks:
             if held_here():
                 return "this thread is inside another call of the same node"
@@ -512,12 +512,15 @@ class Runtime:
 
     def _run(self) -> None:
         try:
-            self._serve()
-        except BaseException as error:  # noqa: BLE001  (logged, or passed to the caller)
-            if self.endpoint:
-                log.exception("%s: the node could not close its sockets", self.name)
-            else:
-                self._failed = error  # `started` raises it
+            with log_thread(self.name):
+                try:
+                    self._serve()
+                except BaseException:
+                    if not self.endpoint:
+                        raise
+                    log.exception("%s: the node could not close its sockets", self.name)
+        except BaseException as error:  # noqa: BLE001
+            self._failed = error  # `started` raises it
         finally:
             self._closing = True
             self.board.close()

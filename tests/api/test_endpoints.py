@@ -248,7 +248,7 @@ def test_an_interface_that_is_the_loopback_warns_too(caplog: pytest.LogCaptureFi
     @async_test
     async def listen() -> None:
         async with Node("tcp://lo:*", insecure=True) as node:
-            assert f"leads to {node.endpoint}" in caplog.text
+            await until(lambda: f"leads to {node.endpoint}" in caplog.text)
 
     with caplog.at_level(logging.WARNING, "crdtpubsub"):
         listen()

@@ -83,9 +83,29 @@ with SyncNode() as node, node.subscribe("room") as messages:
 print("done")
 """
 
+LOG_HANDLER = """
+import logging
+from crdtpubsub import SyncNode
+
+class Publish(logging.Handler):
+    def emit(self, record):
+        if record.name == "app":  # the node logs this peer while the handler is locked
+            with SyncNode(seeds=[node.endpoint]) as peer:
+                peer.wait_for("logs", 1, timeout=10)
+        node.publish("logs", record.name, confirm=10)
+
+with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("logs") as logs:
+    logging.basicConfig(level=logging.DEBUG, handlers=[Publish()])
+    logging.getLogger("app").info("hello")
+    assert [logs.get(timeout=10).data for _ in range(2)] == ["app", "crdtpubsub"]
+print("done")
+"""
+
 
 @pytest.mark.parametrize(
-    "work", [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB], ids=["wait", "fork", "signal"]
+    "work",
+    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER],
+    ids=["wait", "fork", "signal", "log"],
 )
 @pytest.mark.parametrize("patch", [PATCHED_FIRST, PATCHED_LATE], ids=["first", "late"])
 def test_greenlets_share_a_node(patch: str, work: str) -> None:

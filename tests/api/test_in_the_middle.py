@@ -1,4 +1,4 @@
-"""Re-entrant calls from signal handlers, finalizers and logging.
+"""Re-entrant calls from signal handlers and finalizers.
 
 A handler is called at each place at which CPython may run one, while another thread competes for
 the lock of the node.
@@ -6,7 +6,6 @@ the lock of the node.
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 from collections import Counter
@@ -25,7 +24,6 @@ from crdtpubsub import (
     SyncNode,
     WouldBlockError,
 )
-from crdtpubsub.engine.effects import Noted
 from tests.api.helpers import WAIT_S, nodes, wait_until
 from tests.coroutines import async_test
 from tests.internals import core_of, mailbox_of, runtime_of
@@ -274,19 +272,6 @@ def test_handler_never_waits_with_a_lock_that_the_io_thread_needs(lock: str) -> 
     assert runtime_of(node).ended()
 
 
-def test_close_returns_in_a_signal_that_interrupted_logging(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("crdtpubsub.api.waits.CLOSE_MAX_S", 0.0)
-    monkeypatch.setattr("crdtpubsub.api.waits.LATE_MAX_S", 0.2)
-    with SyncNode("tcp://127.0.0.1:*") as node, caplog.handler.lock:
-        with core_of(node).lock:
-            core_of(node).notes.append(Noted("something_new", "", "somebody"))
-        node.close()
-        assert not runtime_of(node).ended()
-    wait_until(runtime_of(node).ended)
-
-
 def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(
     pair: tuple[SyncNode, SyncNode],
 ) -> None:
@@ -319,32 +304,6 @@ def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(
     assert refused.keys() == waits.keys()
     assert len(set(refused.values())) == 1
     assert here.publish("room", "hello", confirm=WAIT_S).members == 1
-
-
-def test_log_handler_in_the_io_thread_may_publish_but_not_wait() -> None:
-    """Waiting for an acknowledgement would block the thread that receives it."""
-    said: list[str] = []
-
-    class Publish(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            node.publish("logs", record.getMessage())
-            try:
-                node.publish("logs", "confirmed", confirm=WAIT_S)
-            except WouldBlockError:
-                said.append(record.getMessage())
-
-    log, handler = logging.getLogger("crdtpubsub"), Publish()
-    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("logs") as logs:
-        core = core_of(node)
-        log.addHandler(handler)
-        try:
-            with core.lock:
-                core.notes.append(Noted("something_new", "", "somebody"))
-            core.transport.wake()
-            assert "something_new" in str(logs.get(timeout=WAIT_S).data)
-            wait_until(lambda: said)
-        finally:
-            log.removeHandler(handler)
 
 
 @async_test

@@ -94,6 +94,7 @@ class Waits(logging.Handler):
         asyncio.run_coroutine_threadsafe(take(), self._loop).result(WAIT_S)
 
 
+@pytest.mark.usefixtures("no_log_thread")
 @async_test
 async def test_log_handler_may_wait_for_the_loop() -> None:
     """The I/O thread logs while the loop may be about to receive."""
@@ -163,6 +164,7 @@ class Slow(logging.Handler):
         self.may_end.wait(WAIT_S)
 
 
+@pytest.mark.usefixtures("no_log_thread")
 @async_test
 async def test_busy_io_thread_does_not_slow_down_the_loop() -> None:
     async with led() as (here, messages, lead):

@@ -83,7 +83,7 @@ class LoopReceiver:
 
     The thread that holds `_receive_lock` handles frames. While the socket is lent, the I/O thread
     releases the lock only to sleep. The loop waits for the lock only briefly, because the I/O
-    thread may be in a log handler that waits for the loop.
+    thread may be in a finalizer that waits for the loop.
     """
 
     def __init__(self, core: Core, take: Callable[[TransportEvent], None]) -> None:
