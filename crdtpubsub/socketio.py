@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import suppress
 from json import JSONEncoder
@@ -40,6 +39,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.errors import shown
 from crdtpubsub.names import quote
+from crdtpubsub.native import cooperative_rlock
 
 try:
     from socketio.async_pubsub_manager import AsyncPubSubManager
@@ -75,7 +75,7 @@ _NETWORK_ERRORS: Final = (
 
 _json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
 
-_lock: Final = threading.RLock()
+_lock: Final = cooperative_rlock()
 """Held for a moment, when a manager begins to use a node."""
 
 os.register_at_fork(

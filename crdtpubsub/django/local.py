@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from threading import Event, RLock, Thread
+from threading import Event, Thread
 from time import monotonic
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -31,6 +31,7 @@ from crdtpubsub import (
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.names import is_node_id
+from crdtpubsub.native import cooperative_rlock
 
 __all__ = [
     "START_S",
@@ -103,7 +104,7 @@ class LocalLayer:
         self._listed: dict[str, Client] = {}  # for normal channels in groups
         self._closing: set[Client] = set()  # no longer in use, but still members
         self._hung: dict[NodeId, float] = {}  # node id -> until when the node counts as hung
-        self._lock = RLock()
+        self._lock = cooperative_rlock()
         self._thread: Thread | None = None
         self._due = Event()
         self._sweep_at = 0.0
