@@ -31,7 +31,7 @@ from typing import Any, Final
 from uuid import uuid4
 
 from benchmarks.common import Children, Pipe, emit, medians, parser
-from benchmarks.peers.arena import free_port
+from benchmarks.ports import free_port
 
 GROUP: Final = "room"
 LAYERS: Final = {

@@ -20,7 +20,6 @@ Prints    One JSON line. Exit code 1 if a report was not true.
 from __future__ import annotations
 
 import asyncio
-import socket
 import sys
 from collections import Counter
 from contextlib import suppress
@@ -29,6 +28,7 @@ from time import monotonic
 from typing import Any, Final
 
 from benchmarks.common import Child, Children, Pipe, emit, linked, parser
+from benchmarks.ports import free_port
 from crdtpubsub import Node, QueueFullError, Receipt
 
 SURE, LOOSE = "sure", "loose"
@@ -215,13 +215,6 @@ async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[
 
 
 # ---------------------------------------------------------------- the question
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        port: int = probe.getsockname()[1]
-    return port
 
 
 async def measure(messages: int, receivers: int, every_s: float, seed: int) -> dict[str, object]:

@@ -15,21 +15,9 @@ from benchmarks.common import RECEIVE_S, Child
 from benchmarks.peers.pg import Erlang
 from benchmarks.peers.roles import play
 from benchmarks.peers.systems import SYSTEMS, driver_of, program
+from benchmarks.ports import free_port
 
-__all__ = ["Arena", "Process", "free_port", "free_ports"]
-
-
-def free_port() -> int:
-    return free_ports(1)[0]
-
-
-def free_ports(count: int) -> list[int]:
-    """Return free ports. Bind them all at once, or the kernel may return one twice."""
-    with ExitStack() as held:
-        probes = [held.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("127.0.0.1", 0))
-        return [probe.getsockname()[1] for probe in probes]
+__all__ = ["Arena", "Process"]
 
 
 class Process(Protocol):

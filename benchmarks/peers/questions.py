@@ -12,7 +12,8 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from benchmarks.common import percentile
-from benchmarks.peers.arena import Arena, cpu_seconds, free_ports
+from benchmarks.peers.arena import Arena, cpu_seconds
+from benchmarks.ports import free_port
 
 __all__ = ["LIMITS", "QUESTIONS", "Numbers", "Question", "Unasked"]
 
@@ -232,7 +233,7 @@ def read_while_joined(system: str, members: int, joins_per_s: float, reads: int)
 def formation(system: str, nodes: int) -> Numbers:
     """Measure the time until every process sees a member of every other process."""
     with Arena(system) as arena:
-        ports = free_ports(nodes)
+        ports = [free_port() for _ in range(nodes)]
         seeds = [arena.address_of(ports[0])]
         formers = [
             arena.start("former", nodes, port=port, seeds=seeds if n else [])

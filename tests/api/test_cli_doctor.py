@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from benchmarks.ports import free_port
 from crdtpubsub import SyncNode
 from crdtpubsub.cli.__main__ import main
 from tests.api.cli import ROOT, running
-from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 SECRET = "a secret for the tests of the doctor"

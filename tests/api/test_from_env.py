@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
 from crdtpubsub.api.environment import make_from_environment, read_environment
 from crdtpubsub.runtime.first_port import cover_first_port
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.api.helpers import WAIT_S, until
 from tests.coroutines import async_test
-from tests.ports import free_port
 
 SECRET = "s" * 32
 

@@ -14,10 +14,10 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from benchmarks.ports import free_port
 from crdtpubsub.testing import private_cluster
 from tests.api.helpers import serving, until
 from tests.net.cluster import ROOT
-from tests.ports import free_port
 
 WAIT_S: Final = 60.0
 UVICORN: Final = ("uvicorn", "tests.asgi.app:app", "--log-level", "warning", "--port", "{port}")

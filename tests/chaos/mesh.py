@@ -14,10 +14,10 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
+from benchmarks.ports import free_port
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
 from tests.net.cluster import Cluster, Process, Proxy
-from tests.ports import free_port
 
 __all__ = ["Mesh"]
 

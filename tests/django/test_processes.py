@@ -15,6 +15,7 @@ import pytest
 from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
+from benchmarks.ports import free_port
 from crdtpubsub.django import ChannelLayer, local
 from tests.api.helpers import until
 from tests.asgi.workers import answers
@@ -22,7 +23,6 @@ from tests.coroutines import async_test
 from tests.django.helpers import HELLO, joined, server
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.net.cluster import ROOT, suspend
-from tests.ports import free_port
 from tests.socketio.servers import Cluster, visits
 
 pytestmark = pytest.mark.net

@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from tests.coroutines import async_test
 from tests.django.running import WAIT_S, browser, fetched, heard, running
 from tests.examples.browser import Tab, installed
 from tests.examples.browser import browser as chromium
-from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 

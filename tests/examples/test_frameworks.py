@@ -14,8 +14,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from benchmarks.ports import free_port
 from tests.coroutines import async_test
-from tests.ports import free_port
 from tests.project.test_docs import programs
 
 for needed in ("fastapi", "flask", "gunicorn", "uvicorn", "websockets"):

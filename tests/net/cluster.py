@@ -28,7 +28,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
-from tests.ports import free_port
+from benchmarks.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 STRICT: Final = ("-X", "dev", "-W", "error")

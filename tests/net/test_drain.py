@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from tests.net.cluster import suspend
 from tests.net.test_lifecycle import ended, script
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

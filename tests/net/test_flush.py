@@ -13,11 +13,11 @@ from typing import Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from crdtpubsub import SyncNode
 from tests.api.helpers import wait_until
 from tests.net.cluster import ROOT, suspend
 from tests.net.test_lifecycle import script
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 

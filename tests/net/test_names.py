@@ -17,6 +17,7 @@ from typing import Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from crdtpubsub import Config, ConfigError, Node
 from crdtpubsub.discovery import names
 from crdtpubsub.discovery.names import Names
@@ -27,7 +28,6 @@ from tests.api.helpers import nodes, serving, until
 from tests.coroutines import async_test
 from tests.internals import runtime_of
 from tests.net.cluster import ROOT
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(60)]
 

@@ -18,6 +18,7 @@ from typing import Final
 import pytest
 import zmq
 
+from benchmarks.ports import free_port
 from crdtpubsub.errors import (
     BindError,
     ClosedError,
@@ -41,7 +42,6 @@ from crdtpubsub.transport import (
 )
 from crdtpubsub.transport import early_dials as eager
 from crdtpubsub.transport.options import OUTBOUND_OPTIONS
-from tests.ports import free_port
 
 pytestmark = pytest.mark.net
 

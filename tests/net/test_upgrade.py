@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import pytest
 
+from benchmarks.ports import free_port
 from crdtpubsub import Codec, SyncNode
 from tests.internals import engine_of
 from tests.net.cluster import ROOT
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 

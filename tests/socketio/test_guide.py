@@ -17,10 +17,10 @@ import pytest
 for needed in ("flask_socketio", "gunicorn", "uvicorn"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
+from benchmarks.ports import free_port  # noqa: E402
 from tests.api.helpers import until  # noqa: E402
 from tests.asgi.workers import answers  # noqa: E402
 from tests.coroutines import async_test  # noqa: E402
-from tests.ports import free_port  # noqa: E402
 from tests.project.test_docs import programs  # noqa: E402
 from tests.socketio.servers import WAIT_S, visits  # noqa: E402
 

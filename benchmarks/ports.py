@@ -1,7 +1,7 @@
-"""Ports for tests that must name an address before a process listens there.
+"""Ports for benchmarks and tests that must name an address before a process listens there.
 
 The kernel may give a port of `bind(0)` to another socket as soon as it is released. These ports lie
-below its range, and parallel test processes take turns through a shared counter.
+below its range, and parallel processes take turns through a shared counter.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ COUNTER: Final = Path(tempfile.gettempdir(), f"crdtpubsub-test-ports-{os.getuid(
 
 
 def free_port(count: int = 1) -> int:
-    """Return the first of `count` consecutive ports that no other test is about to use."""
+    """Return the first of `count` consecutive ports that no other process is about to use."""
     for _ in PORTS:
         with COUNTER.open("ab", buffering=0) as counter:
             counter.write(bytes(count))
