@@ -478,10 +478,8 @@ class Runtime:
             )
             return self.confirmations.pick(route, addressed, refused, full, after)
         if refused or exclude is not None:
-            if exclude and not engine.set_of(scope).receives(exclude[0], channel, exclude[1]):
-                exclude = None  # not a recipient, so the receipt must not subtract it
             self.tally(refused)
-            return receipt_of(self.id, route, refused, exclude)
+            return receipt_of(self.id, route, refused, self._if_recipient(scope, channel, exclude))
         return stream.receipt
 
     def _expected_receipt(
@@ -493,7 +491,16 @@ class Runtime:
         exclude: tuple[NodeId, str] | None,
         *_: object,
     ) -> Receipt:
-        return expected_receipt(self.id, self.core.engine.route(scope, channel), exclude)
+        route = self.core.engine.route(scope, channel)
+        return expected_receipt(self.id, route, self._if_recipient(scope, channel, exclude))
+
+    def _if_recipient(
+        self, scope: str, channel: str, exclude: tuple[NodeId, str] | None
+    ) -> tuple[NodeId, str] | None:
+        """Return `exclude` if it would get the message; only then may a receipt subtract it."""
+        if exclude and self.core.engine.set_of(scope).receives(exclude[0], channel, exclude[1]):
+            return exclude
+        return None
 
     def tally(self, refused: dict[NodeId, Outcome]) -> None:
         """Count the owners for which this node refused a publication. Requires the lock."""

@@ -155,6 +155,19 @@ def test_writes_in_the_middle_of_a_call_are_done_when_it_returns(
     assert there.count("guests") == there.count("hall") == 0
 
 
+@pytest.mark.parametrize(("excluded", "count"), [("ann", 1), ("outsider", 2)])
+def test_postponed_publication_counts_as_an_immediate_one(excluded: str, count: int) -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        clients = {name: node.client(name) for name in ("ann", "bob", "outsider")}
+        node.join_many(("room", clients[name]) for name in ("ann", "bob"))
+        counts = set()
+        everywhere(
+            node.channels,
+            lambda: counts.add(node.publish("room", 1, exclude=clients[excluded]).members),
+        )
+        assert counts == {count}
+
+
 def test_handler_may_fill_the_full_queue_that_is_being_read() -> None:
     """Messages that do not fit are dropped and counted; none is read twice."""
     with SyncNode("tcp://127.0.0.1:*") as node:
