@@ -1,11 +1,12 @@
-"""Strip quotes, white space and invisible characters from values in files and variables."""
+"""Read text as people save it: in UTF-16, or with quotes and invisible characters around it."""
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import Final
 
-__all__ = ["INVISIBLE", "trim", "unquote"]
+__all__ = ["INVISIBLE", "encoding_of", "trim", "unquote"]
 
 INVISIBLE: Final = "\x00\u00ad\u200b-\u200f\u202a-\u202e\u2060-\u2064\u2066-\u2069\ufeff"
 """For a character class: what no editor shows, such as a byte-order mark or a zero width space."""
@@ -14,6 +15,20 @@ _EDGES: Final = re.compile(rf"\A[\s{INVISIBLE}]+|[\s{INVISIBLE}]+\Z")
 
 _QUOTES: Final = frozenset({'""', "''", "``", "“”", "„“", "””", "‘’", "‚‘", "’’", "«»", "»«"})
 """The pairs that shells, `.env` files and word processors put around a value."""
+
+
+def encoding_of(start: bytes) -> str:
+    """Return the encoding of the text that begins with `start`: UTF-8, or a form of UTF-16.
+
+    Notepad and PowerShell write UTF-16 with a byte-order mark, which the returned codec strips.
+    Without the mark, UTF-16 is recognised if most characters are Latin, whose high byte is zero.
+    """
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    odd_zeros_ahead = start[1::2].count(0) - start[::2].count(0)
+    if 4 * abs(odd_zeros_ahead) <= len(start) + 1:
+        return "utf-8"
+    return "utf-16-le" if odd_zeros_ahead > 0 else "utf-16-be"
 
 
 def trim(text: str) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from crdtpubsub.errors import ConfigError
-from crdtpubsub.text import INVISIBLE, trim, unquote
+from crdtpubsub.text import INVISIBLE, encoding_of, trim, unquote
 from crdtpubsub.transport.secret import SecretReadings, check_secrets
 
 __all__ = ["Secrets", "is_file", "read_secret_file", "read_secret_variable"]
@@ -79,7 +79,7 @@ def read_secret_file(
         raise ConfigError(
             f"{source} is longer than {FILE_BYTES_MAX:,} bytes, and so not a file with secrets"
         )
-    text, wrong_line = _decode(data, _encoding(data))
+    text, wrong_line = _decode(data, encoding_of(data))
     if wrong_line:
         raise ConfigError(f"{source} is not valid UTF-8 in line {wrong_line}; save it as UTF-8")
     earlier = _decode(data, "utf-8")[0].splitlines()
@@ -105,16 +105,6 @@ def is_file(path: Path | str) -> bool:
         return not Path(path).is_dir() and Path(path).exists()  # a pipe is one, too
     except OSError:
         return False
-
-
-def _encoding(data: bytes) -> str:
-    """Detect UTF-16, which Notepad and PowerShell write, even without a BOM; default to UTF-8."""
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "utf-16"
-    quarter = len(data) // 4
-    if data[1::2].count(0) > quarter:
-        return "utf-16-le"
-    return "utf-16-be" if data[::2].count(0) > quarter else "utf-8"
 
 
 def _decode(data: bytes, encoding: str) -> tuple[str, int]:

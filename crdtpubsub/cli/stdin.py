@@ -11,12 +11,12 @@ from typing import Final
 
 from crdtpubsub import ConfigError
 from crdtpubsub.cli.output import notify
+from crdtpubsub.text import encoding_of
 
 __all__ = ["invite", "lines", "whole"]
 
 STDIN: Final = 0
 READ_BYTES: Final = 65_536
-UTF16: Final = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 BOM_PREFIXES: Final = (b"\xef", b"\xef\xbb", b"\xfe", b"\xff")
 
 
@@ -37,8 +37,7 @@ async def whole() -> bytes:
 async def lines() -> AsyncIterator[bytes]:
     """Yield the lines one by one, without their line ends.
 
-    A byte-order mark is not part of the first line. UTF-16 with a byte-order mark, as PowerShell
-    writes it, becomes UTF-8.
+    A byte-order mark is not part of the first line. UTF-16 becomes UTF-8.
 
     Raises:
         ConfigError: the input ends in the middle of a UTF-16 character.
@@ -56,14 +55,13 @@ async def _as_utf8() -> AsyncIterator[bytes]:
     part = await _read_chunk()
     while part in BOM_PREFIXES and (more := await _read_chunk()):
         part += more
-    if (encoding := UTF16.get(part[:2])) is None:
+    if (encoding := encoding_of(part)) == "utf-8":
         yield part.removeprefix(codecs.BOM_UTF8)
         while part := await _read_chunk():
             yield part
         return
     # With `surrogatepass`, a lone surrogate invalidates only its own line.
     decoder = codecs.getincrementaldecoder(encoding)("surrogatepass")
-    part = part[2:]
     while True:
         yield decoder.decode(part).encode(errors="surrogatepass")
         if not (part := await _read_chunk()):

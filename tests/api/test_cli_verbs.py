@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import signal
 import subprocess
@@ -18,6 +17,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub.cli import output
 from crdtpubsub.cli.__main__ import main
+from crdtpubsub.text import encoding_of
 from tests.api.cli import WITHIN_S, Running, records, run, run_process, running
 from tests.api.helpers import wait_until
 
@@ -176,16 +176,23 @@ def test_lines_of_stdin_arrive_in_order(world: str) -> None:
 
 
 @net
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_lines_from_a_windows_editor_are_text(world: str, encoding: str) -> None:
+@pytest.mark.parametrize("mark", ["\ufeff", ""], ids=["marked", "unmarked"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_lines_from_a_windows_editor_are_text(world: str, encoding: str, mark: str) -> None:
     """A byte-order mark is no part of the first message, and UTF-16 does not travel as bytes."""
     text = "größe\r\n\U0001d11e 2\r\nlast"
-    mark = codecs.BOM_UTF16_BE if encoding == "utf-16-be" else b""
     with running(world, "sub", "room", "--json", "--count", "3") as sub:
         ready(sub)
-        done = run(world, "pub", "room", "--lines", stdin=mark + text.encode(encoding))
+        done = run(world, "pub", "room", "--lines", stdin=(mark + text).encode(encoding))
         assert (done.returncode, done.stderr) == (0, "")
         assert [sub.record()["data"] for _ in range(3)] == text.split("\r\n")
+
+
+@pytest.mark.parametrize(
+    "start", [b"", b"a", b"a\0\n", b"abc\0\nde\0\n", b"a\0b\0 and more", bytes(64)]
+)
+def test_zero_bytes_alone_are_not_taken_for_utf_16(start: bytes) -> None:
+    assert encoding_of(start) == "utf-8"
 
 
 @net
