@@ -28,7 +28,11 @@ def encoding_of(start: bytes) -> str:
     odd_zeros_ahead = start[1::2].count(0) - start[::2].count(0)
     if 4 * abs(odd_zeros_ahead) <= len(start) + 1:
         return "utf-8"
-    return "utf-16-le" if odd_zeros_ahead > 0 else "utf-16-be"
+    encoding = "utf-16-le" if odd_zeros_ahead > 0 else "utf-16-be"
+    whole_pairs = start[: len(start) // 2 * 2]
+    if b"\n" in whole_pairs and "\n".encode(encoding) not in whole_pairs:
+        return "utf-8"  # a line of short fields, separated by zero bytes
+    return encoding
 
 
 def trim(text: str) -> str:

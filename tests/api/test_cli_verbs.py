@@ -189,7 +189,8 @@ def test_lines_from_a_windows_editor_are_text(world: str, encoding: str, mark: s
 
 
 @pytest.mark.parametrize(
-    "start", [b"", b"a", b"a\0\n", b"abc\0\nde\0\n", b"a\0b\0 and more", bytes(64)]
+    "start",
+    [b"", b"a", b"a\0\n", b"1\x002\x003\n", b"abc\0\nde\0\n", b"a\0b\0 and more", bytes(64)],
 )
 def test_zero_bytes_alone_are_not_taken_for_utf_16(start: bytes) -> None:
     assert encoding_of(start) == "utf-8"
