@@ -99,7 +99,7 @@ async def wait_for_room(runtime: Runtime, endpoint: str) -> None:
 
 async def wait_until_closed(runtime: Runtime) -> None:
     """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
-    if runtime.cannot_wait():
+    if runtime.cannot_wait() or runtime.log_thread.is_current():
         return
     # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.
     limit_s = CLOSE_MAX_S + LATE_MAX_S if blocking.here() else None

@@ -10,6 +10,8 @@ import weakref
 from types import ModuleType
 from typing import Final, Protocol
 
+from crdtpubsub.runtime.logs import wait_for_log_threads
+
 __all__ = ["ManagedNode", "register_created", "register_started"]
 
 
@@ -51,6 +53,7 @@ def _close_all(**_signal_args: object) -> None:
         node.stop()
     for node in nodes:
         node.close()
+    wait_for_log_threads()
 
 
 def _install_worker_hooks() -> None:
@@ -79,12 +82,13 @@ def _add_finalizer(util: ModuleType) -> None:
 def _close_in_worker() -> None:
     """Close the nodes of a `multiprocessing` worker, once it has failed or its threads ended."""
     multiprocessing = sys.modules["multiprocessing"]
-    if multiprocessing.current_process().name == "MainProcess" or not _running:
+    if multiprocessing.current_process().name == "MainProcess":
         return  # `atexit` closes those of the main process, after the application's handlers
     try:
         # Up to 3.12, a worker runs finalizers, then prints its error, and then joins its threads.
         # A worker of billiard, which has no `parent_process`, never joins them.
-        if multiprocessing.parent_process() and isinstance(sys.exception(), SystemExit | None):
+        failed = not isinstance(sys.exception(), SystemExit | None)
+        if _running and multiprocessing.parent_process() and not failed:
             threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001  (idempotent)
     finally:
         _close_all()

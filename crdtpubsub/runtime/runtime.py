@@ -47,7 +47,7 @@ from crdtpubsub.runtime.flush import Backlog, owed, request_acks
 from crdtpubsub.runtime.inbox import Inbox
 from crdtpubsub.runtime.io_thread import GOODBYE_S, IOThread
 from crdtpubsub.runtime.lifecycle import register_created, register_started
-from crdtpubsub.runtime.logs import log, log_thread
+from crdtpubsub.runtime.logs import LogThread, log
 from crdtpubsub.runtime.mailbox import Mailbox
 from crdtpubsub.runtime.member_cache import MemberCaches
 from crdtpubsub.runtime.memberships import MembershipWriter
@@ -89,6 +89,7 @@ class Runtime:
         self.endpoint = ""
         self.bell = Bell()  # rung after a change of any kind, by whichever thread makes it
         self.board = NoticeBoard()
+        self.log_thread = LogThread(lambda: self.name)
         self.waited_for: set[object] = set()  # see `waiting.next_of`
         self.confirmations = Confirmations(self)
         self.membership_writer = MembershipWriter(self)
@@ -519,7 +520,7 @@ class Runtime:
 
     def _run(self) -> None:
         try:
-            with log_thread(self.name):
+            with self.log_thread.attached():
                 try:
                     self._serve()
                 except BaseException:

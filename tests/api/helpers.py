@@ -174,8 +174,13 @@ def _raised_by(call: Callable[[], object]) -> str:
 
 
 def held() -> tuple[list[str], int, int]:
-    """Count the library's threads, all threads outside asyncio's executor, and open files."""
+    """Count the library's threads, all threads outside asyncio's executor, and open files.
+
+    The log thread of a running node does not count, because the node may start it at any time.
+    """
     ours = [t.name for t in threading.enumerate() if t.name.startswith("crdtpubsub")]
+    logs = {f"{name}-log" for name in ours}.intersection(ours)
     tasks, files = Path("/proc/self/task"), Path("/proc/self/fd")
     executors = sum(thread.name.startswith("asyncio_") for thread in threading.enumerate())
-    return ours, len(list(tasks.iterdir())) - executors, len(list(files.iterdir()))
+    threads = len(list(tasks.iterdir())) - executors - len(logs)
+    return [name for name in ours if name not in logs], threads, len(list(files.iterdir()))

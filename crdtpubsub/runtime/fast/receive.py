@@ -221,7 +221,7 @@ class LoopReceiver:
                 return  # the I/O thread took the socket back
             if acquired and self._core.transport.receive(self._received, BYTES_MAX):
                 self._process_frames(self._received)
-            else:  # too much data, or the I/O thread is busy (logging to a slow disk, say)
+            else:  # too much data, or the I/O thread is busy
                 loop.remove_reader(reader.fd)
                 self._declined = True
         except Exception:  # the I/O thread retries the frame and reports the failure
