@@ -51,7 +51,8 @@ async def test_random_pauses_of_two_seconds_hide_no_member() -> None:
             await asyncio.sleep(2.0)
             for process in some:
                 process.signal(signal.SIGCONT)
-            await asyncio.sleep(rng.uniform(0.0, 3.0))
+            # A process that gets no CPU before it is stopped again has paused for 4 s.
+            await asyncio.sleep(rng.uniform(0.5, 3.0))
         assert [await process.ask("downs") for process in processes] == [0] * 8
 
 
