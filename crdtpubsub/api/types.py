@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from time import monotonic
 from types import MappingProxyType
 from typing import Any, Final, Self, TypeVar
 
@@ -350,7 +349,7 @@ class Views:
         with self._runtime.core.lock:
             known = engine.peers()
             found = [Peer(p.node, p.name, p.endpoint, str(p.state), p.linked) for p in known]
-            unverified = {info.node: info for info in engine.unmet(monotonic())}
+            unverified = {info.node: info for info in engine.unmet()}
         for peer in known:
             unverified.pop(peer.node, None)
         found += [Peer(f.node, f.name, f.endpoint, "suspect", False) for f in unverified.values()]

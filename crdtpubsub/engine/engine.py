@@ -21,7 +21,7 @@ from crdtpubsub.engine.effects import DeliverRun, Effect, Gap, Replied
 from crdtpubsub.engine.fast import accept_publications
 from crdtpubsub.engine.membership.introduction import Introduction
 from crdtpubsub.engine.membership.liveness import Liveness
-from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.membership.peers import Peer, PeerState
 from crdtpubsub.engine.messaging.confirmed_receiver import ConfirmedReceiver
 from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.messaging.invitations import Invitations
@@ -39,7 +39,6 @@ from crdtpubsub.wire.messages import ANYBODY, Frame, Goodbye, Message, NodeInfo
 
 __all__ = ["Engine", "MemberKey"]
 
-IDLE_TICK_S = 0.5
 LEAVING_TICK_S = 0.05
 """How often a closing node checks that its peers still accept its publications."""
 
@@ -75,27 +74,26 @@ class Engine:
         """
         self.me = node
         self.config = config or Config()
-        self._now = now
         info = NodeInfo(node, name, endpoint, 0, (DEFAULT_SCOPE,))
         self._replication = Replication(info, seeds, self.config, rng, now)
         self.replacing = self._replication.replacing
         """Ids of local clients that replace other clients with the same id. Set by the driver."""
         self._tokens = SeenTokens(self._replication)
         self._cluster = self._replication.cluster
+        self._clock = self._cluster.clock
         self._introduction = Introduction(self._cluster, now)
         self._liveness = Liveness(self._cluster, now)
         limits = self.config.outbox_bytes_max, self.config.outboxes_bytes_max
         self._confirmed_sender = ConfirmedSender(self._cluster, *limits)
         self._confirmed_receiver = ConfirmedReceiver(self._cluster, rng)
         self.invitations = Invitations(self._replication)
-        scopes, clock = self._replication.scopes, lambda: self._now
+        scopes, clock = self._replication.scopes, lambda: self._clock.monotonic
         self.confirmed_groups = ConfirmedGroups(
             self._cluster, self._confirmed_sender, scopes, clock
         )
         self._cluster.watchers = (self._confirmed_sender, self._confirmed_receiver, self._liveness)
         self._leaving = self._gone = False
         self._fast_path = fast.enabled
-        self._pause_max_s = self.config.suspicion_min_s(1) + IDLE_TICK_S
 
     # ---------------------------------------------------------------- in and out
 
@@ -116,12 +114,12 @@ class Engine:
         """
         if self._gone:
             return 0
-        self._wake_up(now)
+        self._clock.monotonic = now
         match event:
             case ev.Received():
                 self._received(event.frame, event.size_bytes, now)
             case ev.Tick():
-                self._tick(now)
+                self._tick(event.overdue, now)
             case ev.Join():
                 return self._replication.join(event, now)
             case ev.JoinMany():
@@ -151,13 +149,14 @@ class Engine:
             case ev.AskSeen():
                 return self._tokens.ask(event.token, event.number, now)
             case ev.LinkUp():
-                self._introduction.link_up(event.endpoint, event.link, now)
+                self._introduction.link_up(event.endpoint, event.link, self._clock.now)
             case ev.LinkDown():
-                self._liveness.link_lost(self._introduction.link_down(event.endpoint, now), now)
+                self._introduction.link_down(event.endpoint, self._clock.now)
+                self._liveness.check_link(event.endpoint, self._clock.now)
             case ev.LinkFailed():
-                return self._introduction.link_failed(event.endpoint, now)
+                return self._introduction.link_failed(event.endpoint, self._clock.now)
             case ev.LinkRefused():
-                self._liveness.refused(event.endpoint, now)
+                self._liveness.refused(event.endpoint, self._clock.now)
             case ev.LinkLagging():
                 self._replication.lagging(event.endpoint, lagging=True)
             case ev.LinkDrained():
@@ -178,14 +177,14 @@ class Engine:
         """Add a local member without emitting `Changed`; return as `Replication.add` does."""
         if self._gone:
             return 0
-        self._wake_up(now)
+        self._clock.monotonic = now
         return self._replication.add(scope, channel, client, group, meta, now)
 
     def end(self, scope: str, channel: str, client: str, now: float) -> int:
         """Let a local client leave without emitting `Changed`; see `Replication.end`."""
         if self._gone:
             return 0
-        self._wake_up(now)
+        self._clock.monotonic = now
         return self._replication.end(scope, channel, client, now)
 
     def next_deadline(self) -> float:
@@ -193,13 +192,14 @@ class Engine:
         if self._gone:
             return float("inf")
         if self.busy:
-            return self._now
+            return self._clock.monotonic
         if self._leaving:
-            return self._now + LEAVING_TICK_S
+            return self._clock.monotonic + LEAVING_TICK_S
         return min(
-            self._now + IDLE_TICK_S,
-            self._introduction.next_deadline(),
-            self._liveness.next_deadline(),
+            self._clock.pulse_at,
+            self._clock.to_monotonic(
+                min(self._introduction.next_deadline(), self._liveness.next_deadline())
+            ),
             self._replication.next_deadline(),
             self._cluster.inbound.next_due(),
             self._confirmed_sender.next_deadline(),
@@ -232,7 +232,7 @@ class Engine:
         Raises:
             QueueFullError: an owner has too many unanswered messages; nothing was sent.
         """
-        self._wake_up(now)
+        self._clock.monotonic = now
         return self._confirmed_sender.ask(message, owners, deadline, now)
 
     def terms(self, node_id: NodeId) -> msg.Terms | None:
@@ -264,16 +264,6 @@ class Engine:
         """Return the next push or confirmation deadline; local calls affect no other."""
         return min(self._replication.next_flush(), self._confirmed_sender.next_deadline())
 
-    def _wake_up(self, now: float) -> None:
-        """Advance the clock; after a pause beyond the suspicion timeout, mark all peers down."""
-        asleep_s = now - self._now
-        if asleep_s > self._pause_max_s:  # a cheap test first: this runs for every event
-            nodes = len(self._cluster.peers) + 1
-            if asleep_s > self.config.suspicion_min_s(nodes) + IDLE_TICK_S:
-                self.counters["slept"] += 1
-                self._liveness.slept(now)
-        self._now = now  # last, so that the steps above are repeated after an interrupt
-
     def recover(self) -> None:
         """Repair derived state after an exception interrupted `handle` or its effects.
 
@@ -281,7 +271,7 @@ class Engine:
         perform the resulting effects.
         """
         self._replication.recover()
-        self.confirmed_groups.recover(self._now)
+        self.confirmed_groups.recover(self._clock.monotonic)
 
     # ---------------------------------------------------------------- consistency
 
@@ -308,10 +298,10 @@ class Engine:
 
         Return None, changing nothing, for any other frame.
         """
-        if not self._fast_path or self._gone or now - self._now > self._pause_max_s:
+        if not self._fast_path or self._gone:
             return None
         if (run := accept_publications(self._replication, frame, size_bytes, now)) is not None:
-            self._now = now
+            self._clock.monotonic = now
         return run
 
     def _received(self, frame: Frame, size_bytes: int, now: float) -> None:
@@ -319,7 +309,7 @@ class Engine:
         sender = header.sender
         if header.to not in (self.me, ANYBODY):
             self.counters["misdirected"] += 1
-            self._reply_hello(sender, now)
+            self._reply_hello(sender, self._clock.now)
             return
         if sender in cluster.left:
             self.counters["after_goodbye"] += 1
@@ -330,6 +320,8 @@ class Engine:
             late, gap = cluster.inbound.record_frame(sender, header.link, header.seq, frame.part)
         if late:
             self.counters["late_frame"] += 1
+        elif header.to != ANYBODY:  # a HELLO may come from a node that receives nothing
+            self._heard(sender)
         if not frame.part:
             cluster.inbound.ages.pop(sender, None)
             self._confirmed_receiver.frame()
@@ -339,7 +331,7 @@ class Engine:
                 if header.to != ANYBODY:
                     take_run(self._replication.scopes, cluster, message, sender, late=late)
             elif isinstance(message, msg.Hello):
-                self._introduction.hello(message, sender, now)
+                self._hello(message, sender)
             elif header.to != ANYBODY:
                 self._message(message, sender, now, late=late, gap_free=not gap and not late)
         if cluster.take_proof() == sender and cluster.inbound.proved(
@@ -350,6 +342,24 @@ class Engine:
             self._account(frame, size_bytes, now, gap=gap and header.seq > 0)
         if gap and header.seq > 0:
             self._replication.gap(sender, now)
+
+    def _heard(self, sender: NodeId) -> None:
+        """Count a frame as a sign of life, unless its sender has refused a connection since."""
+        cluster = self._cluster
+        peer = cluster.peers.get(sender) or cluster.restore(sender, self._clock.now)
+        if peer is None or self.me in peer.refused_by:
+            return
+        peer.heard = True
+        if peer.state is PeerState.SUSPECT:
+            self._liveness.heard(peer, self._clock.now)
+        elif peer.state is PeerState.DOWN:
+            self._introduction.recall(peer, self._clock.now)
+
+    def _hello(self, hello: msg.Hello, sender: NodeId) -> None:
+        now, peer = self._clock.now, self._cluster.peers.get(sender)
+        self._introduction.hello(hello, sender, now)
+        if peer is not None and peer.linked:  # it has redialled, perhaps for lack of answers
+            self._liveness.check(peer, now)
 
     def _account(self, frame: Frame, size_bytes: int, now: float, *, gap: bool) -> None:
         """Account for the publications of a frame, report losses, and acknowledge the frame."""
@@ -392,15 +402,15 @@ class Engine:
     def _message(
         self, message: Message, sender: NodeId, now: float, *, late: bool, gap_free: bool
     ) -> None:
-        live, intro = self._liveness, self._introduction
+        live, intro, clock = self._liveness, self._introduction, self._clock
         known = sender in self._cluster.peers
         match message:
             case msg.Welcome():
-                intro.welcome(message, sender, now)
+                intro.welcome(message, sender, clock.now)
             case msg.Echo():
-                intro.echo(message.echo, sender, now)
+                intro.echo(message.echo, sender, clock.now)
             case msg.Goodbye():
-                self._cluster.goodbye(sender, now)
+                self._cluster.goodbye(sender, clock.now)
             case _ if not known:
                 self.counters["from_stranger"] += 1
             case (
@@ -419,21 +429,21 @@ class Engine:
             case msg.Seen():
                 self._tokens.on_seen(message, sender, now)
             case msg.Probe():
-                live.on_probe(message, sender, now)
+                live.on_probe(message, sender, clock.now)
             case msg.Ack():
-                live.on_ack(message, sender, now)
+                live.on_ack(message, sender, clock.now)
             case msg.ProbeFor():
-                live.on_probe_for(message, sender, now)
+                live.on_probe_for(message, sender, clock.now)
             case msg.RelayedAck():
-                live.on_relayed_ack(message, sender, now)
+                live.on_relayed_ack(message, sender, clock.now)
             case msg.Accuse():
-                live.on_accuse(message, sender, now)
+                live.on_accuse(message, sender, clock.now)
             case msg.Departed():
-                live.on_departed(message, now)
+                live.on_departed(message, clock.now)
             case msg.Taken():
-                live.on_taken(message, sender, now)
+                live.on_taken(message, sender, clock.now)
             case msg.Facts():
-                self._infos(message, sender, now)
+                live.on_facts(message, sender, clock.now)
             case msg.Chunk():
                 self.counters["chunk_alone"] += 1  # the driver reassembles chunks
             case msg.Publication():
@@ -464,16 +474,6 @@ class Engine:
         elif not self._replication.deliver(message, sender, now, late=False):
             self.answered(sender, message.counter, took=0, full=0)
 
-    def _infos(self, infos: msg.Facts, sender: NodeId, now: float) -> None:
-        for info in infos.infos:
-            peer = self._cluster.peers.get(sender)
-            if info.node == sender and peer is not None:
-                self._cluster.learn(peer, info, now)
-                if peer.up:
-                    self._liveness.probe(peer, now)
-            else:
-                self._cluster.learn_indirectly(info, info.node, sender, now)
-
     # ---------------------------------------------------------------- shutdown, timers, queries
 
     def _say_goodbye(self, to: tuple[NodeId, ...] | None, now: float) -> None:
@@ -490,17 +490,27 @@ class Engine:
         self._cluster.send(to, Goodbye())
         for node_id in to:
             if (peer := self._cluster.peers.get(node_id)) is not None:
-                self._cluster.unlink(peer, now)
+                self._cluster.unlink(peer, self._clock.now)
 
-    def _tick(self, now: float) -> None:
+    def _tick(self, overdue: Iterable[str], now: float) -> None:
         if not self._leaving:
-            self._introduction.tick(now)
-            self._liveness.tick(now)
+            self._tick_membership(overdue)
         self._replication.tick(now)
         self._acknowledge(now)
         self._confirmed_sender.tick(now)
         self.confirmed_groups.tick(now)
         self._confirmed_receiver.tick()
+
+    def _tick_membership(self, overdue: Iterable[str]) -> None:
+        paused_s = self._clock.tick()
+        now = self._clock.now
+        if paused_s:
+            self._liveness.resumed(paused_s, now)
+        for endpoint in overdue:
+            self._liveness.check_link(endpoint, now)
+        self._introduction.tick(now)
+        self._liveness.tick(now)
+        self._clock.expect_tick(self._liveness.round_at)
 
     @property
     def info(self) -> NodeInfo:
@@ -560,9 +570,9 @@ class Engine:
         """Return the dialled endpoints that have neither answered nor refused yet."""
         return self._cluster.awaited()
 
-    def unmet(self, now: float) -> tuple[NodeInfo, ...]:
+    def unmet(self) -> tuple[NodeInfo, ...]:
         """Return the unverified peers that have not answered this node for a while."""
-        candidates = self._cluster.candidates.values()
+        candidates, now = self._cluster.candidates.values(), self._clock.now
         silent = [c for c in candidates if not c.refused and (c.silences or now >= c.probe_at)]
         return tuple([c.info for c in silent if c.info is not None])
 

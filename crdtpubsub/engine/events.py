@@ -258,6 +258,8 @@ class SeedsChanged:
 class Tick:
     """`Engine.next_deadline()` has come."""
 
+    overdue: Sequence[str] = ()  # endpoints whose acknowledgement of publications is overdue
+
 
 Event = (
     AskToRemove

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from crdtpubsub.engine.effects import DeliverRun
+from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.wire.messages import Frame, Publications
 
@@ -15,7 +16,8 @@ def accept_publications(
     """Account for the frame and return its delivery; for any other frame change nothing."""
     header, record = frame.header, frame.messages[0] if len(frame.messages) == 1 else None
     sender, cluster = header.sender, replication.cluster
-    if type(record) is not Publications or sender not in cluster.peers:
+    peer = cluster.peers.get(sender)
+    if type(record) is not Publications or peer is None or peer.state is not PeerState.ALIVE:
         return None
     if header.to != cluster.me.node:
         return None
@@ -23,5 +25,6 @@ def accept_publications(
     clients = () if scope is None else scope.router.route(record.channel).clients
     if not clients or not cluster.inbound.record_in_order(header, count, size_bytes, now):
         return None
+    peer.heard = not peer.refused_by
     cluster.counters["publications_received"] += count
     return DeliverRun(sender, record.channel, record.payloads, clients)

@@ -473,6 +473,12 @@ class Outbox:
             self._shrink_at = now + rtt_s  # frames already in flight will show the same delay
 
     @property
+    def unacknowledged_since(self) -> float:
+        """When the oldest frame in flight was sent; infinite if no acknowledgement is owed."""
+        owed = self.in_flight_publications or not self._has_credit
+        return self._unacked[0][3] if owed and self._unacked else inf
+
+    @property
     def has_publications(self) -> bool:
         """Whether any publication is queued or unacknowledged."""
         if self.in_flight_publications:

@@ -20,6 +20,8 @@ from crdtpubsub.wire.messages import Header
 __all__ = ["Line", "Sender"]
 
 FRAMES_PER_TURN = 8
+OVERDUE_S = 1.0
+"""A link whose publications stay unacknowledged for this long is probed: its path may be dead."""
 
 Batch = TypeVar("Batch", bound=PublishBatch)
 
@@ -78,6 +80,7 @@ class Sender(Generic[Batch]):
     failed: list[tuple[str, Exception]] = field(default_factory=list)  # links to redial, and why
     lines: dict[str, Line] = field(default_factory=dict)
     to_drain: set[str] = field(default_factory=set)  # endpoints that may have a frame to send
+    _overdue_at: float = 0.0  # when `overdue` next looks at all links
     _dropped: Counter[str] = field(default_factory=Counter)  # counts of closed links
 
     def __post_init__(self) -> None:
@@ -291,6 +294,18 @@ class Sender(Generic[Batch]):
             count = line.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
             if line.outbox.node_id is not None and (count or line.outbox.queued_bytes):
                 yield line.outbox.node_id, count
+
+    def overdue(self) -> list[str]:
+        """Return the endpoints whose acknowledgement is overdue, at most twice in `OVERDUE_S`."""
+        now = self.clock()
+        if now < self._overdue_at:
+            return []
+        self._overdue_at = now + OVERDUE_S / 2
+        return [
+            endpoint
+            for endpoint, line in self.lines.items()
+            if max(line.outbox.unacknowledged_since, line.progress_at) <= now - OVERDUE_S
+        ]
 
     def accounts(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
         """Yield each node and outbox with pending publications, and the `settled` to wait for."""

@@ -136,7 +136,9 @@ class IOThread:
 
     def _tick(self, now: float) -> None:
         """Run the engine's timers. Back off on failure, because the deadline stays due."""
-        if self.failures.attempt("tick", self._handle, ev.Tick()):
+        with self.core.lock:
+            tick = ev.Tick(self.core.sender.overdue())
+        if self.failures.attempt("tick", self._handle, tick):
             self._tick_backoff_s = 0.0
         else:
             self._tick_backoff_s = min(max(PAUSE_S, 2 * self._tick_backoff_s), TICK_BACKOFF_MAX_S)

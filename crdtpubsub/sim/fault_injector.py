@@ -7,6 +7,7 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.names import NodeId
+from crdtpubsub.sim.cpu import IDLE_CORES
 from crdtpubsub.sim.faults import ALL_FAULTS, CutMode, Fault
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World
@@ -55,6 +56,8 @@ class FaultInjector:
             Fault.LATE: lambda: self._reset(late_s=rng.uniform(0.2, 3.0)),
             Fault.LAG: self._lag,
             Fault.SCOPE: self._scope,
+            Fault.SLOW: lambda: self._throttle(shared=False),
+            Fault.THROTTLE: lambda: self._throttle(shared=True),
         }
 
     def pick_active(self) -> int:
@@ -194,6 +197,13 @@ class FaultInjector:
     def _resume(self, node: str, i: int, frames_first: bool) -> None:
         if self.world.slots[i].node == node:
             self.world.resume(i, frames_first=frames_first)
+
+    def _throttle(self, *, shared: bool) -> bool:
+        running = [p.index for p in self.world.running()]
+        nodes = self.rng.sample(running, self.rng.randint(2, len(running)) if shared else 1)
+        self.world.throttle(nodes, len(nodes) * IDLE_CORES * self.rng.choice((0.7, 2.0, 6.0)))
+        self.world.later(self._random_duration_s(), self.world.unthrottle, nodes)
+        return True
 
     def _partition(self) -> bool:
         indexes = list(range(len(self.world.slots)))

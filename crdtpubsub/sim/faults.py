@@ -42,6 +42,8 @@ class Fault(StrEnum):
     LATE = "late"  # like RESET, and surviving frames arrive after those of the next connection
     LAG = "lag"  # a peer reads nothing: its outbox overflows
     SCOPE = "scope"  # a scope is closed and, perhaps, opened again
+    SLOW = "slow"  # a process gets little more CPU time than it needs when idle, or less
+    THROTTLE = "throttle"  # several processes share one CPU limit
 
 
 ALL_FAULTS: Final = tuple(Fault)

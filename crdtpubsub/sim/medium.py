@@ -10,6 +10,7 @@ from struct import Struct
 from typing import Any, Final
 
 from crdtpubsub.engine.events import LinkDown, LinkRefused, LinkUp
+from crdtpubsub.sim.cpu import Cpu
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.network import Network
 from crdtpubsub.sim.process import REDIAL_MIN_S, Flight, Link, Observer, Process
@@ -27,7 +28,7 @@ Group = int | Iterable[int]
 
 
 class Medium:
-    """Everything between the processes. `now` is in seconds, and only `run_for` advances it."""
+    """Everything around the processes. `now` is in seconds, and only `run_for` advances it."""
 
     checks: Observer
 
@@ -53,6 +54,24 @@ class Medium:
     def running(self) -> list[Process]:
         """Return the running processes."""
         return [process for process in self.slots if process.running]
+
+    # ---------------------------------------------------------------- CPU limits
+
+    def throttle(self, nodes: Group, cores: float) -> None:
+        """Let these nodes share `cores` of CPU time. An idle node needs about 0.003 cores."""
+        if not cores > 0:
+            raise ValueError(f"cores must be above 0, got {cores!r}")
+        self.say(-1, f"throttle {sorted(_group(nodes))} to {cores:g} cores")
+        cpu = Cpu(self, cores)
+        for i in sorted(_group(nodes)):
+            self.slots[i].run_on(cpu)
+
+    def unthrottle(self, nodes: Group | None = None) -> None:
+        """Lift the CPU limit of these nodes, or of all. Their work then takes no time."""
+        for process in self.slots:
+            if process.cpu is not None and (nodes is None or process.index in _group(nodes)):
+                self.say(process.index, "is no longer throttled")
+                process.run_on(None)
 
     # ---------------------------------------------------------------- the network fails
 
@@ -167,7 +186,7 @@ class Medium:
             self.dial_later(link, link.redial_s)
             link.redial_s = min(2 * link.redial_s, _REDIAL_MAX_S)
             return
-        source.feed(LinkUp(link.endpoint, source.connected(link, target)))
+        source.receive(LinkUp(link.endpoint, source.connected(link, target)))
 
     def _report_refusal(self, link: Link, target: Process | None) -> None:
         """Report a refusal of the first dial, if the port is closed or a firewall rejects it."""
@@ -183,7 +202,7 @@ class Medium:
             target is None and passes and host not in self.vanished
         ):
             self.checks.refused(link.owner.node, there[-1].node)
-            self.later(0.001, link.owner.feed, LinkRefused(link.endpoint))
+            self.later(0.001, link.owner.receive, LinkRefused(link.endpoint))
 
     def break_link(self, link: Link, *, refused: bool) -> None:
         """Break a connection; its owner gets `LinkDown`, then `LinkRefused` if `refused`."""
@@ -193,9 +212,9 @@ class Medium:
             self.checks.refused(link.owner.node, link.peer.node)
         link.peer, link.checked = None, True
         link.owner.sender.disconnected(link.endpoint)
-        self.later(0.001, link.owner.feed, LinkDown(link.endpoint))
+        self.later(0.001, link.owner.receive, LinkDown(link.endpoint))
         if refused:
-            self.later(0.002, link.owner.feed, LinkRefused(link.endpoint))
+            self.later(0.002, link.owner.receive, LinkRefused(link.endpoint))
         self.dial_later(link, link.redial_s)
 
     def redial(self, link: Link) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from crdtpubsub.engine.effects import (
     Effect,
     Exited,
     Gap,
+    Greet,
     Limited,
     Noted,
     PeerChanged,
@@ -40,6 +42,7 @@ from crdtpubsub.links.performer import Performer
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import NodeId
+from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.wire.codec import Assemblies, Decoder, Encoder, cluster_tag
 from crdtpubsub.wire.decode import Bodies
 from crdtpubsub.wire.messages import (
@@ -70,6 +73,7 @@ _OUTBOX_BYTES: Final = 2048
 _NEVER: Final = float("inf")
 _TURN_S: Final = 0.0001  # a driver cannot turn its loop more often than this
 _SPINS_MAX: Final = 500
+_BATCH_MAX: Final = 256  # a driver handles this many inputs before it looks at its timers
 _ANSWERS: Final = (Welcome, Ack, Echo)
 
 
@@ -187,7 +191,7 @@ class Process:
         self.clock_behind = world.now - world.rng.uniform(10.0, 1e6)
         self.running = True
         self.paused = False
-        self.resumed_at: float | None = None
+        self.cpu: Cpu | None = None  # None: work takes no time
         self.slept_at: float | None = None  # since when its clock stands still
         self.links: dict[str, Link] = {}
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
@@ -206,7 +210,9 @@ class Process:
         self.bytes_sent = 0
         self.frames_sent = 0
         self.sent: dict[str, int] = {}  # records sent, by kind
-        self._inbox: list[bytes | Event] = []
+        self._inbox: deque[bytes | Event] = deque()  # waits for the process to run
+        self._batch = 0  # inputs to handle before the next tick
+        self._tick_due = False
         self._links_made = 0
         self._decoder = Decoder(CLUSTER, world.bodies)
         self._tick_at = _NEVER
@@ -252,53 +258,96 @@ class Process:
         self.perform(writes=() if isinstance(event, LinkUp) else None)
         return count
 
-    def receive(self, data: bytes) -> None:
-        """Handle an incoming frame, or queue it while the process is paused."""
-        if not self.running:
-            return
-        if self.paused:
-            self._inbox.append(data)
+    def receive(self, item: bytes | Event) -> None:
+        """Handle a frame or a connection event, or queue it until the process gets to it."""
+        if self.running and (self.paused or self.cpu is not None):
+            self._inbox.append(item)
+            self._wake()
+        elif self.running:
+            self._handle(item)
+
+    def _handle(self, item: bytes | Event) -> None:
+        if not isinstance(item, bytes):
+            self.feed(item)
             return
         try:
-            arrived = self.assemblies.take(self._decoder.decode(data))
+            arrived = self.assemblies.take(self._decoder.decode(item))
         except WireError:
             self.faulty_frames += 1
             return
-        writes, size_bytes, now = self._inspect_frame(arrived), len(data), self.clock()
+        writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
             self.perform(run, writes=writes)
             return
         for part in slices(arrived, self.config.slice_births):
             self.engine.handle(Received(part, size_bytes), now)
             size_bytes = 0
-            self.perform(writes=writes)
+            self._perform_effects([], writes)
+        self._end_turn()
 
     def resume(self, *, frames_first: bool) -> None:
         """Resume the process; read queued input before the timers fire if `frames_first`."""
-        self.paused, self.resumed_at = False, self.world.now
-        inbox, self._inbox = self._inbox, []
+        self.paused = False
+        if self.cpu is not None:
+            self._batch = len(self._inbox) if frames_first else 0
+            self._wake()
+            return
         if not frames_first:
             self._tick_now()
-        for item in inbox:
-            if isinstance(item, bytes):
-                self.receive(item)
-            else:
-                self.feed(item)
+        while self._inbox:
+            self._handle(self._inbox.popleft())
         if frames_first:
             self._tick_now()
+
+    def run_on(self, cpu: Cpu | None) -> None:
+        """Move the process to a CPU, or with None to unlimited speed."""
+        self.cpu = cpu
+        if self.running and not self.paused:
+            self.resume(frames_first=True)
+
+    def _wake(self) -> None:
+        if self.cpu is not None and self.runnable(self.cpu):
+            self.cpu.wake(self)
+
+    def runnable(self, cpu: Cpu) -> bool:
+        """Return whether the process has work for this CPU."""
+        active = self.cpu is cpu and self.running and not self.paused
+        return active and (self._tick_due or bool(self._inbox))
+
+    def step(self) -> float:
+        """Handle one input, or tick between two batches of input; return the CPU time."""
+        frames_before, bytes_before = self.frames_sent, self.bytes_sent
+        item: bytes | Event = b""
+        if self._batch and self._inbox:
+            self._batch -= 1
+            self._handle(item := self._inbox.popleft())
+        elif self._tick_due:
+            self._tick_now()
+            self._batch = min(len(self._inbox), _BATCH_MAX)
+        else:
+            self._batch = min(len(self._inbox), _BATCH_MAX)
+            return self.step()
+        return cost_s(
+            frames_sent=self.frames_sent - frames_before,
+            size_bytes=self.bytes_sent - bytes_before + (len(item) if type(item) is bytes else 0),
+            handshake=isinstance(item, LinkUp),
+        )
 
     def tick(self, when: float) -> None:
         """Run the timer that was scheduled for `when`."""
         if when != self._tick_at or not self.running:
             return  # stopped, or superseded by an earlier timer
-        self._tick_at = _NEVER
-        if not self.paused:
+        self._tick_at, self._tick_due = _NEVER, True
+        if self.cpu is not None:
+            self._wake()
+        elif not self.paused:
             self._tick_now()
 
     def _tick_now(self) -> None:
+        self._tick_due = False
         if self.engine.next_deadline() <= self.clock() + 1e-9:
             self._guard_against_spinning()
-            self.engine.handle(Tick(), self.clock())
+            self.engine.handle(Tick(self.sender.overdue()), self.clock())
             self.assemblies.sweep()
             self.perform()
         else:
@@ -334,12 +383,18 @@ class Process:
         """Deliver `runs` and perform the engine's effects. See `Checks.after` for `writes`."""
         for run in runs:
             self.deliver_run(run)
-        effects = [*runs, *self._performer.perform()]
+        self._perform_effects([*runs], writes)
+        self._end_turn()
+
+    def _perform_effects(self, effects: list[Effect], writes: Iterable[NodeId] | None) -> None:
+        effects += self._performer.perform()
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, Send | Greet):
                 self._count(effect.message)
-        self._performer.send_taken()
         self.world.checks.after(self, effects, writes=writes)
+
+    def _end_turn(self) -> None:
+        self._performer.send_taken()
         self.send_queued()
         self._schedule_tick()
 
@@ -516,6 +571,6 @@ class Process:
     def _schedule_tick(self) -> None:
         due = self.engine.next_deadline() + self.clock_behind
         due = max(due, self.world.now + _TURN_S)
-        if due < self._tick_at:
+        if due < self._tick_at and not self._tick_due:
             self._tick_at = due
             self.world.at(due, self.tick, due)

@@ -120,6 +120,7 @@ class _Script(FaultInjector):
         for process in world.running():
             world.resume(process.index)
         world.unlag()
+        world.unthrottle()
         indexes = [p.index for p in world.running()]
         cut: list[tuple[int, int]] = []
         kind = self.summary.topology = rng.choice(("mesh", "mesh", "bridge", "tree"))
@@ -216,6 +217,7 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
             shared.last_round()
         if shards is not None:
             shards.last_round()
+        world.run_until_idle()
         world.checks.final()
         summary.converged = True
     except Violation as violation:

@@ -2,7 +2,7 @@
 
 A running node has at least the minimum suspicion timeout to answer. A node may be declared down
 sooner only if it died, if it refused the connections of two nodes (or of one that has no peer to
-ask), if another process has used its endpoint, or if the observer has just resumed from a pause.
+ask), or if another process has used its endpoint.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Suspicions:
 
     def _excused(self, process: Process, node_id: NodeId) -> bool:
         accused = next((p for p in self._world.processes if p.node == node_id), None)
-        if accused is None or not accused.running or process.resumed_at == self._world.now:
+        if accused is None or not accused.running:
             return True
         if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.processes):
             return True

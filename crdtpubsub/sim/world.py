@@ -31,6 +31,8 @@ __all__ = ["Sent", "World"]
 
 _SEEDS: Final = 2  # the first nodes are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16
+_IDLE_WINDOW_S: Final = 2.0
+_IDLE_MARGIN: Final = 1.3
 
 
 class Sent(tuple[int, int, int]):
@@ -42,8 +44,7 @@ class Sent(tuple[int, int, int]):
 class World(Medium):
     """A simulated cluster. Its nodes are numbered from 0, and a seed always gives the same events.
 
-    `now` is the simulated time in seconds. It passes only in `run_for`, `run_until` and
-    `run_until_quiet`.
+    `now` is the simulated time in seconds. It passes only in the methods named `run_...`.
     """
 
     checked_by: ClassVar[type[Checks]] = Checks
@@ -354,6 +355,34 @@ class World(Medium):
                 self.checks.fail(f"no convergence within {within} s: {unequal}")
             self.run_for(0.25)
         return self.now - start
+
+    def run_until_idle(self, within: float = 15.0) -> float:
+        """Let time pass until the nodes send no more than idle ones, and see the right members.
+
+        Raises:
+            Violation: that is not so after `within` simulated seconds.
+        """
+        start, wrong = self.now, None
+        while self.now - start < within:
+            before, since = self._records_sent(), self.now
+            self.run_for(_IDLE_WINDOW_S)
+            rate, idle = (self._records_sent() - before) / _IDLE_WINDOW_S, self._idle_rate()
+            wrong = self.checks.unequal()
+            if rate > _IDLE_MARGIN * idle:
+                wrong = f"{rate:.0f} records a second, where {idle:.0f} are normal"
+            if wrong is None:
+                return since - start
+        return self.checks.fail(f"not idle within {within} s: {wrong}")
+
+    def _records_sent(self) -> int:
+        return sum(sum(process.sent.values()) for process in self.processes)
+
+    def _idle_rate(self) -> float:
+        """Return the records a second of idle nodes: probes, acks, and gossip for each scope."""
+        config, running = self.config, self.running()
+        scopes = sum(len(process.engine.info.scopes) for process in running)
+        rate = 2 * len(running) / config.probe_interval_s + scopes / config.gossip_interval_s
+        return rate * len(running) if self.network.cuts else rate  # probes are relayed around cuts
 
     def counters(self) -> dict[str, int]:
         """Return the counters of rare code paths, summed over all processes."""

@@ -208,8 +208,7 @@ class Transport(Protocol):
     def close(self, linger_s: float = 0.0) -> None:
         """Release all resources; queued frames get `linger_s` to reach the kernel. Idempotent.
 
-        A slow peer loses unread data if it writes, for example a heartbeat, to the closed
-        connection, because TCP resets. For certainty, wait for an answer before closing.
+        For certainty that a slow peer has read them, wait for an answer before closing.
 
         In a child of `os.fork` it does nothing: the sockets are the parent's.
         """

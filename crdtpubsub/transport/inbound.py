@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import selectors
+from time import monotonic
 
 import zmq
 
 from crdtpubsub.transport.base import FrameIn, TransportEvent
-from crdtpubsub.transport.options import DRAIN_BYTES_MAX, DRAIN_FRAMES_MAX, INBOUND_OPTIONS
+from crdtpubsub.transport.options import (
+    DRAIN_BYTES_MAX,
+    DRAIN_FRAMES_MAX,
+    DRAIN_MAX_S,
+    INBOUND_OPTIONS,
+)
 from crdtpubsub.transport.security import Security
 
 __all__ = ["Inbound"]
@@ -69,7 +75,7 @@ class Inbound:
         Each part of a multipart message counts as a frame, and is left to the decoder to reject.
         """
         recv = self.socket.recv
-        frames, size = 0, 0
+        frames, size, until = 0, 0, monotonic() + DRAIN_MAX_S
         self._more = True
         try:
             while frames < DRAIN_FRAMES_MAX and size < DRAIN_BYTES_MAX:
@@ -79,6 +85,8 @@ class Inbound:
                 out.append(FrameIn(data))
                 if frames == 1 and not self.has_frames():  # lower latency for a single frame
                     self._more = False
+                    break
+                if monotonic() >= until:
                     break
         except zmq.Again:
             self._more = False

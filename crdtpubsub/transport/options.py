@@ -23,10 +23,12 @@ frame size. The outbox provides the limit in bytes."""
 
 DRAIN_FRAMES_MAX: Final = 256
 DRAIN_BYTES_MAX: Final = 1024 * 1024
-"""What one `poll` takes from the inbound socket before the caller gets to its other work."""
+DRAIN_MAX_S: Final = 0.1
+"""What one `poll` takes from the inbound socket before the caller gets to its other work. Each read
+releases the GIL, and getting it back from computing threads takes tens of milliseconds."""
 
 ANSWER_BYTES_MAX: Final = 4096
-"""An outbound socket receives only handshakes and heartbeats."""
+"""An outbound socket receives only handshakes."""
 
 FDS_PER_LINK: Final = 6
 """Mailbox, TCP, both ends of the monitor; the peer's link to us; a refusal check."""
@@ -47,6 +49,7 @@ SOCKETS_MAX: Final = 65535  # ZeroMQ's ceiling; the default is 1023
 _OPTIONS: Final = (
     (zmq.LINGER, 0),  # -1, the default, makes term() hang on one undeliverable message
     (zmq.HANDSHAKE_IVL, 5000),  # ms; half-open connections are dropped
+    # No ZeroMQ heartbeats: they would break the connections of a stopped or backlogged process.
     (zmq.TCP_KEEPALIVE, 1),
     (zmq.TCP_KEEPALIVE_IDLE, 30),  # s
     (zmq.TCP_KEEPALIVE_INTVL, 10),  # s
@@ -63,9 +66,6 @@ INBOUND_OPTIONS: Final = (
 
 OUTBOUND_OPTIONS: Final = (
     *_OPTIONS,
-    (zmq.HEARTBEAT_IVL, 4000),  # ms; a silently dead path is dropped within 7 s
-    (zmq.HEARTBEAT_TIMEOUT, 3000),
-    (zmq.HEARTBEAT_TTL, 12_000),  # ms; the inbound side sends no heartbeats and relies on this
     (zmq.IMMEDIATE, 1),  # without a connection a send fails visibly and queues nothing
     (zmq.CONNECT_TIMEOUT, 2000),  # ms; black holes
     (zmq.RECONNECT_IVL, 100),  # ms
@@ -102,7 +102,14 @@ def raise_fd_limit() -> int:
 
 
 def free_files(at_most: int) -> list[int]:
-    """Return up to `at_most` free descriptor numbers, found by opening and closing them."""
+    """Return up to `at_most` free descriptor numbers; from the lower half, if any there is free.
+
+    Usually a look at the middle suffices. Otherwise descriptors are opened and closed, and each of
+    these calls releases the GIL: beside computing threads that would take a second.
+    """
+    middle = min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], FDS_WANTED) // 2
+    if middle > at_most and not any(map(_is_open, range(middle - at_most, middle))):
+        return list(range(middle - at_most, middle))
     opened: list[int] = []
     try:
         opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
@@ -114,6 +121,14 @@ def free_files(at_most: int) -> list[int]:
         for fd in opened:
             os.close(fd)
     return opened
+
+
+def _is_open(fd: int) -> bool:
+    try:
+        os.get_inheritable(fd)
+    except OSError:
+        return False
+    return True
 
 
 def check_room_to_start(threads: int = THREADS_TO_START) -> None:

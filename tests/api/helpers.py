@@ -61,7 +61,7 @@ def hide(here: Node, there: Node) -> None:
     core = core_of(here)
     with core.lock:
         peer = cluster_of(core.engine).peers[there.id]
-        cluster_of(core.engine).move(peer, Sign.SLEPT, time.monotonic())
+        cluster_of(core.engine).move(peer, Sign.REFUSED_TWICE, time.monotonic())
         core.perform()
     core.run_deferred(wake=True)
 

@@ -126,7 +126,9 @@ async def test_unreachable_peer_is_named_with_the_reason() -> None:
         skipped = await here.converged(timeout=WAIT_S)
         assert [peer.name for peer in skipped] == ["n1"]
         with core.lock:
-            cluster_of(core.engine).move(cluster_of(core.engine).peers[there.id], Sign.SLEPT, 0.0)
+            cluster_of(core.engine).move(
+                cluster_of(core.engine).peers[there.id], Sign.REFUSED_TWICE, 0.0
+            )
             assert core.engine.seen_tokens.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
 
 

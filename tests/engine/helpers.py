@@ -53,6 +53,17 @@ def linked(node: Engine, now: float = 0.1) -> None:
     node.take()
 
 
+def run(node: Engine, since: float, for_s: float) -> list[ef.Effect]:
+    """Tick the node at its deadlines for `for_s` seconds, and return the effects."""
+    effects: list[ef.Effect] = []
+    now = since
+    while (now := max(now, node.next_deadline())) < since + for_s:
+        node.handle(ev.Tick(), now)
+        effects += node.take()
+        now += 0.001
+    return effects
+
+
 def sent(node: Engine) -> list[msg.Message]:
     """Return the messages that this node sends to its peers now, in order."""
     return [effect.message for effect in node.take() if isinstance(effect, ef.Send)]

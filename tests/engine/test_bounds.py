@@ -17,6 +17,7 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.codec import FRAME_BYTES_MAX, Encoder
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
+from tests.engine.helpers import run
 from tests.internals import cluster_of
 
 ME = NodeId(f"{1:032x}")
@@ -83,8 +84,7 @@ def test_new_node_replaces_the_longest_dead_one_at_the_limit() -> None:
     for number, when in ((1, 1.0), (0, 2.0)):
         node.handle(ev.LinkDown(at(number)), when)
         node.handle(ev.LinkRefused(at(number)), when)
-    for step in range(40):  # suspicions run out
-        node.handle(ev.Tick(), 2.0 + step)
+    run(node, 2.0, 40.0)  # suspicions run out
     held = {peer.node: peer.state for peer in node.peers()}
     assert held[node_id(0)] == held[node_id(1)] == "down"
     assert meet(node, 7, now=43.0)
@@ -97,7 +97,7 @@ def down(node: Engine, number: int, now: float) -> None:
     node.handle(ev.LinkDown(at(number)), now)
     node.handle(ev.LinkRefused(at(number)), now)
     while {peer.node: peer.state for peer in node.peers()}[node_id(number)] != "down":
-        now += 1.0
+        now = max(now + 0.001, node.next_deadline())
         node.handle(ev.Tick(), now)
 
 
@@ -106,6 +106,7 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     assert all(meet(node, number, now=0.1) for number in range(3))
     down(node, 1, 1.0)
     down(node, 0, 20.0)
+    run(node, 30.0, 10.0)
     node.handle(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
     assert ef.Connect(at(7)) in node.take()
     assert node.handle(ev.LinkFailed(at(7)), 40.0)

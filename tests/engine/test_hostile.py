@@ -21,7 +21,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.addresses import is_local
-from crdtpubsub.engine.membership.cluster import INCARNATION_JUMP_MAX
+from crdtpubsub.engine.membership.cluster import DIALS_MAX, INCARNATION_JUMP_MAX
 from crdtpubsub.engine.membership.introduction import MINE_MAX
 from crdtpubsub.engine.membership.peers import WELCOMES_PER_S
 from crdtpubsub.engine.messaging.accounting import OVERRULED_S
@@ -42,6 +42,7 @@ from tests.engine.helpers import (
     info_of,
     nonce_on,
     publication,
+    run,
 )
 from tests.internals import cluster_of, liveness_of
 
@@ -177,8 +178,9 @@ def test_accusation_with_a_far_incarnation_can_be_refuted() -> None:
     link_both(node)
     for second in range(3):
         accuse = msg.Accuse(ME, U32, msg.Opinion.DOWN)
-        node.handle(frame_from(PEER, accuse, seq=2 + second), 1.0 + 1.1 * second)
-    assert node.info.incarnation == 3, "one at a time, once a second"
+        node.handle(frame_from(PEER, accuse, accuse, seq=2 + second), 1.0 + 1.1 * second)
+    answers = [facts.infos[0].incarnation for facts in sent_of_kind(node, msg.Facts)]
+    assert answers == [1, 2, 3], "one at a time, once a second"
     assert node.counters["refuted"] == 3
 
 
@@ -351,10 +353,11 @@ def test_liar_leaves_room_for_other_unverified_peers() -> None:
     link_both(node)
     many = tuple(info_of(NodeId(f"{n + 10:032x}"), f"tcp://10.0.0.1:{n + 1}") for n in range(5000))
     node.handle(frame_from(PEER, msg.Facts(many), seq=2), 0.2)
-    assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == 128
+    assert len(cluster_of(node).candidates) == 128
+    assert len([e for e in node.take() if isinstance(e, ef.Connect)]) == DIALS_MAX
     honest = info_of(NodeId("a" * 32), "tcp://10.0.0.2:1")
     node.handle(frame_from(OTHER, msg.Facts((honest,)), seq=2), 0.3)
-    assert ef.Connect(honest.endpoint) in node.take()
+    assert ef.Connect(honest.endpoint) in run(node, 0.3, 5.0)
 
 
 def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
@@ -365,12 +368,16 @@ def test_nodes_that_a_liar_vouches_for_are_limited() -> None:
     link_peer(node, PEER, PEER_ENDPOINT, 1)
     rows = tuple(msg.DigestEntry(NodeId(f"{n + 10:032x}"), (1, 2), 1, 1) for n in range(100))
     node.handle(frame_from(PEER, msg.Rows(DEFAULT_SCOPE, 1, rows, reply=True), seq=2), 0.2)
-    node.handle(ev.Tick(), 0.9)
-    for seq, probe in enumerate(sent_of_kind(node, msg.ProbeFor)):
-        assert isinstance(probe, msg.ProbeFor)
-        info = info_of(probe.target, f"tcp://10.0.0.1:{seq + 1}")
-        said_by_her = msg.RelayedAck(probe.nonce, probe.target, info)
-        node.handle(frame_from(PEER, said_by_her, seq=3 + seq), 1.0)
+    numbers = iter(range(3, 1000))
+    for step in range(100):
+        now = 0.2 + step / 10
+        node.handle(ev.Tick(), now)
+        for probe in sent_of_kind(node, msg.ProbeFor):
+            seq = next(numbers)
+            info = info_of(probe.target, f"tcp://10.0.0.1:{int(probe.target, 16)}")
+            node.handle(
+                frame_from(PEER, msg.RelayedAck(probe.nonce, probe.target, info), seq=seq), now
+            )
     assert len(node.peers()) == 40
     assert node.counters["peers_full"] == 61
 
@@ -547,7 +554,7 @@ def test_requests_to_probe_are_passed_on_up_to_a_budget() -> None:
     for seq in range(5000):
         node.handle(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=2 + seq), 0.3)
     assert len(sent_of_kind(node, msg.Probe)) <= 260
-    assert len(liveness_of(node)._relays) <= 260
+    assert len(liveness_of(node)._relays._open) <= 260
 
 
 def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:

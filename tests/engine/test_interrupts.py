@@ -98,11 +98,11 @@ def test_fast_path_of_a_write_has_the_same_effect(what: str) -> None:
     assert short.pending(DEFAULT_SCOPE)
     assert observable_state(long) == observable_state(short)
     assert not short.pending(DEFAULT_SCOPE)
-    row = [short.add(DEFAULT_SCOPE, "room", client, "", b"", 9.001) for client in "xyz"]
+    row = [short.add(DEFAULT_SCOPE, "room", client, "", b"", 9.0001) for client in "xyz"]
     assert row == [2, 1, 1], "one wake-up for a row of joins"
-    assert short.end(DEFAULT_SCOPE, "room", "y", 9.002) == 2
+    assert short.end(DEFAULT_SCOPE, "room", "y", 9.0002) == 2
     assert short.end(DEFAULT_SCOPE, "room", "x", 9.1) == 2, "a push is due"
-    row = [short.end(DEFAULT_SCOPE, "room", client, 9.101) for client in ("z", "bob", "bob")]
+    row = [short.end(DEFAULT_SCOPE, "room", client, 9.1001) for client in ("z", "bob", "bob")]
     assert row == [2, 1, 0]
 
 

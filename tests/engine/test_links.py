@@ -26,6 +26,7 @@ from tests.engine.helpers import (
     linked,
     nonce_on,
     publication,
+    run,
     sent,
 )
 from tests.internals import cluster_of
@@ -181,6 +182,7 @@ def test_crossing_hellos_are_not_repeated_at_once() -> None:
     node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
     node.handle(ev.Tick(), 0.2)
     assert hellos(node) == 1
+    node.handle(ev.Tick(), 0.5)
     node.handle(ev.Tick(), 0.8)
     assert hellos(node) == 1
 
@@ -258,3 +260,16 @@ def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
     node.handle(frame_from(PEER, msg.Ack(probe.nonce, info_of(PEER, PEER_ENDPOINT)), seq=2), 0.6)
     node.handle(frame_from(OTHER, msg.RelayedAck(1, PEER, None, refused=True)), 0.6)
     assert not node.listed(PEER)
+
+
+def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
+    node = engine()
+    linked(node)
+    cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.2)  # a helper, never linked
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
+    node.handle(frame_from(PEER, publication(1), seq=2), 0.2)
+    node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.2)
+    for seq in range(30):  # the helper lives, and confirms nothing
+        node.handle(frame_from(OTHER, msg.Facts(()), seq=seq), 0.2 + seq / 2)
+        run(node, 0.2 + seq / 2, 0.5)
+    assert (node.listed(PEER), node.listed(OTHER)) == (False, True)

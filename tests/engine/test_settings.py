@@ -13,22 +13,11 @@ import pytest
 from crdtpubsub import Config, ConfigError
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.engine import Engine
 from crdtpubsub.sim import World
 from crdtpubsub.wire import messages as msg
+from tests.engine.helpers import run
 from tests.engine.test_bounds import at, engine, frame_from, meet, node_id
 from tests.internals import replication_of
-
-
-def run(node: Engine, since: float, for_s: float) -> list[ef.Effect]:
-    """Tick the node at its deadlines for `for_s` seconds, and return the effects."""
-    effects: list[ef.Effect] = []
-    now = since
-    while (now := max(now, node.next_deadline())) < since + for_s:
-        node.handle(ev.Tick(), now)
-        effects += node.take()
-        now += 0.001
-    return effects
 
 
 @pytest.mark.parametrize("interval_s", [0.5, 2.0])

@@ -23,7 +23,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.cluster import LEFT_MAX
 from crdtpubsub.engine.membership.introduction import MINE_MAX
-from crdtpubsub.engine.membership.liveness import RELAYING_MAX
+from crdtpubsub.engine.membership.relays import RELAYING_MAX
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.links.outbox import URGENT, Outbox
 from crdtpubsub.links.sent import Sent
@@ -230,7 +230,7 @@ class Victim:
         assert len(cluster.aliases) <= len(cluster.seeds)
         assert len(cluster.book) <= CONFIG.address_book_max
         assert len(cluster.inbound) <= STRANGERS_MAX + 4 * CHECK_EACH + CONFIG.peers_max
-        assert len(live._relays) <= RELAYING_MAX
+        assert len(live._relays._open) <= RELAYING_MAX
         assert len(live._candidate_nonces) <= 4 * (CONFIG.candidates_max + CONFIG.peers_max)
         assert set(self.links) == set(cluster.links), "driver and engine differ about links"
         assert all(box.queued_bytes <= box.bytes_max for box in self.links.values())

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import json
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -221,11 +223,28 @@ class Child:
             rounds += sum(range(100)) > 0
         return rounds
 
+    async def publish_after_pause(self, channel: str, seconds: int) -> int:
+        """Hold the GIL, as a long C call does; then publish without and with confirmation."""
+        ctypes.PyDLL(None).sleep(seconds)
+        await self.node.publish(channel, "plain")
+        return (await self.node.publish(channel, "confirmed", confirm=30)).members
+
+    async def compute(self, threads: int, seconds: float) -> None:
+        def spin(until_s: float = time.monotonic() + seconds) -> None:
+            while time.monotonic() < until_s:
+                sum(range(200))
+
+        spinning = [threading.Thread(target=spin) for _ in range(threads)]
+        for thread in spinning:
+            thread.start()
+        for thread in spinning:
+            await asyncio.to_thread(thread.join)
+
     async def downs(self) -> int:
         """Return how often this node marked a peer as down."""
         counters = self.node.stats().counters
         held = sum(peer.state == "down" for peer in self.node.peers())
-        return held + counters.get("returned", 0) + counters.get("slept", 0)
+        return held + counters.get("returned", 0)
 
     # ---------------------------------------------------------------- knowing, scopes
 

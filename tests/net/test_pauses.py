@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from tests.conftest import NIGHTLY
 from tests.coroutines import async_test
 from tests.net.cluster import Cluster, Refused, equals, until
 
@@ -32,6 +33,29 @@ async def test_blocked_application_causes_no_false_failure() -> None:
         for process in (a, b, c):
             assert await process.ask("downs") == 0
             assert (await process.ask("stats")).get("refuted", 0) == 0
+
+
+@pytest.mark.parametrize("seconds", [4, pytest.param(20, marks=pytest.mark.nightly)])
+@async_test
+async def test_messages_published_after_a_pause_are_delivered(seconds: int) -> None:
+    async with Cluster() as cluster:
+        a, b = await cluster.start_all("a", "b")
+        await b.join("room", "reader")
+        await equals(partial(a.sees, "room"), {("b", "reader")})
+        assert await a.ask("publish_after_pause", channel="room", seconds=seconds) == 1
+        await equals(partial(b.ask, "got"), {"reader": ["plain", "confirmed"]})
+        assert await a.ask("downs") == 0
+
+
+@pytest.mark.timeout(180)
+@async_test
+async def test_process_with_eight_computing_threads_stays_listed() -> None:
+    async with Cluster() as cluster:
+        processes = await cluster.start_all("a", "b", "c")
+        await cluster.meshed(*processes)
+        for _ in range(10 if NIGHTLY else 1):
+            await processes[0].ask("compute", threads=8, seconds=6.0)
+        assert [await process.ask("downs") for process in processes] == [0] * 3
 
 
 @pytest.mark.nightly

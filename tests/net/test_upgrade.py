@@ -5,9 +5,11 @@ from __future__ import annotations
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from decimal import Decimal
@@ -23,7 +25,6 @@ from tests.net.cluster import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
-RELEASED: Final = "87ef7b9"
 NODES: Final = 4
 
 WORKER: Final = """
@@ -48,6 +49,8 @@ for line in sys.stdin:
     verb, *given = json.loads(line)
     if verb == "wait":
         said = sorted(member.id for member in node.wait_for("room", given[0], timeout=30))
+    elif verb == "count":
+        said = node.count("room")
     elif verb == "left":
         said, left[:] = left[:], []
     elif verb == "publish":
@@ -62,17 +65,22 @@ node.close()
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package as it was released, less a socket option that makes libzmq abort at random."""
+    """The first release, less a socket option that makes libzmq abort at random."""
+    place = unpack("87ef7b9", tmp_path_factory)
+    with (place / "crdtpubsub/transport/security.py").open("a") as source:
+        source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
+    return place
+
+
+def unpack(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     packed = subprocess.run(
-        ["git", "archive", RELEASED, "crdtpubsub"], cwd=ROOT, check=False, capture_output=True
+        ["git", "archive", commit, "crdtpubsub"], cwd=ROOT, check=False, capture_output=True
     )
     if packed.returncode:
         pytest.skip("the history of this repository is not here")
     place = tmp_path_factory.mktemp("released")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
         archive.extractall(place, filter="data")
-    with (place / "crdtpubsub/transport/security.py").open("a") as source:
-        source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
     return place
 
 
@@ -111,6 +119,9 @@ class Worker:
         self._process.stdin.close()
         with self._process:
             assert self._process.wait(30) == 0
+
+    def signal(self, number: int) -> None:
+        self._process.send_signal(number)
 
     def kill(self) -> None:
         with self._process:
@@ -153,6 +164,33 @@ def test_a_rolling_upgrade_loses_no_member_and_no_message(
         for worker in workers:
             said_by = worker.ask("read", NODES)
             assert sorted(said_by) == [[number, said] for said in range(NODES)]
+
+
+def test_all_releases_detect_failures_together(
+    released: Path, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """One node of each release is stopped, resumes and is killed; the other three watch."""
+    packages = (released, unpack("a6a80e1", tmp_path_factory), ROOT) * 2
+    ports = [free_port() for _ in packages]
+    for number, (package, port) in enumerate(zip(packages, ports, strict=True)):
+        workers.append(Worker(package, port, f"w{number}", [f"tcp://127.0.0.1:{ports[0]}"]))
+        assert workers[-1].answer() == "ready"
+    watchers, victims = workers[:3], workers[3:]
+
+    def until_all_count(members: int, among: list[Worker]) -> None:
+        ends_s = time.monotonic() + 60.0
+        while (counts := {worker.ask("count") for worker in among}) != {members}:
+            assert time.monotonic() < ends_s, counts
+            time.sleep(0.05)
+
+    until_all_count(6, workers)
+    for number, members in ((signal.SIGSTOP, 3), (signal.SIGCONT, 6), (signal.SIGKILL, 3)):
+        for victim in victims:
+            victim.signal(number)
+        until_all_count(members, workers[:members])
+    for watcher in watchers:
+        assert set(watcher.ask("left")) == {"w3", "w4", "w5"}
+        assert watcher.ask("publish", "after") == 3
 
 
 LISTENER: Final = """

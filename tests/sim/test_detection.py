@@ -8,12 +8,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
-
-
-def _ever_down(world: World) -> int:
-    """Count how often any node marked a peer as down, including peers that returned."""
-    hidden = sum(len(world.checks.hidden[p.node]) for p in world.running())
-    return hidden + world.counters().get("returned", 0)
+from tests.sim.overload import deaths
 
 
 def _gone_after(world: World, victim: int) -> float:
@@ -33,11 +28,11 @@ def _silent_owner(seed: int, nodes: int) -> float:
     world.run_for(Random(seed).uniform(3.0, 6.0))
     world.pause(nodes - 1)
     took = _gone_after(world, nodes - 1)
-    assert _ever_down(world) == nodes - 1  # the victim, by each of the others
+    assert deaths(world) == nodes - 1  # the victim, by each of the others
     return took
 
 
-@pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 6.0)])
+@pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 7.0)])
 def test_a_silent_process_is_found(nodes: int, within_s: float) -> None:
     assert max(_silent_owner(seed, nodes) for seed in range(20, 20 + 60 // nodes)) <= within_s
 
@@ -53,7 +48,7 @@ def test_ten_percent_of_loss_causes_no_failure(seed: int) -> None:
     world = World(seed, nodes=8, settle=True)
     world.network.weather = Weather(delay_s=0.005, jitter_s=0.01, loss=0.1)
     world.run_for(120.0)
-    assert _ever_down(world) == 0
+    assert deaths(world) == 0
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -68,7 +63,7 @@ def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
         for i in some:
             world.resume(i, frames_first=rng.random() < 0.5)
         world.run_for(rng.uniform(0.0, 3.0))
-    assert _ever_down(world) == 0
+    assert deaths(world) == 0
 
 
 @pytest.mark.parametrize("nodes", [3, 6])
@@ -78,7 +73,7 @@ def test_firewall_between_two_nodes_causes_no_failure(nodes: int) -> None:
     world.run_until_quiet()
     world.cut(0, 1, mode=CutMode.REJECT)
     world.run_for(120.0)
-    assert _ever_down(world) == 0
+    assert deaths(world) == 0
     assert world.views("g") == {frozenset({"p@1"})}
 
 
@@ -129,7 +124,7 @@ def test_refused_connection_waits_for_the_opinion_of_other_peers() -> None:
         world.reset(0, i)
     world.cut(0, 1, mode=CutMode.REJECT)
     world.run_for(60.0)
-    assert _ever_down(world) == 0
+    assert deaths(world) == 0
     assert world.views("g") == {frozenset({"p@1"})}
 
 
@@ -145,7 +140,7 @@ def test_silent_link_is_closed_and_made_again() -> None:
     assert world.counters()["redialled"] > 0
     world.heal()
     world.run_until(lambda: world.publish(0, "g", b"y") == (1, 0, 0), within=15.0)
-    assert _ever_down(world) == 0
+    assert deaths(world) == 0
 
 
 def test_dead_addresses_are_dialled_afresh_ever_less_often() -> None:

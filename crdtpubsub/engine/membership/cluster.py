@@ -1,13 +1,15 @@
 """The tables of peers and links, with admission and state changes.
 
-`Introduction` and `Liveness` update the tables; observers are notified of the changes.
+`Introduction` and `Liveness` update the tables; observers are notified of the changes. Times in
+this package are those of `LocalClock`, but observers get the monotonic time.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import replace
+from math import inf
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import (
@@ -23,6 +25,7 @@ from crdtpubsub.engine.effects import (
     Send,
 )
 from crdtpubsub.engine.membership.addresses import is_local
+from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.detector import Detector
 from crdtpubsub.engine.membership.observer import LinkObserver, MembershipObserver
 from crdtpubsub.engine.membership.peers import (
@@ -38,13 +41,22 @@ from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
-from crdtpubsub.wire.messages import Accuse, Departed, Facts, Message, NodeInfo, Opinion
+from crdtpubsub.wire.messages import Departed, Facts, Message, NodeInfo
 
 __all__ = ["Cluster"]
 
 INTRODUCED_TO = 4
 """Fan-out for announcing a new peer. Each recipient names its own peers to the newcomer."""
 LEFT_MAX = 4096
+FORGOTTEN_MAX = 256
+DIALS_MAX = 32
+"""Concurrent dials of unverified peers, divided by the clock's slowdown. Without a limit, the
+handshakes of nodes that start together on few cores queue up until they time out."""
+FORMING_S = 1.0
+FORMING_PEERS = 4
+"""The cluster is forming while this node admits at least that many peers in that time."""
+FORMING_DELAY_MAX_S = 5.0
+"""Repairs wait for the cluster to form, but no longer than this: it may never stop growing."""
 FILES_CLOSED_S = 0.01
 """ZeroMQ releases the file descriptors of a closed link after a short delay."""
 INCARNATION_JUMP_MAX = 2**20
@@ -63,6 +75,7 @@ class Cluster:
         config: Config,
         rng: Rng,
         listener: MembershipObserver,
+        now: float,
     ) -> None:
         self.me = info
         self.seeds = seeds
@@ -72,9 +85,11 @@ class Cluster:
         self.watchers: tuple[LinkObserver, ...] = ()
         self.out: list[Effect] = []
         self.counters: Counter[str] = Counter()
-        self.detector = Detector(config, rng)
+        self.clock = LocalClock(now)
+        self.detector = Detector(config, rng, self.clock)
         self.peers: dict[NodeId, Peer] = {}  # in the order in which they were admitted
         self.met = 0  # total number of admissions
+        self._admitted_at = deque([-inf] * FORMING_PEERS, FORMING_PEERS)
         self._directory = Directory()  # of the peers
         self._up: tuple[NodeId, ...] | None = None
         self.links: dict[str, Link] = {}
@@ -85,10 +100,10 @@ class Cluster:
         self.candidates: dict[NodeId, Candidate] = {}
         self.left: dict[NodeId, float] = {}  # nodes that sent a goodbye -> expiry time
         self.departed: dict[NodeId, float] = {}  # former peers, kept longer -> time of goodbye
+        self.forgotten: dict[NodeId, NodeInfo] = {}  # purged after silence; oldest first
         self.book = AddressBook(config.address_book_max)
         self.inbound = Inbound()
-        self.refuted_at = float("-inf")
-        self.news_at = float("-inf")  # when a peer last changed state or was suspected
+        self.news_at = -inf  # when a peer last changed state or was suspected
         self.proved_by: NodeId | None = None  # the last peer to echo a nonce of this node
         self._local = is_local(info.endpoint)
 
@@ -124,6 +139,26 @@ class Cluster:
         """Return the alive and suspect peers that have a working link, sorted by id."""
         return [self.peers[node_id] for node_id in self.up() if self.peers[node_id].linked]
 
+    def postpones(self, due_at: float) -> bool:
+        """Return whether a repair that was due at `due_at` waits, because the cluster is forming.
+
+        Views differ and dials are answered late while many nodes start. Digests and indirect probes
+        would take the CPU time that the handshakes need.
+        """
+        now = self.clock.now
+        return now - self._admitted_at[0] < FORMING_S and now - due_at < FORMING_DELAY_MAX_S
+
+    def has_refused(self, node_id: NodeId) -> bool:
+        """Return whether a peer or an unverified peer refused this node's connection."""
+        peer, candidate = self.peers.get(node_id), self.candidates.get(node_id)
+        if peer is not None:
+            return self.me.node in peer.refused_by
+        if candidate is None or candidate.info is None:
+            return False
+        # A refusal is reported once, perhaps before a peer names the node: its HELLO came first.
+        link = self.links.get(candidate.info.endpoint)
+        return candidate.refused or (link is not None and node_id in link.refusers)
+
     # ---------------------------------------------------------------- effects
 
     def send(self, node_ids: Iterable[NodeId], message: Message) -> None:
@@ -156,7 +191,7 @@ class Cluster:
         self.out.append(Noted(what, about, whom))
 
     def raise_incarnation(self, *, scopes: tuple[str, ...] | None = None) -> None:
-        """Increment this node's incarnation and broadcast the new node info."""
+        """Increment this node's incarnation, and broadcast the changed node info."""
         self.me = replace(
             self.me,
             incarnation=self.me.incarnation + 1,
@@ -197,6 +232,7 @@ class Cluster:
             and all(self.peers[node_id].up for node_id in self._directory.at(endpoint))
         ]
         known = self.links.keys() | self.aliases.keys() | self.mine
+        unmet += [c.info.endpoint for c in self.candidates.values() if c.info and c.undialled]
         return frozenset(unmet).union([seed for seed in self.seeds if seed not in known])
 
     def disconnect(self, endpoint: str) -> None:
@@ -227,7 +263,7 @@ class Cluster:
         """
         down = [peer for peer in self.peers.values() if peer.state is PeerState.DOWN]
         ends = [(p.down_since, p.endpoint) for p in down if self._gives_way(p.endpoint)]
-        self.unopened[endpoint] = now + FILES_CLOSED_S if ends else float("inf")
+        self.unopened[endpoint] = now + FILES_CLOSED_S if ends else inf
         if not ends:
             return False
         self.counters["links_freed"] += 1
@@ -244,7 +280,10 @@ class Cluster:
         return proved_by
 
     def allows(self, node_id: NodeId, now: float) -> bool:
-        """Return whether the peer has allowance left, and report the limit if not."""
+        """Return whether the peer has allowance left, and report the limit if not.
+
+        `now` is the monotonic time.
+        """
         allowed = self.peers[node_id].allowance.allows(now)
         if not allowed:
             self.limit("over_budget", whom=node_id)
@@ -272,14 +311,17 @@ class Cluster:
         peer = self.peers.get(node)
         if peer is not None:
             # Ignore second-hand node info: a forged incarnation could be too high to refute.
-            if peer.state is PeerState.DOWN and now - peer.last_helped.get(reported_by, -1e9) > 1.0:
+            # Right after a death, the reporter has merely not noticed it yet.
+            since = max(peer.down_since, peer.last_helped.get(reported_by, -inf))
+            if peer.state is PeerState.DOWN and now - since > 1.0:
                 peer.last_helped[reported_by] = now
                 self.candidates[node] = Candidate(node, peer.info, reported_by, now)
             return
         if (known := self.candidates.get(node)) is not None:
             if known.info is None and info is not None and self.may_dial(info.endpoint):
                 known.info = info  # a digest had named only the id
-                self.connect(info.endpoint)
+                known.probe_at = inf
+                self.dial_candidates(now)
             return
         if self._candidates_full(reported_by):
             self.limit("candidates_refused", whom=reported_by)
@@ -287,10 +329,20 @@ class Cluster:
         if info is not None and not self.may_dial(info.endpoint):
             info = None
         # Dial first. If the dial stays unanswered, ask the reporting peer to probe.
-        delay_s = self.config.hello_interval_s if info is not None else 0.0
-        self.candidates[node] = Candidate(node, info, reported_by, now + delay_s)
+        self.candidates[node] = Candidate(node, info, reported_by, now if info is None else inf)
         if info is not None:
-            self.connect(info.endpoint)
+            self.dial_candidates(now)
+
+    def dial_candidates(self, now: float) -> None:
+        """Dial unverified peers within `DIALS_MAX`, in random order: all nodes hear of the same."""
+        pending = [c for c in self.candidates.values() if now < c.probe_at]
+        waiting = [c for c in pending if c.undialled]
+        dialling = sum([not (c.undialled or c.silences or c.refused) for c in pending])
+        free = max(0, DIALS_MAX // self.clock.slowdown - dialling)
+        for candidate in waiting if len(waiting) <= free else self.rng.sample(waiting, free):
+            assert candidate.info is not None
+            candidate.probe_at = now + self.config.hello_interval_s
+            self.connect(candidate.info.endpoint)
 
     def _candidates_full(self, reported_by: NodeId) -> bool:
         """Return whether the candidate table is full, or this peer has filled half of it.
@@ -311,11 +363,9 @@ class Cluster:
         if peer is None:
             if not self._room_for(info):
                 return
-            self.met += 1
-            peer = self.peers[info.node] = Peer(info.node, info, self.met)
-            self._directory.put(info)
-            self._up = None
-            self.book.discard(info.endpoint)
+            peer = self._add_peer(info)
+            if relayed_by is None:
+                self._admitted_at.append(now)
             if self.may_dial(info.endpoint):
                 self.connect(info.endpoint)
             if relayed_by is not None:
@@ -330,8 +380,11 @@ class Cluster:
         if not peer.up and self.may_dial(peer.endpoint):
             self.connect(peer.endpoint)  # a peer that was down for long has no link
         if relayed_by is None:
-            peer.indirect_acks, peer.answered_at = 0, now
+            peer.indirect_acks = 0
+            peer.reset_backoff()
         else:
+            if not peer.indirect_acks:
+                peer.relayed_since = now
             peer.indirect_acks += 1
             peer.relayed_by = relayed_by
             peer.refusal_exempt = peer.refusal_exempt or not peer.linked
@@ -341,6 +394,32 @@ class Cluster:
         peer.replaced = peer.replaced and relayed_by is not None
         self.detector.clear(peer.node)
         self.move(peer, Sign.VERIFIED, now)
+        if candidate is not None:
+            self.dial_candidates(now)
+
+    def _add_peer(self, info: NodeInfo) -> Peer:
+        self.met += 1
+        peer = self.peers[info.node] = Peer(info.node, info, self.met)
+        self._directory.put(info)
+        self._up = None
+        self.book.discard(info.endpoint)
+        self.forgotten.pop(info.node, None)
+        return peer
+
+    def restore(self, node_id: NodeId, now: float) -> Peer | None:
+        """Return a purged node to the table, as down, because a frame from it has arrived.
+
+        A process that was paused for longer than `Config.forget_after_s` does not know that it was
+        purged, and its publications must still be delivered.
+        """
+        info = self.forgotten.get(node_id)
+        if info is None or not self._room_for(info):
+            return None
+        self.counters["restored"] += 1
+        peer = self._add_peer(info)
+        peer.state, peer.down_since, peer.new = PeerState.DOWN, now, False
+        self.listener.admitted(peer)
+        return peer
 
     def _compare_names(self, new: Peer) -> None:
         """Report a duplicate node name, which is harmless but may confuse operators.
@@ -412,6 +491,7 @@ class Cluster:
         if peer.denied >= DENIALS_MAX:
             peer.denied = 0
             self.counters["fact_undone"] += 1
+            peer.rumoured = 0
             self._adopt(peer, info, now)
 
     def learn(self, peer: Peer, info: NodeInfo, now: float) -> None:
@@ -435,10 +515,10 @@ class Cluster:
                 self.link_changed(peer, now)
             self.connect(info.endpoint)
             self.disconnect_if_idle(old.endpoint)
-        self.listener.info_changed(peer, old, now)
+        self.listener.info_changed(peer, old, self.clock.monotonic)
 
     def move(self, peer: Peer, sign: Sign, now: float) -> None:
-        """Apply `sign` to the state of a peer; notify observers and other nodes of a change."""
+        """Apply `sign` to the state of a peer, and notify the observers of a change."""
         was_up, before = peer.up, peer.state
         if not peer.sign(sign):
             return
@@ -446,9 +526,8 @@ class Cluster:
         self.news_at = now
         if peer.state is PeerState.SUSPECT:
             self.detector.suspect(peer.node, now, nodes=len(self.up()) + 1)
-            self.broadcast(Accuse(peer.node, peer.info.incarnation, Opinion.SUSPECT))
         elif peer.state is PeerState.DOWN:
-            self._went_down(peer, sign, now)
+            self._went_down(peer, now)
         elif peer.state is PeerState.ALIVE and before is PeerState.DOWN:
             self.counters["returned"] += 1
         if peer.up != was_up:
@@ -458,7 +537,7 @@ class Cluster:
             self.listener.state_changed(peer, was_up=was_up, cause=cause)
         self.out.append(PeerChanged(peer.node, peer.name, str(peer.state), peer.endpoint))
 
-    def _went_down(self, peer: Peer, sign: Sign, now: float) -> None:
+    def _went_down(self, peer: Peer, now: float) -> None:
         self.detector.clear(peer.node)
         peer.down_since = now
         self.unlink(peer, now)
@@ -466,13 +545,11 @@ class Cluster:
         if link is not None and link.node_id in (None, peer.node):
             link.up = False
             link.hello_at = now  # send HELLOs until the peer answers or is purged
-            link.silent_since = now
-        waiting = [unopened for unopened, at in self.unopened.items() if at == float("inf")]
+            link.greeted_since = link.silent_since = now
+        waiting = [unopened for unopened, at in self.unopened.items() if at == inf]
         if waiting:
             self.make_room(waiting[0], now)
         self._forget_aliases(peer.node)  # the seed may now lead to the peer's successor
-        if sign is not Sign.SLEPT:
-            self.broadcast(Accuse(peer.node, peer.info.incarnation, Opinion.DOWN))
 
     def unlink(self, peer: Peer, now: float) -> None:
         """Mark the link to `peer` as broken."""
@@ -484,9 +561,9 @@ class Cluster:
         """Notify the observers that `peer.linked` changed."""
         if not peer.linked:
             peer.unlinked_at = now
-        self.listener.link_changed(peer, now)
+        self.listener.link_changed(peer, self.clock.monotonic)
         for watcher in self.watchers:
-            watcher.link_changed(peer, now)
+            watcher.link_changed(peer, self.clock.monotonic)
 
     def replaced(self, peer: Peer, now: float) -> None:
         """Mark `peer` down because another process answers at its endpoint."""
@@ -499,6 +576,7 @@ class Cluster:
         """Purge a node that shut down, and remember its goodbye."""
         candidate = self.candidates.pop(node_id, None)
         peer = self.peers.get(node_id)
+        self.forgotten.pop(node_id, None)
         if peer is not None or len(self.left) < LEFT_MAX:
             self.left[node_id] = now + self.config.goodbye_kept_s
             if len(self.left) > 2 * LEFT_MAX:  # strangers alone fill at most LEFT_MAX
@@ -524,9 +602,26 @@ class Cluster:
             del self.aliases[alias]
             self.connect(alias)
 
+    def forget_expired(self, now: float) -> None:
+        """Drop old goodbyes, and purge the peers that have been down for long."""
+        for node_id in [node_id for node_id, until in self.left.items() if now >= until]:
+            del self.left[node_id]
+        kept_s = self.config.forget_after_s
+        for node_id in [node_id for node_id, at in self.departed.items() if now - at >= kept_s]:
+            del self.departed[node_id]
+        self.inbound.forget_strangers(self.peers)
+        for peer in [p for p in self.peers.values() if p.state is PeerState.DOWN]:
+            after_s = self.config.suspicion_min_s(len(self.peers) + 1) if peer.replaced else kept_s
+            if now - peer.down_since >= after_s:
+                self.purge(peer, remember=True)
+
     def purge(self, peer: Peer, *, remember: bool) -> None:
         """Forget a peer on this node. With `remember`, keep its endpoint in the address book."""
         self.counters["purged"] += 1
+        if remember and not (peer.replaced or self.has_refused(peer.node)):
+            self.forgotten[peer.node] = peer.info
+            if len(self.forgotten) > FORGOTTEN_MAX:
+                del self.forgotten[next(iter(self.forgotten))]
         del self.peers[peer.node]
         self._directory.drop(peer.info)
         self._up = None

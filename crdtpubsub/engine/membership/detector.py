@@ -1,24 +1,26 @@
 """The failure detector: SWIM with Lifeguard's refinements. It tracks node ids, not links.
 
 Sources: Das, Gupta, Motivala, "SWIM", DSN 2002; Dadgar, Phillips, Currey, "Lifeguard",
-arXiv:1707.00788 (local health, dynamic suspicion time).
+arXiv:1707.00788 (dynamic suspicion time). All times are those of `LocalClock`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from math import log
+from math import inf, log
 from typing import Final
 
 from crdtpubsub.config import Config
+from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
 
 __all__ = ["Detector", "Due", "Suspicion", "suspicion_s"]
 
-HEALTH_MAX: Final = 7
+UNANSWERED_MAX: Final = 16
+"""A late ack counts if it answers one of this many latest probes of its sender."""
 
 
 def suspicion_s(*, confirmations: int, wanted: int, min_s: float, max_s: float) -> float:
@@ -41,6 +43,7 @@ class Suspicion:
     min_s: float
     max_s: float
     wanted: int
+    withheld_until: float  # other nodes are informed then; infinite once they were
     confirmed_by: set[NodeId] = field(default_factory=set)
 
     @property
@@ -70,28 +73,33 @@ class Due:
 
     indirect: tuple[tuple[int, NodeId], ...]  # (nonce, target) to probe indirectly now
     failed: tuple[NodeId, ...]  # unanswered, directly and through others
+    lasting: tuple[NodeId, ...]  # suspicions to report to other nodes now
     expired: tuple[NodeId, ...]  # suspicions that ran out
 
 
-_NOTHING: Final = Due((), (), ())
+_NOTHING: Final = Due((), (), (), ())
 
 
 class Detector:
-    """Probes in flight, suspicions, and Lifeguard's local health score (0 is healthy)."""
+    """Probes in flight, round-trip times and suspicions."""
 
-    def __init__(self, config: Config, rng: Rng) -> None:
+    def __init__(self, config: Config, rng: Rng, clock: LocalClock) -> None:
         self._config = config
         self._rng = rng
+        self._clock = clock
         self._order: list[NodeId] = []
+        self.waiting: dict[NodeId, None] = {}  # peers to probe out of turn, oldest first
         self._probing: dict[int, _Probing] = {}  # by nonce
         self._by_target: dict[NodeId, int] = {}
+        # target -> nonce -> start time, of probes without a direct ack; they outlive `_probing`
+        self._unanswered: dict[NodeId, dict[int, float]] = {}
         self._suspicions: dict[NodeId, Suspicion] = {}
         # target -> accuser -> time, for suspicions received before this node had its own
         self._accusers: dict[NodeId, dict[NodeId, float]] = {}
         self._rtt_s: dict[NodeId, float] = {}
+        self._late_s: dict[NodeId, float] = {}  # the last round trip, where that was late
         # Cached, because it is read after every event. None: a probe or a suspicion changed.
         self._deadline: float | None = None
-        self.health = 0
 
     def next_target(self, node_ids: Sequence[NodeId]) -> NodeId | None:
         """Return the next probe target, in shuffled round-robin order (SWIM, section 4.3)."""
@@ -110,19 +118,33 @@ class Detector:
         if target in self._by_target:
             return None
         config = self._config
-        slack = 1 + self.health
         timeout = 3 * self._rtt_s.get(target, config.probe_timeout_max_s)
         timeout = min(max(timeout, config.probe_timeout_min_s), config.probe_timeout_max_s)
+        indirect_s = max(config.probe_interval_s, 2 * timeout)
+        if (late_s := self._late_s.get(target)) is not None:  # a slow peer gets more time
+            timeout = max(timeout, min(2 * late_s, config.suspicion_min_s(1)))
         nonce = self._rng.getrandbits(63) | 1
         self._deadline = None
+        self.waiting.pop(target, None)
         self._by_target[target] = nonce
-        self._probing[nonce] = _Probing(
-            target,
-            now,
-            now + timeout * slack,
-            now + (timeout + max(config.probe_interval_s, 2 * timeout)) * slack,
-        )
+        self._probing[nonce] = _Probing(target, now, now + timeout, now + timeout + indirect_s)
+        unanswered = self._unanswered.setdefault(target, {})
+        unanswered[nonce] = now
+        if len(unanswered) > UNANSWERED_MAX:
+            del unanswered[next(iter(unanswered))]
         return nonce
+
+    def is_probing(self, target: NodeId) -> bool:
+        """Return whether a probe of `target` is in flight."""
+        return target in self._by_target
+
+    def is_late(self, target: NodeId) -> bool:
+        """Return whether the last direct answer of `target` was late."""
+        return target in self._late_s
+
+    def in_flight(self, nonce: int) -> bool:
+        """Return whether a probe has neither been answered nor failed."""
+        return nonce in self._probing
 
     def ask_others_now(self, target: NodeId, now: float) -> None:
         """Make the indirect probe of an unlinked `target` due now, even if one was sent."""
@@ -152,42 +174,53 @@ class Detector:
                     probing.indirect_sent, probing.indirect_at = False, probing.started
                     self._deadline = None
 
-    def answered(self, nonce: int, now: float, *, direct: bool) -> NodeId | None:
-        """Complete a probe and return its target, or None if the nonce is unknown."""
-        probing = self._probing.pop(nonce, None)
-        if probing is None:
-            return None
-        self._deadline = None
-        self._by_target.pop(probing.target, None)
-        # A suspect that was paused answers late, which says nothing about the round-trip time.
-        if direct and probing.target not in self._suspicions:
-            self.took(probing.target, now - probing.started)
-        self.health = max(0, self.health - 1)
-        return probing.target
+    def awaits(self, target: NodeId, nonce: int) -> bool:
+        """Return whether a relayed ack is news: its probe is in flight, or led to a suspicion."""
+        open_ = nonce in self._probing or target in self._suspicions
+        return open_ and nonce in self._unanswered.get(target, ())
+
+    def answered(self, target: NodeId, nonce: int, now: float) -> bool:
+        """Handle a direct ack, however late; return False if it answers no probe of `target`."""
+        unanswered = self._unanswered.get(target)
+        if unanswered is None or nonce not in unanswered:
+            return False
+        self.took(target, now - unanswered.pop(nonce))
+        if not unanswered:
+            del self._unanswered[target]
+        return True
 
     def took(self, target: NodeId, rtt_s: float) -> None:
-        """Add a sample to the smoothed round-trip time, which sets the probe timeout."""
-        rtt_s = min(rtt_s, self._config.probe_timeout_max_s)
-        old_s = self._rtt_s.get(target, rtt_s)
-        self._rtt_s[target] = 0.8 * old_s + 0.2 * rtt_s
+        """Record a round trip, which sets the timeout of the next probe.
 
-    def degrade_health(self) -> None:
-        """Lengthen the timeouts, because this node ran late or was wrongly suspected."""
-        self.health = min(HEALTH_MAX, self.health + 1)
+        A late one stays out of the average. The acks of a peer that was paused arrive together, and
+        the last of them is hardly late, so a pause does not delay a later detection.
+        """
+        if rtt_s <= self._config.probe_timeout_max_s:
+            self._late_s.pop(target, None)
+            self._rtt_s[target] = 0.8 * self._rtt_s.get(target, rtt_s) + 0.2 * rtt_s
+            return
+        if target not in self._late_s:  # if many peers are late, the cause is probably here
+            self._clock.overloaded()
+        self._late_s[target] = rtt_s
 
     def suspect(self, target: NodeId, now: float, *, nodes: int) -> None:
-        """Start a suspicion that expects up to three confirmations, fewer in a small cluster."""
+        """Start a suspicion that expects up to three confirmations, fewer in a small cluster.
+
+        Every node that hears of a suspicion probes the suspect, which a slow process could not
+        answer in a large cluster. So the first node to suspect withholds the news for the time that
+        the cluster's size adds to the timeout. For the nodes that follow, that time has passed.
+        """
         if target not in self._suspicions:
             config = self._config
             self._deadline = None
-            longest_s = config.suspicion_max_s(nodes)
+            min_s, max_s = config.suspicion_min_s(nodes), config.suspicion_max_s(nodes)
             heard = self._accusers.pop(target, {})
+            accusers = {by for by, at in heard.items() if now - at <= max_s}
+            withheld_s = min_s - config.suspicion_min_s(1)
+            since = now - withheld_s if accusers else now
+            since += min(2 * self._late_s.get(target, 0.0), max_s)  # a slow peer gets more time
             self._suspicions[target] = Suspicion(
-                now,
-                config.suspicion_min_s(nodes) * (1 + self.health / 4),
-                longest_s,
-                min(3, nodes - 2),
-                {by for by, at in heard.items() if now - at <= longest_s},
+                since, min_s, max_s, min(3, nodes - 2), since + withheld_s, accusers
             )
 
     def confirm(self, target: NodeId, by: NodeId, now: float) -> None:
@@ -195,17 +228,29 @@ class Detector:
         if (suspicion := self._suspicions.get(target)) is not None:
             self._deadline = None
             suspicion.confirmed_by.add(by)
+            if suspicion.withheld_until < inf:
+                suspicion.withheld_until = now
         else:
             self._accusers.setdefault(target, {})[by] = now
 
-    def clear(self, target: NodeId) -> None:
-        """Cancel the suspicion and the probe of a peer that answered or is down."""
+    def acquit(self, target: NodeId) -> None:
+        """Cancel the suspicion of `target`, and the accusations against it."""
+        self._deadline = None
         self._suspicions.pop(target, None)
         self._accusers.pop(target, None)
-        self.cancel_probe(target)
 
-    def cancel_probe(self, target: NodeId) -> None:
-        """Cancel the probe of `target`, if there is one, so that its ack is ignored."""
+    def clear(self, target: NodeId) -> None:
+        """Cancel the suspicion and the probes of a peer that answered or is down."""
+        self.acquit(target)
+        self.waiting.pop(target, None)
+        self._cancel_probe(target)
+
+    def ignore_acks(self, target: NodeId) -> None:
+        """Ignore the acks to all probes of `target` so far."""
+        self._unanswered.pop(target, None)
+        self._cancel_probe(target)
+
+    def _cancel_probe(self, target: NodeId) -> None:
         self._deadline = None
         if (nonce := self._by_target.pop(target, None)) is not None:
             del self._probing[nonce]
@@ -213,7 +258,8 @@ class Detector:
     def forget(self, target: NodeId) -> None:
         """Drop all state of a purged peer."""
         self.clear(target)
-        self._rtt_s.pop(target, None)
+        for table in (self._unanswered, self._rtt_s, self._late_s):
+            table.pop(target, None)
 
     def due(self, now: float) -> Due:
         """Return the timeouts that have fired by `now`, and remove the failed probes."""
@@ -230,14 +276,17 @@ class Detector:
             elif now >= probing.indirect_at and not probing.indirect_sent:
                 probing.indirect_sent = True
                 indirect.append((nonce, probing.target))
+        lasting = [node_id for node_id, s in self._suspicions.items() if now >= s.withheld_until]
+        for node_id in lasting:
+            self._suspicions[node_id].withheld_until = inf
         expired = [node_id for node_id, s in self._suspicions.items() if now >= s.ends]
-        return Due(tuple(indirect), tuple(failed), tuple(expired))
+        return Due(tuple(indirect), tuple(failed), tuple(lasting), tuple(expired))
 
     def next_deadline(self) -> float:
         """Return the time of the earliest timeout."""
         if self._deadline is None:
             probes = self._probing.values()
             times = [p.fails_at if p.indirect_sent else p.indirect_at for p in probes]
-            times += [s.ends for s in self._suspicions.values()]
-            self._deadline = min(times, default=float("inf"))
+            times += [min(s.ends, s.withheld_until) for s in self._suspicions.values()]
+            self._deadline = min(times, default=inf)
         return self._deadline

@@ -8,7 +8,7 @@
     A -> B   WELCOME(echo b), to B's own HELLO; or, where that has not come, ECHO(b)
     B        its link to A is up: b came back
 
-Nothing else is sent on a link before it is up.
+Nothing else is sent on a link before it is up. All times are those of `LocalClock`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ STRANGERS_MAX = 1024
 KNOWN_MAX = 32
 """Maximum number of peers named in a WELCOME. Without a limit, a node that joins a thousand others
 would receive a million entries."""
+KNOWN_OVERLOADED_MAX = 12
+"""The same for an overloaded node. A newcomer still misses a node with probability e**-12 only."""
 KNOWN_BYTES_MAX = 512 * 1024
 MINE_MAX = 256
 """Maximum number of stored addresses of this node. Others are detected again on each dial."""
@@ -53,6 +55,10 @@ HELLO_WAIT_PER_LINK_S = 0.05
 HELLO_WAIT_MAX_S = 1.5
 """The more links a node has, the later it repeats a HELLO to a new peer, up to this limit. Dozens
 of nodes that start on a few cores answer late, and each repetition would delay them further."""
+HELLO_BACKOFF_PER_LINK_S = 0.25
+HELLO_BACKOFF_LINKS_MIN = 8
+"""Beyond this many links, the wait doubles with each unanswered HELLO, up to this much for each
+further link. All nodes greet a slow peer, and together they must not flood it."""
 COMPLAIN_S = 3.0
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
@@ -114,15 +120,26 @@ class Introduction:
             return True
         return cluster.make_room(endpoint, now)
 
-    def link_down(self, endpoint: str, now: float) -> NodeId | None:
-        """Handle a broken connection; return the node that it was bound to."""
-        link = self._cluster.links.get(endpoint)
+    def link_down(self, endpoint: str, now: float) -> None:
+        """Handle a broken connection."""
+        if (link := self._cluster.links.get(endpoint)) is not None:
+            self._unlink(link, now)
+            link.handshaken = link.up = False
+
+    def recall(self, peer: Peer, now: float) -> None:
+        """Dial or greet a down peer at once, because a fresh frame from it has arrived."""
+        cluster = self._cluster
+        if now - peer.recalled_at < PATIENCE_MIN_S or not cluster.may_dial(peer.endpoint):
+            return
+        peer.recalled_at = now
+        link = cluster.links.get(peer.endpoint)
         if link is None:
-            return None
-        node_id = link.node_id
-        self._unlink(link, now)
-        link.handshaken = link.up = False
-        return node_id
+            self._try(peer.endpoint, now)
+        elif not link.handshaken:  # the transport may be backing off for seconds
+            link.silent_since = now
+            cluster.out.append(Redial(link.endpoint))
+        elif not link.up:
+            self._hello(link, now)
 
     def _unlink(self, link: Link, now: float) -> None:
         peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
@@ -135,8 +152,8 @@ class Introduction:
         wait_s = cluster.config.redial_interval_s if down else cluster.config.hello_interval_s
         if link.node_id is None:
             wait_s = max(wait_s, min(HELLO_WAIT_PER_LINK_S * len(cluster.links), HELLO_WAIT_MAX_S))
-        link.hello_at = now + wait_s
-        link.greeted_at = now
+        backoff_max_s = HELLO_BACKOFF_PER_LINK_S * (len(cluster.links) - HELLO_BACKOFF_LINKS_MIN)
+        link.hello_at = now + max(wait_s, min(now - link.greeted_since, backoff_max_s))
         self._links_at = min(self._links_at, link.hello_at)
         cluster.greet(link.endpoint, ANYBODY, Hello(cluster.me, link.nonce, CAPABILITIES))
 
@@ -144,9 +161,13 @@ class Introduction:
         cluster = self._cluster
         known: list[NodeInfo] = []
         size_bytes = 0  # a WELCOME must fit in one frame
-        up = cluster.up()
-        if len(up) > KNOWN_MAX:  # a sample is enough: each of these peers names others
-            up = tuple(cluster.rng.sample(up, KNOWN_MAX))
+        # A HELLO is repeated while this node is busy. Gossip names the peers if a WELCOME is lost.
+        up: tuple[NodeId, ...] = ()
+        if (link.guest, link.returned) != (node_id, nonce):
+            up, link.met = cluster.up(), cluster.met
+        most = KNOWN_MAX if cluster.clock.slowdown == 1 else KNOWN_OVERLOADED_MAX
+        if len(up) > most:  # a sample is enough: each of these peers names others
+            up = tuple(cluster.rng.sample(up, most))
         for other in up:
             info = cluster.peers[other].info
             letters = len(info.name) + len(info.endpoint) + sum(map(len, info.scopes))
@@ -155,7 +176,7 @@ class Introduction:
                 break
             if other != node_id:
                 known.append(info)
-        link.guest, link.returned, link.met = node_id, nonce, cluster.met
+        link.guest, link.returned = node_id, nonce
         link.announced = cluster.me
         cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
 
@@ -230,7 +251,8 @@ class Introduction:
         if link.until is None and not known:
             link.until = now + 4 * TRIAL_S
         if link.handshaken:
-            if not link.may_welcome(now):
+            repeated = (link.guest, link.returned) == (sender, hello.nonce)
+            if not link.may_welcome(now, repeated=repeated):
                 cluster.counters["welcomes_refused"] += 1
                 return
             self._welcome(link, sender, hello.nonce)
@@ -258,8 +280,10 @@ class Introduction:
                 return
             self._found_under_alias(link, welcome.info, now)
         else:
+            first = link.node_id != sender  # a later WELCOME may have waited for a pause to end
             self._proved(link, welcome.info, now)
-            cluster.detector.took(sender, now - link.greeted_at)
+            if first and sender in cluster.peers:
+                cluster.detector.took(sender, now - link.greeted_since)
             if link.returned != welcome.nonce:  # otherwise a WELCOME has echoed the nonce
                 cluster.greet(link.endpoint, sender, Echo(welcome.nonce))
         for info in welcome.known:
@@ -408,7 +432,7 @@ class Introduction:
         if link.up and peer is not None and peer.linked:
             if not peer.only_relayed:
                 return False
-            link.silent_since = max(link.silent_since, peer.answered_at)  # only relayed since
+            link.silent_since = max(link.silent_since, peer.relayed_since)
         return now - link.silent_since >= link.patience_s
 
     def _redial(self, link: Link, now: float) -> None:
@@ -441,8 +465,8 @@ class Introduction:
                 link.complained = True
                 cluster.noted(
                     "unanswered",
-                    f"{link.endpoint} accepts connections but never answers: it is not a node of "
-                    f"this cluster, or it cannot connect to {cluster.me.endpoint}, which this node "
-                    "advertises",
+                    f"{link.endpoint} accepts connections but never answers: it is overloaded, it "
+                    f"is not a node of this cluster, or it cannot connect to "
+                    f"{cluster.me.endpoint}, which this node advertises",
                     whom=link.endpoint,
                 )

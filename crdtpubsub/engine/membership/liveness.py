@@ -3,25 +3,32 @@
     A -> T   PROBE(nonce)                    every probe interval, one peer in turn
     T -> A   ACK(nonce)
     no answer in time:
-    A -> H   PROBE_FOR(nonce, T)             to three helpers, those with a link to T first
-    H -> T   PROBE(own nonce) ; T -> H ACK
-    H -> A   RELAYED_ACK(nonce, T, info)     or no info, and whether T refused H
-    H has no link to T:
-    H -> G   PROBE_FOR(own nonce, T, through A)    G relayed T's last ack to H
+    A -> H   PROBE_FOR(nonce, T)             to three helpers: see `relays.py`
+    H -> A   RELAYED_ACK(nonce, T, info)
+    still none, and no other frame from T:
+    A -> T   PROBE(nonce), ACCUSE(T)         and ACCUSE to others: see `rumours.py`
 
-This node suspects a peer only after its own probe failed or its own connection was refused.
+This node suspects a peer only after its own probe failed or its own connection was refused. Any
+answer, however late, and any other fresh frame ends the suspicion.
+
+The work has a budget, so that a failure cannot overload the nodes that detect it: whatever the
+number of peers and suspects, a round has one regular probe and a fixed number of others.
+All times are those of `LocalClock`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import replace
+from heapq import nsmallest
+from math import inf
+from typing import Final
 
 from crdtpubsub.engine.effects import Cause, Release
-from crdtpubsub.engine.membership.allowance import PROBE_FOR_COST
-from crdtpubsub.engine.membership.cluster import Cluster
-from crdtpubsub.engine.membership.peers import Peer, PeerState, Sign
+from crdtpubsub.engine.membership.cluster import INCARNATION_JUMP_MAX, Cluster
+from crdtpubsub.engine.membership.peers import Candidate, Peer, PeerState, Sign
+from crdtpubsub.engine.membership.relays import Relays
+from crdtpubsub.engine.membership.rumours import FAN_OUT, Rumours, opinion_of
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.limits import RELAYS_MAX
 from crdtpubsub.wire.messages import (
     Accuse,
     Ack,
@@ -36,26 +43,25 @@ from crdtpubsub.wire.messages import (
 
 __all__ = ["Liveness"]
 
-INFOS_PER_PROBE = 6
-NEWS_S = 10.0
+EXTRA_PROBES: Final = 8
+"""The budget of one round for suspects, accused peers, doubtful links and unverified peers."""
+CANDIDATE_PROBES: Final = 2
+"""Further probes of a round for unverified peers alone, so that the others cannot starve them."""
+ASK_GAP_MIN_S: Final = 0.001
+ASK_GAP_GROWTH: Final = 1.5
+"""Requests to helpers leave in batches, which share their frames. The gap between two batches
+grows up to `Config.probe_timeout_min_s` while they follow each other. So one death is confirmed at
+once, and a thousand cost a few frames."""
+INFOS_PER_PROBE: Final = 6
+NEWS_S: Final = 10.0
 """For this long after a change, a probe piggybacks `INFOS_PER_PROBE` node infos, and later only
 one. They would otherwise be two thirds of the traffic on an idle link."""
-CANDIDATE_SILENCES_MAX = 3
-CANDIDATE_NONCES_MAX = 1024
-ACCUSED_PROBE_S = 0.5
-RELAYING_MAX = 1024
-DOUBTED_MAX = 2  # extra probes in a round
-
-
-@dataclass(slots=True)
-class _Relay:
-    """A probe that this node runs for `asker`, directly and through `helper`."""
-
-    asker: NodeId
-    nonce: int
-    target: NodeId
-    helper: NodeId | None
-    ends: float
+CANDIDATE_SILENCES_MAX: Final = 3
+CANDIDATE_NONCES_MAX: Final = 1024
+REFUTE_S: Final = 1.0
+HOUSEKEEPING_S: Final = 0.2
+READ_S: Final = 0.05
+"""After a pause, timeouts wait this long for the answers that ZeroMQ has not read yet."""
 
 
 class Liveness:
@@ -64,23 +70,50 @@ class Liveness:
     def __init__(self, cluster: Cluster, now: float) -> None:
         self._cluster = cluster
         self._detector = cluster.detector
-        self._probe_at = now + cluster.config.probe_interval_s * cluster.rng.random()
-        self._relays: dict[int, _Relay] = {}  # by the nonce of this node's probe
+        self._relays = Relays(cluster)
+        self._rumours = Rumours(cluster)
+        self.round_at = now + cluster.config.probe_interval_s * cluster.rng.random()
+        self._budget = EXTRA_PROBES  # left in this round
+        self._reserve = CANDIDATE_PROBES
+        self._to_ask: dict[int, NodeId] = {}  # nonce -> target, for the next batch
+        self._ask_at = -inf
+        self._ask_gap_s = ASK_GAP_MIN_S
         self._candidate_nonces: dict[int, NodeId] = {}
-        self._accused_at: dict[NodeId, float] = {}
+        self._accused_at = -inf
+        self._raised_at = -inf  # monotonic: the local clock may stand still
         self._housekeeping_at = now
+        self._timeouts_at = now  # no timeout fires earlier
         self._fewer_to_ask = False  # a helper was lost since the last tick
 
     # ---------------------------------------------------------------- probing
 
-    def probe(self, peer: Peer, now: float) -> None:
+    def check(self, peer: Peer, now: float) -> None:
+        """Probe a peer out of turn: now, or else as soon as the budget allows."""
+        if not peer.up or self._detector.is_probing(peer.node):
+            return
+        if self._budget and now - peer.probed_at >= self._cluster.config.probe_interval_s:
+            self._budget -= 1
+            self._probe(peer, now)
+        else:
+            self._detector.waiting[peer.node] = None
+
+    def check_link(self, endpoint: str, now: float) -> None:
+        """Probe the peer at `endpoint`, whose link may be dead."""
+        for peer in self._cluster.at(endpoint):
+            self.check(peer, now)
+
+    def _probe(self, peer: Peer, now: float) -> None:
         """Probe a peer: directly if it has a link, otherwise indirectly at once."""
         nonce = self._detector.probe(peer.node, now)
         if nonce is None:
             return
-        if peer.linked:
+        peer.probed_at, peer.heard = now, False
+        if peer.may_probe(now, self._cluster.config.probe_interval_s):
             self._cluster.send([peer.node], Probe(nonce, self._some_infos(peer.node, now)))
-        else:
+            if peer.state is PeerState.SUSPECT:
+                self._cluster.send([peer.node], opinion_of(peer))
+            self._rumours.piggyback(peer.node)
+        elif not peer.linked:
             self._detector.ask_others_now(peer.node, now)
 
     def _some_infos(self, but: NodeId, now: float) -> tuple[NodeInfo, ...]:
@@ -90,156 +123,182 @@ class Liveness:
         some = cluster.rng.sample(node_ids, min(several, len(node_ids)))
         return tuple(cluster.peers[node_id].info for node_id in sorted(some))
 
-    def _ask_others(self, nonce: int, target: NodeId) -> None:
+    def _start_round(self, now: float) -> None:
+        """Probe the next peer in turn, and then those that have waited longest."""
+        cluster, detector = self._cluster, self._detector
+        self.round_at, self._budget = now + cluster.config.probe_interval_s, EXTRA_PROBES
+        self._reserve = CANDIDATE_PROBES
+        if (target := detector.next_target(cluster.up())) is not None:
+            self._probe(cluster.peers[target], now)
+        for peer in cluster.peers.values():
+            # A link with relayed acks only is redialled unless it answers soon.
+            if peer.state is PeerState.SUSPECT or (peer.indirect_acks and peer.linked):
+                detector.waiting[peer.node] = None
+        while self._budget and detector.waiting:
+            peer = cluster.peers[next(iter(detector.waiting))]
+            del detector.waiting[peer.node]
+            if peer.up and not detector.is_probing(peer.node):
+                self._budget -= 1
+                self._probe(peer, now)
+
+    def _send_batch(self, now: float) -> None:
+        """Send the pending probe requests and rumours, all to the same few peers."""
+        cluster, gap_max_s = self._cluster, self._cluster.config.probe_timeout_min_s
+        if now - self._ask_at > gap_max_s:
+            self._ask_gap_s = ASK_GAP_MIN_S
+        self._ask_at = now + self._ask_gap_s
+        self._ask_gap_s = min(ASK_GAP_GROWTH * self._ask_gap_s, gap_max_s)
+        wanted = max(cluster.config.indirect_probes, FAN_OUT) + 1  # one may be the target
+        prompt: list[NodeId] = []
+        slow: list[NodeId] = []
+        for peer in cluster.reachable():
+            late = peer.state is PeerState.SUSPECT or self._detector.is_late(peer.node)
+            (slow if late else prompt).append(peer.node)
+        chosen = cluster.rng.sample(prompt, min(wanted, len(prompt)))
+        chosen += cluster.rng.sample(slow, min(wanted - len(chosen), len(slow)))
+        to_ask, self._to_ask = self._to_ask, {}
+        for nonce, target in to_ask.items():
+            if self._detector.in_flight(nonce):
+                self._ask_helpers(nonce, cluster.peers[target], chosen)
+        self._rumours.fan_out(chosen)
+
+    def _ask_helpers(self, nonce: int, target: Peer, among: list[NodeId]) -> None:
         """Probe `target` indirectly, preferring the helper that relayed its last ack.
 
         If a single node bridges a partition, a random choice would rarely find that node.
         """
-        cluster = self._cluster
-        peer = cluster.peers.get(target)
-        helpers = [p.node for p in cluster.reachable() if p.node != target]
-        chosen: list[NodeId] = []
-        if peer is not None and peer.relayed_by in helpers:
-            chosen.append(peer.relayed_by)
-        rest = [node_id for node_id in helpers if node_id not in chosen]
-        wanted = max(cluster.config.indirect_probes - len(chosen), 0)
-        chosen += cluster.rng.sample(rest, min(wanted, len(rest)))
-        if chosen:
+        cluster, last = self._cluster, target.relayed_by
+        helpers = [node_id for node_id in among if node_id not in (target.node, last)]
+        if last is not None and last != target.node and cluster.link_of(last) is not None:
+            helpers = [last, *helpers][: max(cluster.config.indirect_probes, 1)]
+        else:
+            helpers = helpers[: cluster.config.indirect_probes]
+        if helpers:
             cluster.counters["indirect"] += 1
-            self._detector.asked(nonce, chosen)
-            if peer is not None and cluster.me.node in peer.refused_by:
-                # the helpers may never have met the target
-                cluster.send(chosen, Facts((peer.info,)))
-            cluster.send(chosen, ProbeFor(nonce, target))
+            self._detector.asked(nonce, helpers)
+            if cluster.has_refused(target.node):
+                # The helpers may never have met it. A newer incarnation would be a sign of life.
+                cluster.send(helpers, Facts((replace(target.info, incarnation=0),)))
+            cluster.send(helpers, ProbeFor(nonce, target.node))
 
     # ---------------------------------------------------------------- incoming messages
 
+    def heard(self, peer: Peer, now: float) -> None:
+        """End the suspicion of a peer that has shown a sign of life."""
+        self._detector.acquit(peer.node)
+        self._cluster.move(peer, Sign.HEARD, now)
+
     def on_probe(self, probe: Probe, sender: NodeId, now: float) -> None:
         """Acknowledge a probe and learn the piggybacked node infos."""
+        if self._cluster.clock.stopped:  # this ack is late, and the sender may have spread that
+            self._raise_incarnation()
         self._cluster.send([sender], Ack(probe.nonce, self._cluster.me))
+        self._rumours.piggyback(sender)
         for info in probe.infos:
             self._cluster.learn_indirectly(info, info.node, sender, now)
 
     def on_ack(self, ack: Ack, sender: NodeId, now: float) -> None:
         """Complete a probe, and relay the ack if another peer requested the probe."""
-        cluster = self._cluster
-        if ack.info.node != sender:
-            return
-        relay = self._relays.pop(ack.nonce, None)
-        if relay is not None and relay.target == sender:
-            cluster.send([relay.asker], RelayedAck(relay.nonce, sender, ack.info))
-        elif self._detector.answered(ack.nonce, now, direct=True) != sender:
-            return  # late or unsolicited
-        cluster.proved_by = sender
-        cluster.verified(ack.info, now)
+        if ack.info.node != sender or not self._cluster.peers[sender].linked:
+            return  # the probe was sent before the link broke: the peer may have died since
+        if self._relays.answered(ack.nonce, ack.info, sender) or self._detector.answered(
+            sender, ack.nonce, now
+        ):
+            self._cluster.proved_by = sender
+            self._cluster.verified(ack.info, now)
+            self._relays.answer_all(ack.info)
+            self._spread_refutation(sender)
 
     def on_probe_for(self, request: ProbeFor, sender: NodeId, now: float) -> None:
-        """Probe a target for `sender`; without a working link, forward the request."""
-        cluster = self._cluster
-        peer = cluster.peers.get(request.target)
-        candidate = cluster.candidates.get(request.target)
-        known = peer is not None or (candidate is not None and candidate.info is not None)
-        refused = self._has_refused(request.target)
-        allowance = cluster.peers[sender].allowance
-        busy = len(self._relays) >= RELAYING_MAX or not allowance.allows(now)
-        if not busy:  # or a burst would leave a debt that outlasts it
-            allowance.spend(PROBE_FOR_COST)
-        if not known or refused or busy:
-            no = RelayedAck(request.nonce, request.target, None, refused)
-            cluster.send([sender], no)
-            if request.target in cluster.departed:
-                cluster.send([sender], Departed((request.target,)))
-            return
-        helper = None if peer is None else self._next_hop(peer, request, sender)
-        nonce = cluster.rng.getrandbits(63) | 1
-        wait_s = cluster.config.probe_timeout_max_s * (1 if helper is None else 2)
-        self._relays[nonce] = _Relay(sender, request.nonce, request.target, helper, now + wait_s)
-        # Without a link nothing is sent, but the relay stays open to report a refused dial.
-        cluster.send([request.target], Probe(nonce))
-        if helper is not None:
-            cluster.counters["relayed_on"] += 1
-            through = (*request.through, sender)
-            cluster.send([helper], ProbeFor(nonce, request.target, through))
-
-    def _has_refused(self, node_id: NodeId) -> bool:
-        """Return whether a peer or an unverified peer refused this node's connection."""
-        cluster = self._cluster
-        peer, candidate = cluster.peers.get(node_id), cluster.candidates.get(node_id)
-        if peer is not None:
-            return cluster.me.node in peer.refused_by
-        if candidate is None or candidate.info is None:
-            return False
-        # A refusal is reported once, perhaps before a peer names the node: its HELLO came first.
-        link = cluster.links.get(candidate.info.endpoint)
-        return candidate.refused or (link is not None and node_id in link.refusers)
-
-    def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
-        """Return the next hop for a probe request: the helper that relayed the last ack.
-
-        Return None if the peer is linked and its last ack was direct: that link works or will
-        report a failure. A request goes to at most one node and never revisits one, so forwarding
-        terminates. The ack always originates at the target, however long the path is.
-        """
-        helper = None if peer.relayed_by is None else self._cluster.peers.get(peer.relayed_by)
-        if (
-            helper is None
-            or not helper.linked
-            or not helper.up
-            or (peer.linked and not peer.indirect_acks)
-        ):
-            return None
-        passed = (sender, self._cluster.me.node, *request.through)
-        if helper.node in passed or len(request.through) >= RELAYS_MAX:
-            return None
-        return helper.node
+        """Probe a target for `sender`, and confirm its doubt if this node accuses that target."""
+        self._relays.on_probe_for(request, sender, now)
+        peer = self._cluster.peers.get(request.target)
+        if peer is not None and peer.state is not PeerState.ALIVE and peer.accused_in is not None:
+            self._cluster.send([sender], opinion_of(peer))
 
     def on_relayed_ack(self, answer: RelayedAck, sender: NodeId, now: float) -> None:
         """Handle the result of an indirect probe. A relayed ack proves the target alive."""
-        cluster = self._cluster
-        if answer.info is not None and answer.info.node != answer.target:
-            return
-        relay = self._relays.get(answer.nonce)
-        if relay is not None:
-            # After a negative result keep waiting: this node's own link may still bring an ack, and
-            # the helper's refusal does not count as this node's.
-            if answer.info is not None and (relay.helper, relay.target) == (sender, answer.target):
-                del self._relays[answer.nonce]
-                cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, answer.info))
-                cluster.verified(answer.info, now, relayed_by=sender)
-            return
-        if answer.info is None:
-            peer = cluster.peers.get(answer.target)
-            if answer.refused and peer is not None:
-                self._refused_too(peer, sender, now)
-            elif self._has_refused(answer.target) and self._detector.ask_again(
-                answer.nonce, sender
+        cluster, detector, target = self._cluster, self._detector, answer.target
+        if answer.info is not None:
+            if answer.info.node == target and (
+                self._relays.answered(answer.nonce, answer.info, sender)
+                or self._candidate_nonces.pop(answer.nonce, None) == target
+                or detector.awaits(target, answer.nonce)
             ):
-                cluster.send([sender], ProbeFor(answer.nonce, answer.target))
-            return
-        wanted = self._candidate_nonces.pop(answer.nonce, None)
-        asked = wanted or self._detector.answered(answer.nonce, now, direct=False)
-        if asked == answer.target:
-            cluster.verified(answer.info, now, relayed_by=sender)
+                cluster.verified(answer.info, now, relayed_by=sender)
+                self._spread_refutation(target)
+        elif answer.nonce in self._relays:
+            # Keep waiting: this node's own link may still bring an ack, and the helper's refusal
+            # does not count as this node's.
+            pass
+        elif answer.refused and (peer := cluster.peers.get(target)) is not None:
+            peer.refused_by.add(sender)
+            if cluster.has_refused(target) and not peer.refusal_exempt:
+                self._declare_down(peer, Sign.REFUSED_TWICE, now)
+        elif cluster.has_refused(target) and detector.ask_again(answer.nonce, sender):
+            cluster.send([sender], ProbeFor(answer.nonce, target))
 
     def on_accuse(self, accuse: Accuse, sender: NodeId, now: float) -> None:
         """Refute a suspicion of this node, or probe the suspect. Never adopt the suspicion."""
         cluster = self._cluster
         if accuse.target == cluster.me.node:
-            if accuse.incarnation >= cluster.me.incarnation and now - cluster.refuted_at >= 1.0:
-                cluster.refuted_at = now
-                cluster.counters["refuted"] += 1
-                self._detector.degrade_health()
-                cluster.raise_incarnation()
+            self._refute(cluster.peers[sender], now)
             return
         peer = cluster.peers.get(accuse.target)
-        if peer is None or accuse.incarnation < peer.info.incarnation:
+        if peer is None or not peer.up:
             return
-        cluster.news_at = now
-        self._detector.confirm(accuse.target, sender, now)
-        last = self._accused_at.get(accuse.target, float("-inf"))
-        if peer.up and now - last >= ACCUSED_PROBE_S:
-            self._accused_at[accuse.target] = now
-            self.probe(peer, now)
+        if accuse.incarnation < peer.incarnation and peer.state is PeerState.ALIVE:
+            self._cluster.send([sender], opinion_of(peer))
+        elif accuse.incarnation >= peer.incarnation:
+            cluster.news_at = now
+            self._detector.confirm(peer.node, sender, now)
+            if peer.state is PeerState.ALIVE:
+                peer.accused_in = peer.incarnation
+                self.check(peer, now)
+
+    def _refute(self, accuser: Peer, now: float) -> None:
+        """Answer an accusation of this node with a higher incarnation. The accuser spreads it."""
+        cluster = self._cluster
+        self._raise_incarnation()
+        if now - accuser.refuted_at >= REFUTE_S:
+            accuser.refuted_at = now
+            cluster.send([accuser.node], Facts((cluster.me,)))
+        if now - self._accused_at >= REFUTE_S:
+            self._accused_at = now
+            cluster.counters["refuted"] += 1
+            cluster.clock.overloaded()
+
+    def _raise_incarnation(self) -> None:
+        cluster = self._cluster
+        if cluster.clock.monotonic - self._raised_at >= REFUTE_S:
+            self._raised_at = cluster.clock.monotonic
+            cluster.me = replace(cluster.me, incarnation=cluster.me.incarnation + 1)
+
+    def _spread_refutation(self, node_id: NodeId) -> None:
+        """Spread the incarnation of a live peer, if that is newer than an open accusation."""
+        peer = self._cluster.peers.get(node_id)
+        if peer is None or peer.state is not PeerState.ALIVE or peer.accused_in is None:
+            return
+        if peer.incarnation > peer.accused_in:
+            self._rumours.spread(peer, at_once=True)
+
+    def on_facts(self, facts: Facts, sender: NodeId, now: float) -> None:
+        """Adopt the sender's own node info. Of other nodes, take a higher incarnation as life."""
+        cluster = self._cluster
+        for info in facts.infos:
+            peer = cluster.peers.get(info.node)
+            if peer is not None and peer.node == sender:
+                cluster.learn(peer, info, now)
+                self._spread_refutation(sender)
+            elif peer is None or not peer.up:
+                cluster.learn_indirectly(info, info.node, sender, now)
+            elif 0 < info.incarnation - peer.incarnation <= INCARNATION_JUMP_MAX:
+                peer.rumoured = info.incarnation
+                if not cluster.has_refused(peer.node):
+                    cluster.counters["refutation_heard"] += 1
+                    peer.heard = True
+                    self.heard(peer, now)
+                    self._rumours.spread(peer, at_once=peer.accused_in is not None)
 
     def on_departed(self, departed: Departed, now: float) -> None:
         """Apply relayed goodbyes, except for linked peers, which would send their own."""
@@ -262,12 +321,6 @@ class Liveness:
 
     # ---------------------------------------------------------------- connection events
 
-    def link_lost(self, node_id: NodeId | None, now: float) -> None:
-        """Probe a peer at once because its connection broke."""
-        peer = None if node_id is None else self._cluster.peers.get(node_id)
-        if peer is not None and peer.up:
-            self.probe(peer, now)
-
     def refused(self, endpoint: str, now: float) -> None:
         """Handle a refused connection, on the first dial or right after a link broke."""
         cluster = self._cluster
@@ -286,20 +339,13 @@ class Liveness:
             if peer.new:
                 continue  # never linked: the advertised endpoint may be wrong
             cluster.move(peer, Sign.REFUSED, now)
-            self.probe(peer, now)
-            self._detector.ask_others_now(peer.node, now)
             if len(peer.refused_by) > 1:
-                cluster.move(peer, Sign.REFUSED_TWICE, now)
-        for nonce, relay in list(self._relays.items()):
-            if self._has_refused(relay.target):
-                del self._relays[nonce]
-                cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, None, True))
+                self._declare_down(peer, Sign.REFUSED_TWICE, now)
+            else:  # outside the budget: the request shares the frames of its batch
+                self._probe(peer, now)
+                self._detector.ask_others_now(peer.node, now)
+        self._relays.report_refusals()
         self._give_up_refused(now)
-
-    def _refused_too(self, peer: Peer, by: NodeId, now: float) -> None:
-        peer.refused_by.add(by)
-        if self._cluster.me.node in peer.refused_by and not peer.refusal_exempt:
-            self._cluster.move(peer, Sign.REFUSED_TWICE, now)
 
     def _give_up_refused(self, now: float) -> None:
         """Declare the peers that refused this node down, if no helper is left to ask.
@@ -312,17 +358,22 @@ class Liveness:
         if any(peer.linked or peer.state is PeerState.ALIVE for peer in up):
             return
         for peer in up:
-            if cluster.me.node in peer.refused_by and not peer.refusal_exempt:
+            if cluster.has_refused(peer.node) and not peer.refusal_exempt:
                 cluster.move(peer, Sign.REFUSED_TWICE, now)
+
+    def _declare_down(self, peer: Peer, sign: Sign, now: float) -> None:
+        if peer.up:
+            self._cluster.move(peer, sign, now)
+            self._rumours.spread(peer, at_once=False)
 
     # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """If the link to `peer` broke, cancel its probe and replace it as a helper."""
+        """If the link to `peer` broke, ignore its acks so far, and replace it as a helper."""
         del now
         if not peer.linked:
             # The peer may have answered just before it died. That ack would undo the refusal.
-            self._detector.cancel_probe(peer.node)
+            self._detector.ignore_acks(peer.node)
             self._helper_lost(peer.node)
 
     def replaced(self, node_id: NodeId) -> None:
@@ -331,6 +382,7 @@ class Liveness:
     def purged(self, node_id: NodeId, cause: Cause) -> None:
         """Remove a purged peer as a helper; it may have been the last one."""
         del cause
+        self._rumours.drop(node_id)
         self._helper_lost(node_id)
 
     def _helper_lost(self, node_id: NodeId) -> None:
@@ -339,96 +391,86 @@ class Liveness:
 
     # ---------------------------------------------------------------- time
 
-    def slept(self, now: float) -> None:
-        """Mark all peers down, because this node was paused beyond the suspicion timeout."""
-        for node_id in self._cluster.up():
-            self._cluster.move(self._cluster.peers[node_id], Sign.SLEPT, now)
-        for link in self._cluster.links.values():
-            link.hello_at = now
+    def resumed(self, paused_s: float, now: float) -> None:
+        """Handle a late tick. Probe at once, but give unread answers time to arrive."""
+        cluster = self._cluster
+        if now >= self._timeouts_at + READ_S:  # or a node that is always late would wait for ever
+            self._timeouts_at = now + READ_S
+        if paused_s > cluster.config.suspicion_min_s(len(cluster.peers) + 1):
+            cluster.counters["slept"] += 1
+            self.round_at = now
 
     def tick(self, now: float) -> None:
         """Send the periodic probes, handle timeouts, and purge long-down peers."""
-        cluster = self._cluster
-        if now >= self._probe_at:
-            late_s = now - self._probe_at
-            if late_s > cluster.config.probe_interval_s:
-                self._detector.degrade_health()  # this node runs late, so suspect others later
-            self._probe_at = now + cluster.config.probe_interval_s
-            target = self._detector.next_target(cluster.up())
-            suspects = [p.node for p in cluster.peers.values() if p.state is PeerState.SUSPECT]
-            # Such a link is redialled unless it answers, and its regular probe may come too late.
-            doubted = [p.node for p in cluster.peers.values() if p.only_relayed][:DOUBTED_MAX]
-            for node_id in dict.fromkeys([*([target] if target else []), *suspects, *doubted]):
-                self.probe(cluster.peers[node_id], now)
-        due = self._detector.due(now)
-        for nonce, target in due.indirect:
-            self._ask_others(nonce, target)
-        for target in due.failed:
-            if (peer := cluster.peers.get(target)) is not None:
-                cluster.move(peer, Sign.PROBE_FAILED, now)
-        for target in due.expired:
-            if (peer := cluster.peers.get(target)) is not None:
-                cluster.move(peer, Sign.EXPIRED, now)
-        if self._fewer_to_ask or due.failed:
+        if now >= self._timeouts_at:
+            self._fire_timeouts(now)
+        if now >= self.round_at:
+            self._start_round(now)
+        if (self._to_ask or self._rumours.new) and now >= self._ask_at:
+            self._send_batch(now)
+        if self._fewer_to_ask:
             self._fewer_to_ask = False
             self._give_up_refused(now)
         if now >= self._housekeeping_at:
-            self._housekeeping_at = now + 0.2
+            self._housekeeping_at = now + HOUSEKEEPING_S
             self._housekeeping(now)
+
+    def _fire_timeouts(self, now: float) -> None:
+        cluster = self._cluster
+        due = self._detector.due(now)
+        self._to_ask.update(due.indirect)
+        for peer in [cluster.peers[target] for target in due.failed]:
+            self._fewer_to_ask = True
+            if peer.state is not PeerState.ALIVE:
+                continue
+            if peer.heard:
+                self._detector.acquit(peer.node)
+            else:
+                cluster.move(peer, Sign.PROBE_FAILED, now)
+        for target in due.lasting:
+            self._rumours.spread(cluster.peers[target], at_once=True)
+        for target in due.expired:
+            self._declare_down(cluster.peers[target], Sign.EXPIRED, now)
 
     def next_deadline(self) -> float:
         """Return when `tick` is next due."""
         if self._fewer_to_ask:
-            return float("-inf")
+            return -inf
+        timeouts_at = max(self._detector.next_deadline(), self._timeouts_at)
         # Without open relays, housekeeping can share the wake-up of the next probe.
-        keeping = self._housekeeping_at + 0.5
-        if self._relays:
-            ends = min([relay.ends for relay in self._relays.values()])
-            keeping = min(keeping, max(ends, self._housekeeping_at))
-        return min(self._probe_at, self._detector.next_deadline(), keeping)
+        keeping_at = self._housekeeping_at
+        keeping_at = min(keeping_at + 0.5, max(self._relays.next_deadline(), keeping_at))
+        batch_at = self._ask_at if self._to_ask or self._rumours.new else inf
+        return min(self.round_at, timeouts_at, keeping_at, batch_at)
 
     def _housekeeping(self, now: float) -> None:
         cluster = self._cluster
-        for nonce, relay in list(self._relays.items()):
-            if now >= relay.ends:
-                del self._relays[nonce]
-                peer = cluster.peers.get(relay.target)
-                refused = peer is not None and cluster.me.node in peer.refused_by
-                no = RelayedAck(relay.nonce, relay.target, None, refused)
-                cluster.send([relay.asker], no)
-        for candidate in list(cluster.candidates.values()):
-            if now >= candidate.probe_at:
-                self._probe_candidate(candidate.node, now)
-        for node_id in [node_id for node_id, until in cluster.left.items() if now >= until]:
-            del cluster.left[node_id]
-        kept_s = cluster.config.forget_after_s
-        for node_id in [node_id for node_id, at in cluster.departed.items() if now - at >= kept_s]:
-            del cluster.departed[node_id]
-        for node_id in [x for x, at in self._accused_at.items() if now - at >= ACCUSED_PROBE_S]:
-            del self._accused_at[node_id]
+        self._relays.expire(now)
+        cluster.dial_candidates(now)
+        due = [c for c in cluster.candidates.values() if now >= c.probe_at]
+        due = [c for c in due if not cluster.postpones(c.probe_at)]
+        for candidate in nsmallest(self._budget + self._reserve, due, key=lambda c: c.probe_at):
+            self._probe_candidate(candidate, now)
         for nonce in [n for n, x in self._candidate_nonces.items() if x not in cluster.candidates]:
             del self._candidate_nonces[nonce]
-        cluster.inbound.forget_strangers(cluster.peers)
-        for peer in [p for p in cluster.peers.values() if p.state is PeerState.DOWN]:
-            after_s = cluster.config.forget_after_s
-            if peer.replaced:
-                after_s = cluster.config.suspicion_min_s(len(cluster.peers) + 1)
-            if now - peer.down_since >= after_s:
-                cluster.purge(peer, remember=True)
+        cluster.forget_expired(now)
 
-    def _probe_candidate(self, node_id: NodeId, now: float) -> None:
+    def _probe_candidate(self, candidate: Candidate, now: float) -> None:
         cluster = self._cluster
-        candidate = cluster.candidates[node_id]
         if candidate.silences >= CANDIDATE_SILENCES_MAX:
-            del cluster.candidates[node_id]
+            del cluster.candidates[candidate.node]
             if candidate.info is not None:
                 cluster.disconnect_if_idle(candidate.info.endpoint)
             return
+        if self._reserve:
+            self._reserve -= 1
+        else:
+            self._budget -= 1
         candidate.silences += 1
         candidate.probe_at = now + cluster.config.hello_interval_s
         if candidate.reported_by is not None:
             nonce = cluster.rng.getrandbits(63) | 1
-            self._candidate_nonces[nonce] = node_id
+            self._candidate_nonces[nonce] = candidate.node
             if len(self._candidate_nonces) > CANDIDATE_NONCES_MAX:  # abandon the oldest probe
                 del self._candidate_nonces[next(iter(self._candidate_nonces))]
-            cluster.send([candidate.reported_by], ProbeFor(nonce, node_id))
+            cluster.send([candidate.reported_by], ProbeFor(nonce, candidate.node))

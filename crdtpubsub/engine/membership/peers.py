@@ -36,12 +36,12 @@ class Sign(StrEnum):
     """An input to the peer state machine."""
 
     VERIFIED = "verified"  # the peer acknowledged a message, directly or through a relay
+    HEARD = "heard"  # a fresh frame from the peer arrived, or news of a higher incarnation
     PROBE_FAILED = "probe failed"  # neither direct nor indirect probes were answered
     REFUSED = "refused"  # the link broke and the reconnect was refused
     EXPIRED = "expired"  # a suspicion ran out
     REFUSED_TWICE = "refused twice"  # another node was refused too, or none is left to ask
     REPLACED = "replaced"  # another process answered at the peer's endpoint
-    SLEPT = "slept"  # this node was paused for longer than the suspicion timeout
     GOODBYE = "goodbye"
 
 
@@ -52,15 +52,14 @@ TRANSITIONS: Final[Mapping[PeerState, Mapping[Sign, PeerState]]] = {
         Sign.REFUSED: PeerState.SUSPECT,
         Sign.REFUSED_TWICE: PeerState.DOWN,
         Sign.REPLACED: PeerState.DOWN,
-        Sign.SLEPT: PeerState.DOWN,
         Sign.GOODBYE: PeerState.LEFT,
     },
     PeerState.SUSPECT: {
         Sign.VERIFIED: PeerState.ALIVE,
+        Sign.HEARD: PeerState.ALIVE,
         Sign.EXPIRED: PeerState.DOWN,
         Sign.REFUSED_TWICE: PeerState.DOWN,
         Sign.REPLACED: PeerState.DOWN,
-        Sign.SLEPT: PeerState.DOWN,
         Sign.GOODBYE: PeerState.LEFT,
     },
     PeerState.DOWN: {Sign.VERIFIED: PeerState.ALIVE, Sign.GOODBYE: PeerState.LEFT},
@@ -69,6 +68,8 @@ TRANSITIONS: Final[Mapping[PeerState, Mapping[Sign, PeerState]]] = {
 """docs/dev/protocol.md draws this table; tests/project/test_protocol.py keeps the drawing true."""
 
 
+BACKOFF_ROUNDS_MAX: Final = 8
+WELCOMES_REPEATED_MAX: Final = 3
 WELCOMES_PER_S: Final = 16
 """Limit per link. A HELLO is repeated twice a second; restarts and second dials add a few."""
 
@@ -91,7 +92,15 @@ class Peer:
     gap_rows_at: float = -1e9  # when lost frames last made this node send its digest
     relayed_by: NodeId | None = None  # the helper that relayed the latest indirect ack
     indirect_acks: int = 0  # indirect acks since the last direct one
-    answered_at: float = 0.0  # time of the last direct ack
+    relayed_since: float = 0.0  # time of the first of them
+    probed_at: float = float("-inf")
+    heard: bool = False  # a fresh frame has arrived since `probed_at`
+    backoff_s: float = 0.0  # doubles with each PROBE frame until a direct ack
+    backoff_until: float = float("-inf")  # no PROBE frame is sent before
+    rumoured: int = 0  # the highest incarnation that other nodes have reported
+    accused_in: int | None = None  # the incarnation named by the last open accusation
+    refuted_at: float = float("-inf")  # when an accusation by the peer was last answered
+    recalled_at: float = float("-inf")  # when a frame of the down peer last caused a dial
     refused_by: set[NodeId] = field(default_factory=set)  # nodes refused since the last ack
     refusal_exempt: bool = False  # acked indirectly while unlinked: a firewall, not a crash
     replaced: bool = False  # another process answers at the peer's endpoint
@@ -110,6 +119,11 @@ class Peer:
         return self.info.endpoint
 
     @property
+    def incarnation(self) -> int:
+        """The highest incarnation that this node has heard of."""
+        return max(self.info.incarnation, self.rumoured)
+
+    @property
     def up(self) -> bool:
         """Whether the peer is alive or suspect, so that its members are visible."""
         return self.state is PeerState.ALIVE or self.state is PeerState.SUSPECT
@@ -119,6 +133,22 @@ class Peer:
         """Whether the peer is visible and linked, but its latest acks came through others."""
         # One indirect ack proves little: in mid-handshake, a peer may not answer directly yet.
         return self.indirect_acks >= 2 and self.linked and self.up
+
+    def may_probe(self, now: float, interval_s: float) -> bool:
+        """Return whether a PROBE frame may be sent now, and count it if so.
+
+        A probe on a working link is not lost, so more of them only add to the backlog of a slow
+        peer. In a large cluster they would keep it from ever catching up.
+        """
+        if not self.linked or now < self.backoff_until:
+            return False
+        self.backoff_s = min(max(2 * self.backoff_s, interval_s), BACKOFF_ROUNDS_MAX * interval_s)
+        self.backoff_until = now + self.backoff_s
+        return True
+
+    def reset_backoff(self) -> None:
+        """Allow the next PROBE frame at once: the peer has answered, or has a new link."""
+        self.backoff_s, self.backoff_until = 0.0, float("-inf")
 
     def sign(self, sign: Sign) -> bool:
         """Apply `sign` according to `TRANSITIONS`; return whether the state changed."""
@@ -147,8 +177,7 @@ class Link:
     node_id: NodeId | None = None  # the node verified at the far end
     guest: NodeId | None = None  # the recipient of the last WELCOME
     hello_at: float = 0.0
-    greeted_at: float = 0.0  # the last HELLO
-    greeted_since: float = 0.0  # the first one of this handshake
+    greeted_since: float = 0.0  # the first HELLO of this handshake
     complained: bool = False
     owed: dict[NodeId, int] = field(default_factory=dict)  # pending WELCOMEs: node id -> nonce
     until: float | None = None  # the deadline of a trial dial
@@ -161,10 +190,15 @@ class Link:
     welcomed_at: float = float("-inf")
     welcomed: int = 0  # WELCOMEs since `welcomed_at`, to any node id
 
-    def may_welcome(self, now: float) -> bool:
-        """Count a WELCOME, 400 times the size of a HELLO; return False above the rate limit."""
+    def may_welcome(self, now: float, *, repeated: bool) -> bool:
+        """Count a WELCOME, 400 times the size of a HELLO; return False above the rate limit.
+
+        The copies of a HELLO that pile up during a pause must not use up the limit.
+        """
         if now - self.welcomed_at >= 1.0:
             self.welcomed_at, self.welcomed = now, 0
+        if repeated and self.welcomed >= WELCOMES_REPEATED_MAX:
+            return False
         self.welcomed += 1
         return self.welcomed <= WELCOMES_PER_S
 
@@ -179,6 +213,11 @@ class Candidate:
     probe_at: float
     silences: int = 0
     refused: bool = False  # the advertised endpoint refused the connection
+
+    @property
+    def undialled(self) -> bool:
+        """Whether the dial waits for others to finish. No probe is due before it."""
+        return self.probe_at == float("inf")
 
 
 class Directory:

@@ -53,6 +53,7 @@ class _Owner:
     """The send window of one owner."""
 
     table: int = 0  # 0: not known yet
+    behind_s: float = 0.0  # `LocalClock.behind_s` at the owner's last answer
     stamp: int = 0
     bytes: int = 0
     poll_at: float = NEVER
@@ -118,6 +119,8 @@ class ConfirmedSender:
         endpoints: list[str] = []
         for node_id in owners:
             owner = self._owners.setdefault(node_id, _Owner())
+            if not owner.open and self._may_be_forgotten(owner):
+                owner.table = 0  # ask first: what is sent under an old table is not delivered
             question = _Open(message, deadline)
             owner.open[counter] = question
             owner.asked.append(counter)
@@ -135,6 +138,11 @@ class ConfirmedSender:
             self._cluster.out.append(Send(tuple(sorted(endpoints)), message))
         self._deadline = min(self._deadline, deadline)
         return counter
+
+    def _may_be_forgotten(self, owner: _Owner) -> bool:
+        """Return whether this node was paused for so long that the owner may have purged it."""
+        paused_s = self._cluster.clock.behind_s - owner.behind_s
+        return paused_s > self._cluster.config.forget_after_s / 2
 
     def terms(self, node_id: NodeId) -> Terms | None:
         """Return the `Terms` for frames to `node_id`, or None if its table is unknown."""
@@ -180,6 +188,7 @@ class ConfirmedSender:
             for counter in [c for c, question in owner.open.items() if question.stamp != UNSENT]:
                 self._settle(sender, owner, counter, Outcome.UNKNOWN)
             owner.table = answers.table
+        owner.behind_s = self._cluster.clock.behind_s
         for first, count, answer in answers.ranges:
             for counter in range(first, first + count):
                 if counter in owner.open:

@@ -61,7 +61,7 @@ class Replication:
     ) -> None:
         self.me = info.node
         self.config = config
-        self.cluster = Cluster(info, seeds, config, rng, self)
+        self.cluster = Cluster(info, seeds, config, rng, self, now)
         self.scopes = OpenScopes()
         self.sharded: dict[str, ShardedState] = {}
         """The sharded scopes, by their second name."""
@@ -77,6 +77,7 @@ class Replication:
         """Local clients whose joins end older memberships with the same id on all nodes."""
         self._open(DEFAULT_SCOPE)
         self._gossip_at = now + self._gossip_pause_s()
+        self._gossiped_at = now  # on the local clock
         self._gaps = Gaps(self.cluster.peers.get, self._send_all_digests)
 
     # ---------------------------------------------------------------- time
@@ -263,10 +264,14 @@ class Replication:
         self.cluster.send([peer.node], rows)
 
     def _gossip_pause_s(self) -> float:
-        return self.config.gossip_interval_s * (0.8 + 0.4 * self._rng.random())
+        interval_s = self.config.gossip_interval_s * self.cluster.clock.slowdown
+        return interval_s * (0.8 + 0.4 * self._rng.random())
 
     def _gossip_round(self, now: float) -> None:
         self._gossip_at = now + self._gossip_pause_s()
+        if self.cluster.postpones(self._gossiped_at):
+            return
+        self._gossiped_at = self.cluster.clock.now
         for _, state in sorted(self.scopes.items()):
             state.report_if_large()
             view = [x for x in self.view(state) if not self.cluster.peers[x].lagging]
@@ -368,7 +373,7 @@ class Replication:
         if compared.claimed > state.members.next_seq:
             state.skip_claimed(compared.claimed, sender, now)
         for node_id in compared.strangers:
-            self.cluster.learn_indirectly(None, node_id, sender, now)
+            self.cluster.learn_indirectly(None, node_id, sender, self.cluster.clock.now)
         if rows.reply and rows.stamp and compared.equal:
             state.equal_stamp[sender] = rows.stamp
             self.cluster.out.append(Agreed(state.scope, sender))

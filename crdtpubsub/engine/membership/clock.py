@@ -1,0 +1,85 @@
+"""The clock of the failure detector: it counts only the time in which this node could listen.
+
+A node that was paused, or that is behind with its input, cannot know whether a peer was silent.
+So every timeout of `membership/` runs on this clock, which
+
+- stops while a tick is overdue, and
+- runs slower while there are signs of overload. The slowdown is Lifeguard's local health
+  multiplier (Dadgar, Phillips, Currey, arXiv:1707.00788, section IV-A).
+
+An overloaded node therefore waits longer for answers, and sends fewer probes and greetings.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+__all__ = ["LocalClock"]
+
+PULSE_S: Final = 0.5
+"""The longest interval between two ticks whose punctuality is measured."""
+LATE_S: Final = 0.1
+"""Such a tick that is later than this stops the clock, and is a sign of overload."""
+SLOWDOWN_MAX: Final = 8
+RECOVERY_S: Final = 1.0
+"""The slowdown falls by one for each such interval without a sign of overload."""
+
+
+class LocalClock:
+    """Maps the driver's monotonic time to local time. On a healthy node both advance alike."""
+
+    def __init__(self, monotonic: float) -> None:
+        self.monotonic = monotonic  # of the current event; the engine sets it
+        self.slowdown = 1
+        self.pulse_at = monotonic  # a tick is due then
+        self._ticked_at = monotonic
+        self._behind_s = 0.0  # monotonic minus local time, at the last tick
+        self._stops_at = inf
+        self._overloads = 0  # signs since the last tick
+        self._recovers_at = inf
+
+    @property
+    def now(self) -> float:
+        """The local time."""
+        until = min(self.monotonic, self._stops_at)
+        return until - self._behind_s - (until - self._ticked_at) * (1 - 1 / self.slowdown)
+
+    @property
+    def behind_s(self) -> float:
+        """The total time that this clock has not counted."""
+        return self.monotonic - self.now
+
+    @property
+    def stopped(self) -> bool:
+        """Whether a tick is overdue."""
+        return self.monotonic > self._stops_at
+
+    def to_monotonic(self, local: float) -> float:
+        """Return when the clock will show `local`, if no tick is late."""
+        at = local + self._behind_s
+        return at if at <= self._ticked_at else at + (at - self._ticked_at) * (self.slowdown - 1)
+
+    def overloaded(self) -> None:
+        """Record a sign of overload. The clock slows down from the next tick on."""
+        self._overloads += 1
+
+    def tick(self) -> float:
+        """Adjust the speed, and restart the clock. Return for how long it had stopped."""
+        now = self.monotonic
+        stopped_s = max(0.0, now - self._stops_at)
+        self._behind_s, self._ticked_at = self.behind_s, now
+        self._stops_at = max(self._stops_at, now)
+        if signs := self._overloads + (stopped_s > 0):
+            self.slowdown = min(self.slowdown + signs, SLOWDOWN_MAX)
+            self._overloads, self._recovers_at = 0, now + RECOVERY_S
+        while self.slowdown > 1 and now >= self._recovers_at:
+            self.slowdown -= 1
+            self._recovers_at += RECOVERY_S
+        return stopped_s
+
+    def expect_tick(self, local: float) -> None:
+        """After a pulse, set the next one: at the local time of a tick that is due anyway."""
+        if self.monotonic >= self.pulse_at:
+            self.pulse_at = min(self.to_monotonic(local), self.monotonic + PULSE_S)
+            self._stops_at = self.pulse_at + LATE_S

@@ -1,0 +1,146 @@
+"""The helper's side of an indirect probe.
+
+    A -> H   PROBE_FOR(nonce, T)
+    H -> T   PROBE(own nonce) ; T -> H ACK
+    H -> A   RELAYED_ACK(nonce, T, info)     or no info, and whether T refused H
+    H has no link to T:
+    H -> G   PROBE_FOR(own nonce, T, through A)    G relayed T's last ack to H
+
+An ack that arrives after the negative answer is still relayed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from crdtpubsub.engine.membership.allowance import PROBE_FOR_COST
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.limits import RELAYS_MAX
+from crdtpubsub.wire.messages import Departed, NodeInfo, Probe, ProbeFor, RelayedAck
+
+__all__ = ["Relays"]
+
+RELAYING_MAX: Final = 1024
+"""The limit of open relays, and that of overdue ones."""
+
+
+@dataclass(slots=True)
+class _Relay:
+    """A probe that this node runs for `asker`, directly and through `helper`."""
+
+    asker: NodeId
+    nonce: int
+    target: NodeId
+    helper: NodeId | None
+    ends: float
+
+
+class Relays:
+    """The probes that this node runs for other nodes, by the nonce of its own probe."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._open: dict[int, _Relay] = {}
+        self._overdue: dict[int, _Relay] = {}  # answered negatively; oldest first
+
+    def __contains__(self, nonce: int) -> bool:
+        return nonce in self._open or nonce in self._overdue
+
+    def on_probe_for(self, request: ProbeFor, sender: NodeId, now: float) -> None:
+        """Probe a target for `sender`; without a working link, forward the request."""
+        cluster = self._cluster
+        peer = cluster.peers.get(request.target)
+        candidate = cluster.candidates.get(request.target)
+        known = peer is not None or (candidate is not None and candidate.info is not None)
+        refused = cluster.has_refused(request.target)
+        allowance = cluster.peers[sender].allowance
+        busy = len(self._open) >= RELAYING_MAX or not allowance.allows(cluster.clock.monotonic)
+        if not busy:  # or a burst would leave a debt that outlasts it
+            allowance.spend(PROBE_FOR_COST)
+        if not known or refused or busy:
+            cluster.send([sender], RelayedAck(request.nonce, request.target, None, refused))
+            if request.target in cluster.departed:
+                cluster.send([sender], Departed((request.target,)))
+            return
+        helper = None if peer is None else self._next_hop(peer, request, sender)
+        nonce = cluster.rng.getrandbits(63) | 1
+        wait_s = cluster.config.probe_timeout_max_s * (1 if helper is None else 2)
+        self._open[nonce] = _Relay(sender, request.nonce, request.target, helper, now + wait_s)
+        # If nothing is sent, the relay waits for the ack of an earlier probe, or a refused dial.
+        if peer is not None and peer.may_probe(now, cluster.config.probe_interval_s):
+            cluster.send([peer.node], Probe(nonce))
+        if helper is not None:
+            cluster.counters["relayed_on"] += 1
+            through = (*request.through, sender)
+            cluster.send([helper], ProbeFor(nonce, request.target, through))
+
+    def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
+        """Return the next hop for a probe request: the helper that relayed the last ack.
+
+        Return None if the peer is linked and its last ack was direct: that link works or will
+        report a failure. A request goes to at most one node and never revisits one, so forwarding
+        terminates. The ack always originates at the target, however long the path is.
+        """
+        helper = None if peer.relayed_by is None else self._cluster.peers.get(peer.relayed_by)
+        if (
+            helper is None
+            or not helper.linked
+            or not helper.up
+            or (peer.linked and not peer.indirect_acks)
+        ):
+            return None
+        passed = (sender, self._cluster.me.node, *request.through)
+        if helper.node in passed or len(request.through) >= RELAYS_MAX:
+            return None
+        return helper.node
+
+    def answered(self, nonce: int, info: NodeInfo, sender: NodeId) -> bool:
+        """Relay the ack of node `info`; return False if no relay waits for it from `sender`."""
+        relay = self._open.get(nonce) or self._overdue.get(nonce)
+        if relay is None or info.node != relay.target or sender not in (relay.target, relay.helper):
+            return False
+        self._close(nonce)
+        self._cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, info))
+        return True
+
+    def answer_all(self, info: NodeInfo) -> None:
+        """Close all relays for node `info`, which has just acknowledged a probe."""
+        for nonce, relay in [*self._open.items(), *self._overdue.items()]:
+            if relay.target == info.node:
+                self.answered(nonce, info, info.node)
+
+    def report_refusals(self) -> None:
+        """Close the relays whose target has refused this node, and inform their askers."""
+        for nonce, relay in [*self._open.items(), *self._overdue.items()]:
+            if self._cluster.has_refused(relay.target):
+                if nonce in self._open:
+                    self._answer_negatively(relay)
+                self._close(nonce)
+
+    def _close(self, nonce: int) -> None:
+        self._open.pop(nonce, None)
+        self._overdue.pop(nonce, None)
+
+    def _answer_negatively(self, relay: _Relay) -> None:
+        refused = self._cluster.has_refused(relay.target)
+        self._cluster.send([relay.asker], RelayedAck(relay.nonce, relay.target, None, refused))
+
+    def expire(self, now: float) -> None:
+        """Answer the relays that timed out, and drop those that no asker waits for any more."""
+        for nonce, relay in list(self._open.items()):
+            if now >= relay.ends:
+                self._overdue[nonce] = self._open.pop(nonce)
+                self._answer_negatively(relay)
+        if self._overdue:
+            kept_s = self._cluster.config.suspicion_max_s(len(self._cluster.peers) + 1)
+            for nonce, relay in list(self._overdue.items()):
+                if len(self._overdue) > RELAYING_MAX or now >= relay.ends + kept_s:
+                    del self._overdue[nonce]
+
+    def next_deadline(self) -> float:
+        """Return when the next relay times out."""
+        return min([relay.ends for relay in self._open.values()]) if self._open else inf

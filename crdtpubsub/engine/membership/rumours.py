@@ -1,0 +1,88 @@
+"""Accusations and refutations, spread at a constant cost for each node, as in memberlist.
+
+A rumour goes to a few random nodes at once, and then rides on probes and acks for a while.
+
+- ACCUSE(T, incarnation): the sender's probe of T failed. The receiver probes T too, and spreads the
+  accusation only if that probe fails.
+- FACTS(T with a higher incarnation): T has run since it was accused, because only T raises its
+  incarnation. The receiver ends its suspicion and passes the news on, at once only if it had heard
+  the accusation. So a slow node need not answer every other node itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from math import ceil, log10
+from typing import Final
+
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import Peer, PeerState
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Accuse, Facts, Opinion
+
+__all__ = ["FAN_OUT", "Rumours", "opinion_of"]
+
+FAN_OUT: Final = 6
+"""The number of nodes that get a new rumour at once."""
+PIGGYBACK_MAX: Final = 8
+"""The most rumours on one probe or ack."""
+RETRANSMIT_MULT: Final = 4
+"""A rumour rides on this many frames times log10 of the cluster size."""
+
+
+@dataclass(slots=True)
+class _Rumour:
+    message: Accuse | Facts
+    frames_left: int
+
+
+def opinion_of(peer: Peer) -> Accuse | Facts:
+    """Return an accusation of a peer that is suspect or down, or else a refutation."""
+    if peer.state is PeerState.ALIVE:
+        return Facts((replace(peer.info, incarnation=peer.incarnation),))
+    return Accuse(peer.node, peer.incarnation, Opinion.SUSPECT if peer.up else Opinion.DOWN)
+
+
+class Rumours:
+    """The rumours that this node spreads: at most one about each peer."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._riding: dict[NodeId, _Rumour] = {}  # by subject; next in turn first
+        self.new: dict[NodeId, Accuse | Facts] = {}  # for the next `fan_out`
+
+    def spread(self, subject: Peer, *, at_once: bool) -> None:
+        """Spread this node's present opinion of `subject`, in place of an earlier one."""
+        self.drop(subject.node)
+        message, nodes = opinion_of(subject), len(self._cluster.up()) + 2
+        self._riding[subject.node] = _Rumour(message, ceil(RETRANSMIT_MULT * log10(nodes)))
+        subject.accused_in = subject.incarnation if isinstance(message, Accuse) else None
+        if at_once:
+            self.new[subject.node] = message
+
+    def drop(self, subject: NodeId) -> None:
+        """Stop spreading news of a peer."""
+        self._riding.pop(subject, None)
+        self.new.pop(subject, None)
+
+    def fan_out(self, among: Sequence[NodeId]) -> None:
+        """Send the new rumours to the first `FAN_OUT` of these nodes."""
+        for subject, message in self.new.items():
+            if self._holds(subject, message):
+                self._cluster.send([x for x in among if x != subject][:FAN_OUT], message)
+        self.new.clear()
+
+    def piggyback(self, to: NodeId) -> None:
+        """Add the rumours that are next in turn to a probe or an ack for `to`."""
+        for subject in list(islice(self._riding, PIGGYBACK_MAX)):
+            rumour = self._riding.pop(subject)
+            if self._holds(subject, rumour.message):
+                self._cluster.send([to], rumour.message)
+                rumour.frames_left -= 1
+                if rumour.frames_left:
+                    self._riding[subject] = rumour
+
+    def _holds(self, subject: NodeId, message: Accuse | Facts) -> bool:
+        return isinstance(message, Facts) == (self._cluster.peers[subject].state is PeerState.ALIVE)

@@ -1,0 +1,76 @@
+"""The CPU model: each step of a process takes time, and processes can share one CPU limit."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+__all__ = ["IDLE_CORES", "Cpu", "cost_s"]
+
+# Seconds of one core, rounded from real nodes: 30 idle ones use about 0.1 cores.
+STEP_S: Final = 200e-6
+"""A wake-up: a frame that arrives, a tick, or a connection event."""
+SEND_S: Final = 100e-6
+BYTE_S: Final = 0.3e-6
+HANDSHAKE_S: Final = 2e-3
+
+IDLE_CORES: Final = 0.003
+"""What an idle node with the default settings needs at these costs."""
+
+
+def cost_s(*, frames_sent: int, size_bytes: int, handshake: bool) -> float:
+    """Return the CPU time of a step beyond `STEP_S`. `size_bytes` counts both directions."""
+    return frames_sent * SEND_S + size_bytes * BYTE_S + handshake * HANDSHAKE_S
+
+
+class Task(Protocol):
+    """What a CPU runs. `Process` is one."""
+
+    def runnable(self, cpu: Cpu) -> bool:
+        """Return whether the task has work for this CPU."""
+        ...
+
+    def step(self) -> float:
+        """Do one piece of work, and return its `cost_s`."""
+        ...
+
+
+class Timer(Protocol):
+    """Simulated time. `Medium` is one."""
+
+    now: float
+
+    def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
+        """Call `action` at that simulated time."""
+        ...
+
+
+class Cpu:
+    """A share of `cores` that runs its processes round robin, one step at a time."""
+
+    def __init__(self, timer: Timer, cores: float) -> None:
+        self._timer = timer
+        self._cores = cores
+        self._queue: deque[Task] = deque()  # the first one is scheduled
+        self._free_at = timer.now
+
+    def wake(self, task: Task) -> None:
+        """Queue a task that has got work."""
+        if task not in self._queue:
+            self._queue.append(task)
+            if len(self._queue) == 1:
+                self._schedule()
+
+    def _schedule(self) -> None:
+        self._timer.at(max(self._timer.now, self._free_at) + STEP_S / self._cores, self._run)
+
+    def _run(self) -> None:
+        task = self._queue[0]
+        if task.runnable(self):
+            self._free_at = self._timer.now + task.step() / self._cores
+        self._queue.popleft()
+        if task.runnable(self):
+            self._queue.append(task)
+        if self._queue:
+            self._schedule()

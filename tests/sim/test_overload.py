@@ -1,0 +1,153 @@
+"""A slow node is not a dead node: CPU limits, pauses and late answers on simulated time."""
+
+from __future__ import annotations
+
+import pytest
+
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership import clock, liveness
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.detector import Detector
+from crdtpubsub.engine.membership.liveness import Liveness
+from crdtpubsub.engine.membership.peers import Peer, PeerState, Sign
+from crdtpubsub.engine.membership.rumours import opinion_of
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.sim import Violation, Weather, World
+from crdtpubsub.sim.cpu import IDLE_CORES
+from tests.conftest import scaled
+from tests.sim.helpers import QUICK, member_changes
+from tests.sim.overload import deaths, overloaded_world, storm
+
+CHUNK = 20
+
+
+def _room(seed: int, nodes: int, **options: object) -> World:
+    world = World(seed, nodes=nodes, settle=True, **options)
+    for i in range(nodes):
+        world.join(i, "room")
+    world.run_until_quiet()
+    world.run_for(2.0)
+    return world
+
+
+def test_throttled_node_answers_late_and_loses_nothing() -> None:
+    world = _room(1, 2)
+    world.throttle(1, IDLE_CORES)
+    for number in range(20):
+        world.publish(0, "room", b"%d" % number)
+    world.run_for(0.5)
+    assert 0 < len(world.slots[1].delivered) < 20
+    world.unthrottle()
+    assert len(world.slots[1].delivered) == 20
+
+
+def test_pause_under_a_shared_cpu_limit_starts_no_storm() -> None:
+    storm(0)
+
+
+def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
+    """Count a node's own pause against its peers, drop late answers, and broadcast suspicions."""
+    move, answered, on_facts = Cluster.move, Detector.answered, Liveness.on_facts
+
+    def hide_all(self: Liveness, paused_s: float, now: float) -> None:
+        for node_id in self._cluster.up() if paused_s > 2.5 else ():
+            move(self._cluster, self._cluster.peers[node_id], Sign.REFUSED_TWICE, now)
+
+    def broadcast(self: Cluster, peer: Peer, sign: Sign, now: float) -> None:
+        before = peer.state
+        move(self, peer, sign, now)
+        if peer.state is not before and peer.state in (PeerState.SUSPECT, PeerState.DOWN):
+            self.broadcast(opinion_of(peer))
+
+    def probe_again(self: Liveness, facts: object, sender: str, now: float) -> None:
+        on_facts(self, facts, sender, now)
+        self.check(self._cluster.peers[sender], now)
+
+    patch.setattr(clock.LocalClock, "now", property(lambda self: self.monotonic))
+    patch.setattr(clock.LocalClock, "to_monotonic", lambda self, local: local)
+    patch.setattr(clock, "SLOWDOWN_MAX", 1)
+    patch.setattr(liveness, "EXTRA_PROBES", 10**9)
+    patch.setattr(Liveness, "resumed", hide_all)
+    patch.setattr(Liveness, "on_facts", probe_again)
+    patch.setattr(Liveness, "_raise_incarnation", lambda self: self._cluster.raise_incarnation())
+    patch.setattr(Cluster, "move", broadcast)
+    patch.setattr(Engine, "_heard", lambda *_: None)
+    patch.setattr(Peer, "may_probe", lambda self, *_: self.linked)
+    patch.setattr(Detector, "is_late", lambda *_: False)
+    patch.setattr(Detector, "answered", lambda s, *a: s.in_flight(a[1]) and answered(s, *a))
+    patch.setattr("crdtpubsub.sim.suspicions.Suspicions.changed", lambda *_: None)  # fails first
+
+
+def test_the_old_detector_storms(monkeypatch: pytest.MonkeyPatch) -> None:
+    plant_the_old_detector(monkeypatch)
+    with pytest.raises(Violation, match=r"not idle within 15.0 s: \d+ records a second"):
+        storm(0)
+
+
+def test_overloaded_worlds_hide_no_node() -> None:
+    for seed in range(CHUNK):
+        overloaded_world(seed)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(CHUNK, max(scaled(2000), 2 * CHUNK), CHUNK))
+def test_more_overloaded_worlds_hide_no_node(first: int) -> None:
+    for seed in range(first, first + CHUNK):
+        overloaded_world(seed)
+
+
+@pytest.mark.parametrize("frames_first", [True, False])
+@pytest.mark.parametrize("pause_s", [3.0, 12.0, 60.0], ids=["hidden", "redialled", "purged"])
+def test_node_that_resumes_hides_no_peer_and_reaches_all(
+    pause_s: float, frames_first: bool
+) -> None:
+    world = _room(2, 4, config=QUICK)
+    world.ask(0, "room", b"before", confirm_s=10.0)
+    world.run_for(1.0)
+    member_changes(world, 0)
+    world.pause(0)
+    world.run_for(pause_s)
+    world.resume(0, frames_first=frames_first)
+    world.publish(0, "room", b"plain")
+    counter, owners = world.ask(0, "room", b"confirmed", confirm_s=10.0)
+    world.run_for(5.0)
+    assert len(owners) == 3
+    assert world.slots[0].settled[counter] == dict.fromkeys(owners, (Outcome.DELIVERED, 1))
+    for process in world.slots[1:]:
+        assert [payload for *_, payload in process.delivered] == [b"before", b"plain", b"confirmed"]
+    assert member_changes(world, 0) == []
+    assert set(world.states(1).values()) == {"alive"}
+
+
+def test_peer_that_died_during_a_pause_disappears_afterwards() -> None:
+    world = _room(3, 4)
+    world.pause(0)
+    world.vanish(1)
+    world.run_for(30.0)
+    world.resume(0)
+    world.run_until(lambda: world.states(0)[1] == "down", within=10.0)
+    assert world.states(0) == {1: "down", 2: "alive", 3: "alive"}
+
+
+@pytest.mark.parametrize("nodes", [2, 4, 16])
+def test_answers_that_are_always_late_cause_no_failure(nodes: int) -> None:
+    world = _room(4, nodes)
+    world.network.weather = Weather(delay_s=0.75)
+    world.run_for(40.0)
+    assert deaths(world) == 0
+
+
+def test_node_that_receives_nothing_is_hidden_although_it_sends() -> None:
+    world = _room(5, 4)
+    world.cut((1, 2, 3), 0, one_way=True)
+    world.run_until(lambda: all(world.states(i)[0] == "down" for i in (1, 2, 3)), within=25.0)
+
+
+def test_dead_path_in_a_large_cluster_is_noticed_by_its_publisher() -> None:
+    """The regular probe of that peer could take 15 s to come."""
+    world = _room(6, 30)
+    world.cut(0, 1)
+    world.publish(0, "room", b"x")
+    link_of = world.slots[0].engine.link_of
+    world.run_until(lambda: link_of(world.slots[1].node) is None, within=8.0)
+    assert deaths(world) == 0
