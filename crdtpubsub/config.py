@@ -38,17 +38,22 @@ class Config:
     The defaults suit a local network of up to some hundred nodes. Times are in seconds, sizes in
     bytes.
 
+    The times of failure detection count only while this node can listen. They stop while the
+    process is paused, and stretch up to eightfold while it is overloaded.
+
     Failure detection:
         probe_interval_s: Each interval the node probes one peer. Raise it for less traffic; dead
             processes are then detected later.
         probe_timeout_min_s, probe_timeout_max_s: The answer to a probe is due after 3 times the
             measured round trip, but not before the first of these times and not after the second.
-            Raise both if healthy peers on a slow network are suspected. The second must be below
-            `probe_interval_s`.
+            A peer whose last answer was later than that gets twice that delay, up to 8 s with the
+            defaults. Raise both if healthy peers on a slow network are suspected. The second must
+            be below `probe_interval_s`.
         indirect_probes: If an answer is late, this many other peers are asked to probe that peer.
             Raise it for a network that loses many packets.
         suspicion_mult: A suspected peer is declared down if it does not answer within
             `suspicion_mult * max(1, log10(N)) * probe_interval_s` seconds, in a cluster of N nodes.
+            If its last answer was late, twice that delay is added.
             Raise it if peers that only pause are declared down; lower it to detect failures sooner.
         suspicion_max_mult: While few other nodes confirm the suspicion, a suspected peer has up to
             this many times longer to answer (Lifeguard). Raise it if a node whose own connection is

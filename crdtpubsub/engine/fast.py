@@ -19,12 +19,12 @@ def accept_publications(
     peer = cluster.peers.get(sender)
     if type(record) is not Publications or peer is None or peer.state is not PeerState.ALIVE:
         return None
-    if header.to != cluster.me.node:
+    if header.to != cluster.me.node or peer.refused_by:
         return None
     scope, count = replication.scopes.get(record.scope), len(record.payloads)
     clients = () if scope is None else scope.router.route(record.channel).clients
     if not clients or not cluster.inbound.record_in_order(header, count, size_bytes, now):
         return None
-    peer.heard = not peer.refused_by
+    peer.heard = True
     cluster.counters["publications_received"] += count
     return DeliverRun(sender, record.channel, record.payloads, clients)

@@ -35,6 +35,7 @@ QUICK: dict[str, tuple[str, ...]] = {
     "member_set": ("--channels", "3", "--clients", "10"),
     "confirmed_under_resets": ("--messages", "300", "--receivers", "1"),
     "detection": ("--kills", "1", "--silences", "0"),
+    "cluster_size": ("--nodes", "3", "--batch", "2", "--killed-of", "4"),
     "failure_traffic": ("--nodes", "8"),
     "micro": ("--repeat", "1"),
     "channel_layers": (

@@ -13,6 +13,8 @@ from typing import Final
 import pytest
 import zmq
 
+from benchmarks.ports import free_port
+from crdtpubsub import SyncNode
 from crdtpubsub.transport import (
     FRAME_BYTES_MAX,
     Connected,
@@ -204,6 +206,27 @@ def test_a_frame_that_was_changed_on_the_way_is_not_taken(make: Make) -> None:
     assert [h for h in until(b, FrameIn(b"after")) if isinstance(h, FrameIn)] == [FrameIn(b"after")]
     a.close()
     b.close()
+    forger.close()
+
+
+def test_nodes_recover_from_a_changed_frame() -> None:
+    there = f"tcp://127.0.0.1:{free_port()}"
+    forger = Forger(there)
+    with (
+        SyncNode(there, advertise=forger.endpoint, secret=NEW) as b,
+        b.subscribe("room") as room,
+        SyncNode(ANY, seeds=[forger.endpoint], secret=NEW) as a,
+    ):
+        a.wait_for("room", 1, timeout=WAIT_S)
+        forger.forge = True
+        assert forger.forged.wait(WAIT_S)
+        deadline_s, received = time.monotonic() + 120.0, None
+        while received is None:
+            assert time.monotonic() < deadline_s
+            a.publish("room", "after")
+            with contextlib.suppress(TimeoutError):
+                received = room.get(timeout=0.2)
+        assert received.data == "after"
     forger.close()
 
 

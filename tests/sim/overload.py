@@ -35,7 +35,7 @@ def storm(seed: int, nodes: int = 30) -> None:
     assert deaths(world) == 0
 
 
-def overloaded_world(seed: int, nodes: int | None = None) -> None:
+def overloaded_world(seed: int, nodes: int | None = None, idle_within_s: float = 30.0) -> None:
     """No node is ever hidden, and the traffic returns to idle although the limits stay."""
     rng = Random(seed)
     nodes = nodes or rng.choice((2, 3, 5, 8, 12, 20))
@@ -62,6 +62,6 @@ def overloaded_world(seed: int, nodes: int | None = None) -> None:
             for number in range(rng.randint(5, 40)):
                 world.publish(rng.choice(everybody), "room", b"%f %d" % (world.now, number))
     world.run_until_quiet()
-    world.run_until_idle(within=30.0)
+    world.run_until_idle(within=idle_within_s)
     assert deaths(world) == 0, f"overloaded_world({seed}) hid a running node"
     world.checks.final()

@@ -73,7 +73,7 @@ class Due:
 
     indirect: tuple[tuple[int, NodeId], ...]  # (nonce, target) to probe indirectly now
     failed: tuple[NodeId, ...]  # unanswered, directly and through others
-    lasting: tuple[NodeId, ...]  # suspicions to report to other nodes now
+    to_announce: tuple[NodeId, ...]  # suspicions to report to other nodes now
     expired: tuple[NodeId, ...]  # suspicions that ran out
 
 
@@ -121,8 +121,7 @@ class Detector:
         timeout = 3 * self._rtt_s.get(target, config.probe_timeout_max_s)
         timeout = min(max(timeout, config.probe_timeout_min_s), config.probe_timeout_max_s)
         indirect_s = max(config.probe_interval_s, 2 * timeout)
-        if (late_s := self._late_s.get(target)) is not None:  # a slow peer gets more time
-            timeout = max(timeout, min(2 * late_s, config.suspicion_min_s(1)))
+        timeout = max(timeout, self.grace_s(target))
         nonce = self._rng.getrandbits(63) | 1
         self._deadline = None
         self.waiting.pop(target, None)
@@ -141,6 +140,10 @@ class Detector:
     def is_late(self, target: NodeId) -> bool:
         """Return whether the last direct answer of `target` was late."""
         return target in self._late_s
+
+    def grace_s(self, target: NodeId) -> float:
+        """Return the extra time of a peer whose last direct answer was late: twice that delay."""
+        return min(2 * self._late_s.get(target, 0.0), self._config.suspicion_max_s(1))
 
     def in_flight(self, nonce: int) -> bool:
         """Return whether a probe has neither been answered nor failed."""
@@ -276,11 +279,13 @@ class Detector:
             elif now >= probing.indirect_at and not probing.indirect_sent:
                 probing.indirect_sent = True
                 indirect.append((nonce, probing.target))
-        lasting = [node_id for node_id, s in self._suspicions.items() if now >= s.withheld_until]
-        for node_id in lasting:
+        to_announce = [
+            node_id for node_id, s in self._suspicions.items() if now >= s.withheld_until
+        ]
+        for node_id in to_announce:
             self._suspicions[node_id].withheld_until = inf
         expired = [node_id for node_id, s in self._suspicions.items() if now >= s.ends]
-        return Due(tuple(indirect), tuple(failed), tuple(lasting), tuple(expired))
+        return Due(tuple(indirect), tuple(failed), tuple(to_announce), tuple(expired))
 
     def next_deadline(self) -> float:
         """Return the time of the earliest timeout."""

@@ -126,12 +126,12 @@ class Introduction:
             self._unlink(link, now)
             link.handshaken = link.up = False
 
-    def recall(self, peer: Peer, now: float) -> None:
+    def reconnect(self, peer: Peer, now: float) -> None:
         """Dial or greet a down peer at once, because a fresh frame from it has arrived."""
         cluster = self._cluster
-        if now - peer.recalled_at < PATIENCE_MIN_S or not cluster.may_dial(peer.endpoint):
+        if now - peer.reconnected_at < PATIENCE_MIN_S or not cluster.may_dial(peer.endpoint):
             return
-        peer.recalled_at = now
+        peer.reconnected_at = now
         link = cluster.links.get(peer.endpoint)
         if link is None:
             self._try(peer.endpoint, now)
@@ -432,7 +432,9 @@ class Introduction:
         if link.up and peer is not None and peer.linked:
             if not peer.only_relayed:
                 return False
-            link.silent_since = max(link.silent_since, peer.relayed_since)
+            # A handshake costs a slow peer as much as ten probes.
+            waited_from = peer.relayed_since + self._cluster.detector.grace_s(peer.node)
+            link.silent_since = max(link.silent_since, waited_from)
         return now - link.silent_since >= link.patience_s
 
     def _redial(self, link: Link, now: float) -> None:

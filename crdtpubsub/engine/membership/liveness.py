@@ -213,7 +213,11 @@ class Liveness:
         """Probe a target for `sender`, and confirm its doubt if this node accuses that target."""
         self._relays.on_probe_for(request, sender, now)
         peer = self._cluster.peers.get(request.target)
-        if peer is not None and peer.state is not PeerState.ALIVE and peer.accused_in is not None:
+        if (
+            peer is not None
+            and peer.state is not PeerState.ALIVE
+            and peer.accused_incarnation is not None
+        ):
             self._cluster.send([sender], opinion_of(peer))
 
     def on_relayed_ack(self, answer: RelayedAck, sender: NodeId, now: float) -> None:
@@ -253,7 +257,7 @@ class Liveness:
             cluster.news_at = now
             self._detector.confirm(peer.node, sender, now)
             if peer.state is PeerState.ALIVE:
-                peer.accused_in = peer.incarnation
+                peer.accused_incarnation = peer.incarnation
                 self.check(peer, now)
 
     def _refute(self, accuser: Peer, now: float) -> None:
@@ -277,9 +281,9 @@ class Liveness:
     def _spread_refutation(self, node_id: NodeId) -> None:
         """Spread the incarnation of a live peer, if that is newer than an open accusation."""
         peer = self._cluster.peers.get(node_id)
-        if peer is None or peer.state is not PeerState.ALIVE or peer.accused_in is None:
+        if peer is None or peer.state is not PeerState.ALIVE or peer.accused_incarnation is None:
             return
-        if peer.incarnation > peer.accused_in:
+        if peer.incarnation > peer.accused_incarnation:
             self._rumours.spread(peer, at_once=True)
 
     def on_facts(self, facts: Facts, sender: NodeId, now: float) -> None:
@@ -298,7 +302,7 @@ class Liveness:
                     cluster.counters["refutation_heard"] += 1
                     peer.heard = True
                     self.heard(peer, now)
-                    self._rumours.spread(peer, at_once=peer.accused_in is not None)
+                    self._rumours.spread(peer, at_once=peer.accused_incarnation is not None)
 
     def on_departed(self, departed: Departed, now: float) -> None:
         """Apply relayed goodbyes, except for linked peers, which would send their own."""
@@ -427,7 +431,7 @@ class Liveness:
                 self._detector.acquit(peer.node)
             else:
                 cluster.move(peer, Sign.PROBE_FAILED, now)
-        for target in due.lasting:
+        for target in due.to_announce:
             self._rumours.spread(cluster.peers[target], at_once=True)
         for target in due.expired:
             self._declare_down(cluster.peers[target], Sign.EXPIRED, now)

@@ -98,9 +98,9 @@ class Peer:
     backoff_s: float = 0.0  # doubles with each PROBE frame until a direct ack
     backoff_until: float = float("-inf")  # no PROBE frame is sent before
     rumoured: int = 0  # the highest incarnation that other nodes have reported
-    accused_in: int | None = None  # the incarnation named by the last open accusation
+    accused_incarnation: int | None = None  # named by the last open accusation
     refuted_at: float = float("-inf")  # when an accusation by the peer was last answered
-    recalled_at: float = float("-inf")  # when a frame of the down peer last caused a dial
+    reconnected_at: float = float("-inf")  # when a frame of the down peer last caused a dial
     refused_by: set[NodeId] = field(default_factory=set)  # nodes refused since the last ack
     refusal_exempt: bool = False  # acked indirectly while unlinked: a firewall, not a crash
     replaced: bool = False  # another process answers at the peer's endpoint

@@ -26,6 +26,9 @@ __all__ = ["Relays"]
 
 RELAYING_MAX: Final = 1024
 """The limit of open relays, and that of overdue ones."""
+LATE_PEER_HELPERS: Final = 8
+"""A peer that answers late is probed for others by about this many nodes, whatever the size of the
+cluster. All nodes ask about such a peer, and the probes of all helpers would keep it late."""
 
 
 @dataclass(slots=True)
@@ -71,12 +74,19 @@ class Relays:
         wait_s = cluster.config.probe_timeout_max_s * (1 if helper is None else 2)
         self._open[nonce] = _Relay(sender, request.nonce, request.target, helper, now + wait_s)
         # If nothing is sent, the relay waits for the ack of an earlier probe, or a refused dial.
-        if peer is not None and peer.may_probe(now, cluster.config.probe_interval_s):
+        if peer is not None and self._may_probe(peer, now):
             cluster.send([peer.node], Probe(nonce))
         if helper is not None:
             cluster.counters["relayed_on"] += 1
             through = (*request.through, sender)
             cluster.send([helper], ProbeFor(nonce, request.target, through))
+
+    def _may_probe(self, peer: Peer, now: float) -> bool:
+        cluster = self._cluster
+        late = cluster.detector.is_late(peer.node)
+        if late and cluster.rng.random() * len(cluster.up()) > LATE_PEER_HELPERS:
+            return False
+        return peer.may_probe(now, cluster.config.probe_interval_s)
 
     def _next_hop(self, peer: Peer, request: ProbeFor, sender: NodeId) -> NodeId | None:
         """Return the next hop for a probe request: the helper that relayed the last ack.
