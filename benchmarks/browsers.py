@@ -25,7 +25,8 @@ from typing import Any, Final
 
 import uvicorn
 
-from benchmarks.common import Child, Children, Pipe, emit, parser, rss_bytes
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Child, Children, Pipe, rss_bytes
 from crdtpubsub.asgi import Channels, Join, Presence, Push
 from crdtpubsub.testing import private_cluster
 

@@ -17,21 +17,21 @@ Prints    A line for each layer.
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 from shutil import which
-from socket import create_connection
 from statistics import median
 from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
 
-from benchmarks.common import Children, Pipe, emit, medians, parser
-from benchmarks.ports import free_port
+from benchmarks.harness.arena import Arena
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Children, Pipe
+from benchmarks.harness.stats import medians
 
 GROUP: Final = "room"
 LAYERS: Final = {
@@ -42,7 +42,8 @@ LAYERS: Final = {
 CAPACITY: Final = 1_000_000
 PER_S: Final = 50
 SENDERS: Final = 40
-QUIET_S: Final = 3.0
+QUIET_S: Final = 30.0
+"""After this long without a delivery, the remaining messages count as lost."""
 
 
 def layer_of(name: str, where: str) -> Any:
@@ -107,7 +108,7 @@ async def sender(pipe: Pipe, name: str, where: str) -> None:
 
 
 async def view(pipe: Pipe, name: str, where: str, calls: int) -> None:
-    """Call `group_send` in a thread without an event loop; tell the first time, and the median."""
+    """Call `group_send` in a thread without an event loop; report the first and median time."""
     from asgiref.sync import async_to_sync  # noqa: PLC0415
 
     layer = layer_of(name, where)
@@ -138,7 +139,7 @@ def measured(name: str, where: str, count: int, messages: int, calls: int) -> di
         sent(SENDERS, 0)
         rate, _, lost = sent(-(-messages // SENDERS) * SENDERS, 0)
         _, late_s, lost_too = sent(max(10, messages // 20), PER_S)
-        receiving.send(2 * count * (1 + calls))
+        receiving.send(count * (1 + calls))
         first_s, call_s = children.start(view, name, where, calls).receive()
         receiving.receive()
     return {
@@ -155,20 +156,9 @@ def server_of(name: str) -> Iterator[str]:
     """Yield the name of a new cluster, or the URL of a new Redis server on loopback."""
     if name == "ours":
         yield f"bench-{uuid4().hex}"
-        return
-    port = free_port()
-    options = ("--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--loglevel", "warning")
-    command = ["redis-server", "--port", str(port), *options]
-    with subprocess.Popen(command, cwd="/", stdout=subprocess.DEVNULL) as server:
-        try:
-            until = monotonic() + 20.0
-            while True:
-                with suppress(OSError), create_connection(("127.0.0.1", port), timeout=1.0):
-                    break
-                assert monotonic() < until, "redis-server does not answer"
-            yield f"redis://127.0.0.1:{port}"
-        finally:
-            server.terminate()
+    else:
+        with Arena("redis") as arena:
+            yield f"redis://{arena.server}"
 
 
 def main() -> None:

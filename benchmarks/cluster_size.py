@@ -16,9 +16,10 @@ from __future__ import annotations
 import asyncio
 from time import monotonic
 
-from benchmarks.common import Child, Children, Pipe, emit, parser
-from benchmarks.ports import free_port
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Child, Children, Pipe
 from crdtpubsub import Node, PeerDown
+from tests.support.ports import free_port
 
 SECRET = "the secret of this benchmark"
 POLL_S = 0.25

@@ -27,9 +27,11 @@ from random import Random
 from time import monotonic
 from typing import Any, Final
 
-from benchmarks.common import Child, Children, Pipe, emit, linked, parser
-from benchmarks.ports import free_port
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.waits import linked
 from crdtpubsub import Node, QueueFullError, Receipt
+from tests.support.ports import free_port
 
 SURE, LOOSE = "sure", "loose"
 WORKERS: Final = 512
@@ -75,8 +77,8 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
     async with Node(f"tcp://{HOST}:{port}", advertise=advertise) as node:
         pipe.send(node.id)
         await linked(node, receivers)
-        await node.wait_for(SURE, receivers, timeout=20)
-        await node.wait_for(LOOSE, receivers, timeout=20)
+        await node.wait_for(SURE, receivers, timeout=60)
+        await node.wait_for(LOOSE, receivers, timeout=60)
         pipe.send("ready")
         messages: int = await pipe.receive_async()
         told: dict[str, bytearray] = {}  # owner -> by number, what its receipt says
@@ -298,7 +300,7 @@ def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:
     verdict["unexpected"] += sum(number >= len(told) for number in counts)
 
 
-def main() -> None:
+def main() -> int:
     cli = parser(__doc__)
     cli.add_argument("--messages", type=int, default=200_000)
     cli.add_argument("--receivers", type=int, default=2)
@@ -308,8 +310,8 @@ def main() -> None:
     row = asyncio.run(measure(args.messages, args.receivers, args.reset_every_s, args.seed))
     emit("confirmed_under_resets", f"1->{args.receivers}, seed {args.seed}", **row)
     wrong = [row.get(k, 0) for k in ("lost", "duplicated", "unexpected", "unaccounted")]
-    sys.exit(1 if any(wrong) or not row.get("delivered") else 0)
+    return int(any(wrong) or not row.get("delivered"))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

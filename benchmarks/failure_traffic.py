@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from benchmarks.common import emit, parser
 from benchmarks.growth_sim import MET_S, Crowd
+from benchmarks.harness.output import emit, parser
 
 STEP_S = 0.25
 WATCHED_MIN_S = 5.0
@@ -34,7 +34,7 @@ def measure(world: Crowd, case: str, dead: Sequence[int] = ()) -> None:
         before = [process.frames_sent for process in running]
         for _ in range(round(1 / STEP_S)):
             world.run_for(STEP_S)
-            if gone_s is None and not any(p.engine.listed(x) for p in running for x in ids):
+            if gone_s is None and not any(p.engine.is_visible(x) for p in running for x in ids):
                 gone_s = world.now - start
         sent = [process.frames_sent - n for process, n in zip(running, before, strict=True)]
         busiest = max(busiest, sent, key=sum)

@@ -15,7 +15,9 @@ from __future__ import annotations
 import os
 from time import monotonic
 
-from benchmarks.common import RECEIVE_S, Children, Pipe, emit, medians, parser
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import RECEIVE_S, Children, Pipe
+from benchmarks.harness.stats import medians
 from crdtpubsub import Node
 
 CHANNEL = "room"

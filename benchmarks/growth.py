@@ -38,10 +38,12 @@ from pathlib import Path
 from time import monotonic, process_time, sleep
 from typing import Any
 
-from benchmarks.common import Child, Children, Pipe, counted, emit, facts, linked, parser
-from benchmarks.growth_report import draw, markdown
 from benchmarks.growth_sharded import HELD, draw_sharded, held, spread
 from benchmarks.growth_sim import CUTS, against_simulated_nodes, cut
+from benchmarks.harness.output import emit, facts, parser
+from benchmarks.harness.processes import Child, Children, Pipe
+from benchmarks.harness.waits import counted, linked
+from benchmarks.report.growth import draw, markdown
 from crdtpubsub import Node
 from crdtpubsub.names import DEFAULT_SCOPE
 
@@ -130,7 +132,7 @@ def _hold(node: Node, memberships: int, each: int) -> None:
         if node.count(_channel(number)):
             continue
         with core.lock:
-            mine = core.engine.set_of(DEFAULT_SCOPE)
+            mine = core.engine.member_set(DEFAULT_SCOPE)
             for n in range(each):
                 mine.join(_channel(number), f"client-{n:06}")
 

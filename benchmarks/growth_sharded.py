@@ -13,18 +13,15 @@ from random import Random
 from time import process_time
 from typing import Any, Final
 
-from benchmarks.common import Children, Pipe, rss_bytes
 from benchmarks.growth_sim import Crowd
+from benchmarks.harness.processes import Children, Pipe, rss_bytes
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.marks import mark_of, pack_marks
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine.events import JoinMany, OpenScope
 from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Marks
-
-__all__ = ["HELD", "draw_sharded", "held", "spread"]
 
 HELD: Final = (
     (10, 10_000, 100_000),
@@ -58,7 +55,7 @@ async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) ->
         entries: dict[str, dict[str, int]] = {}
         for seq in range(1, each + 1):
             entries.setdefault(rng.choice(names), {})[f"client-{number}-{seq}"] = seq
-        members.hold(_node(number))
+        members.add_owner(_node(number))
         began_s = process_time()
         members.merge(Delta(_node(number), (1, each + 1), entries))
         cpu_s += process_time() - began_s
@@ -127,7 +124,7 @@ def _join_costs(nodes: int, *, sharded: bool) -> dict[str, float]:
     world = Crowd(1, nodes=nodes)
     world.run_until(world.met, within=120.0, what="all met")
     for process in world.slots:
-        process.feed(OpenScope(SCOPE, sharded=sharded))
+        process.feed(lambda writer: writer.open_scope(SCOPE, sharded=sharded))
     world.run_for(SPREAD_S)
     idle = _sent(world)
     world.run_for(SPREAD_S)
@@ -137,7 +134,7 @@ def _join_costs(nodes: int, *, sharded: bool) -> dict[str, float]:
         before, began_s = _sent(world), process_time()
         for process in world.slots:
             rows = [(f"channel {n}", f"{client} {process.index}") for n in range(JOINS)]
-            process.feed(JoinMany(SCOPE, rows))
+            process.feed(lambda writer: writer.join_many(SCOPE, rows))  # noqa: B023
         world.run_for(SPREAD_S)
         cpu_us, joins = (process_time() - began_s) * 1e6, nodes * JOINS
         sent = [n - m - i for m, n, i in zip(before, _sent(world), idle, strict=True)]

@@ -15,8 +15,6 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Link
 
-__all__ = ["CUTS", "against_simulated_nodes", "cut"]
-
 QUIET_AFTER_S: Final = 12.0
 """Nodes may still gossip about cluster formation for this long."""
 IDLE_S: Final = 10.0

@@ -3,101 +3,98 @@
 Sketch    Five nodes: 2 probes a second each, answered, a gossip round a second: some 12 frames a
           second in each direction, 150 us of Python a frame: 0.3 % of a core; 60 bytes of header
           and 20 to 100 of message: 1.5 kB/s a node.
-Setup     Five processes, each a node that knows the first as its seed; each holds one membership,
-          so that there is something to agree on.
-Measures  Over `--seconds`: CPU time of each process, all threads, as a share of a core; bytes and
-          frames it sent, as the transport counts them (without ZMTP and TCP framing).
-Excludes  Start-up and discovery: the measurement begins once all nodes have converged.
-Compares  The target: under 1 % of a core a node at five nodes.
-Run       python -m benchmarks.idle --nodes 5 --seconds 15
+Setup     `--nodes` processes that know the first as their seed; each holds one membership.
+Measures  Over `--seconds`: CPU time for each node, as a share of a core; a server counts with its
+          clients. Bytes and frames that a node sent, as our transport counts them. In a network
+          namespace (`--all`), also the bytes on the wire, with TCP and IP headers.
+Excludes  Start-up and discovery, and `--settle-s` after them.
+Compares  The target: under 1 % of a core for each node.
+Run       python -m benchmarks.idle --nodes 3 10 50 --seconds 10
           python -m benchmarks.idle --nodes 1 --dead 300    # unreachable peers are cheap
-Prints    One JSON line: cpu_percent (median, and the worst node), bytes_per_s and frames_per_s
-          out of a node and per link, met.
+Prints    cpu_percent, cpu_percent_worst, frames_per_s, frame_bytes_per_s, frame_bytes_per_s_link;
+          in a namespace, bytes_per_s and bytes_per_s_link.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Mapping
+import sys
 from statistics import median
-from time import monotonic, process_time
+from time import monotonic, sleep
+from typing import Final
 
-from benchmarks.common import Children, Pipe, emit, linked, parser
-from crdtpubsub import Node
+from benchmarks.harness.arena import Arena
+from benchmarks.harness.namespace import in_namespace, wire_bytes
+from benchmarks.harness.processes import cpu_seconds
+from benchmarks.harness.question import (
+    Numbers,
+    Question,
+    question_parser,
+    run_questions,
+)
+from tests.support.ports import free_port
 
-TARGET_PERCENT = 1.0
-SETTLED_S = 40.0
-
-
-async def sleeper(pipe: Pipe, seeds: list[str], nodes: int, seconds: float, dead: int) -> None:
-    nobody = [f"tcp://127.1.{n // 250}.{n % 250 + 1}:9" for n in range(dead)]
-    async with Node("tcp://127.0.0.1:*", seeds=[*seeds, *nobody]) as node:
-        await node.client("me").join("all")
-        pipe.send(node.endpoint)
-        await linked(node, nodes - 1, timeout_s=30)
-        await node.wait_for("all", nodes, timeout=30)
-        await pipe.receive_async()
-        await node.converged(timeout=30)
-        pipe.send("agreed")
-        await pipe.receive_async()
-        if dead:  # wait until the redial backoff has reached its maximum
-            await asyncio.sleep(SETTLED_S)
-        before, cpu_at, at = node.stats().counters, process_time(), monotonic()
-        await asyncio.sleep(seconds)  # the thing measured
-        cpu_s, took_s = process_time() - cpu_at, monotonic() - at
-        after = node.stats().counters
-        pipe.send(
-            {
-                "cpu_percent": 100 * cpu_s / took_s,
-                "bytes_per_s": _grown(before, after, "transport_bytes_out") / took_s,
-                "frames_per_s": _grown(before, after, "transport_frames_out") / took_s,
-            }
-        )
-        await pipe.receive_async()
+SETTLE_S = 12.0
+"""Nodes may still gossip about cluster formation for this long."""
+SETTLE_DEAD_S = 40.0
+"""The redial backoff has reached its maximum by then."""
 
 
-def _grown(before: Mapping[str, int], after: Mapping[str, int], key: str) -> int:
-    return after[key] - before[key]
+def idle(
+    system: str, nodes: int, seconds: float, settle_s: float = SETTLE_S, dead: int = 0
+) -> Numbers:
+    """Measure processes that do nothing; the first also dials `dead` unused ports."""
+    with Arena(system) as arena:
+        unused = [arena.address_of(free_port()) for _ in range(dead)]
+        first = arena.start("sleeper", nodes, seeds=unused)
+        seeds = [first.receive()]
+        sleepers = [first] + [arena.start("sleeper", nodes, seeds=seeds) for _ in range(nodes - 1)]
+        for sleeper in (*sleepers[1:], *sleepers):  # the addresses, then "settled"
+            sleeper.receive()
+        pids = [sleeper.pid for sleeper in sleepers] + arena.servers
+        sleep(settle_s)
+        counted_at, counters = monotonic(), [sleeper.ask("counters") for sleeper in sleepers]
+        at, cpu_s, sent = monotonic(), [cpu_seconds(pid) for pid in pids], wire_bytes()
+        sleep(seconds)
+        cpu_s = [cpu_seconds(pid) - before for pid, before in zip(pids, cpu_s, strict=True)]
+        sent, took_s, counted_s = wire_bytes() - sent, monotonic() - at, monotonic() - counted_at
+        pairs = list(zip(counters, [sleeper.ask("counters") for sleeper in sleepers], strict=True))
+    links = max(1, nodes - 1)
+    numbers = {
+        "cpu_percent": sum(cpu_s) / nodes / took_s * 100,
+        "cpu_percent_worst": max(cpu_s) / took_s * 100,
+    }
+    if in_namespace():
+        numbers["bytes_per_s"] = sent / took_s / nodes
+        numbers["bytes_per_s_link"] = numbers["bytes_per_s"] / links
+    if counters[0]:
+        for name, key in (("frames_per_s", "frames_out"), ("frame_bytes_per_s", "bytes_out")):
+            numbers[name] = median(after[key] - before[key] for before, after in pairs) / counted_s
+        numbers["frame_bytes_per_s_link"] = numbers["frame_bytes_per_s"] / links
+    return numbers
 
 
-def main() -> None:
-    cli = parser(__doc__)
-    cli.add_argument("--nodes", type=int, default=5)
+IDLE: Final = Question(
+    "idle",
+    idle,
+    {f"{nodes} nodes": (nodes, 6.0) for nodes in (3, 10)},
+    baselines=(),
+    slow=["10 nodes"],
+    once=True,
+)
+QUESTIONS: Final = (IDLE,)
+
+
+def main() -> int:
+    cli = question_parser(__doc__)
+    cli.add_argument("--nodes", type=int, nargs="+", default=[5])
     cli.add_argument("--seconds", type=float, default=15.0)
-    cli.add_argument(
-        "--dead", type=int, default=0, help="seeds of the first node nobody listens at"
-    )
+    cli.add_argument("--settle-s", type=float, default=SETTLE_S)
+    cli.add_argument("--dead", type=int, default=0, help="unreachable seeds of the first node")
     args = cli.parse_args()
-    with Children() as children:
-        nodes = [children.start(sleeper, [], args.nodes, args.seconds, args.dead)]
-        seeds = [nodes[0].receive()]
-        nodes += [
-            children.start(sleeper, seeds, args.nodes, args.seconds, 0)
-            for _ in range(args.nodes - 1)
-        ]
-        for child in nodes[1:]:
-            child.receive()
-        for child in nodes:
-            child.send("agree")
-        for child in nodes:
-            child.receive()
-        for child in nodes:
-            child.send("sleep")
-        rows = [child.receive() for child in nodes]
-    percents = [row["cpu_percent"] for row in rows]
-    bytes_per_s = median(row["bytes_per_s"] for row in rows)
-    emit(
-        "idle",
-        f"{args.nodes} nodes" + (f", {args.dead} dead seeds" if args.dead else ""),
-        cpu_percent=round(median(percents), 3),
-        cpu_percent_worst=round(max(percents), 3),
-        bytes_per_s=round(bytes_per_s, 1),
-        bytes_per_s_per_link=round(bytes_per_s / max(1, args.nodes - 1), 1),
-        frames_per_s=round(median(row["frames_per_s"] for row in rows), 2),
-        met=max(percents) < TARGET_PERCENT,
-        seconds=args.seconds,
-    )
+    suffix = f", {args.dead} dead seeds" if args.dead else ""
+    arguments = (args.seconds, args.settle_s + (SETTLE_DEAD_S if args.dead else 0), args.dead)
+    return run_questions(args, (IDLE, {f"{n} nodes{suffix}": (n, *arguments) for n in args.nodes}))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -27,11 +27,13 @@ import resource
 import sys
 from time import monotonic, process_time, thread_time
 
-from benchmarks.common import Children, Pipe, emit, parser, percentile, rss_bytes, spread_us
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Children, Pipe, rss_bytes
+from benchmarks.harness.stats import percentile, spread_us
 from crdtpubsub import Client, Node
 from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.runtime.fast.receive import LoopReceiver
-from crdtpubsub.runtime.io_thread import IOThread
+from crdtpubsub.runtime.io.loop_receiver import LoopReceiver
+from crdtpubsub.runtime.io.thread import IOThread
 from crdtpubsub.transport.base import TransportEvent
 
 EVERY_S = 0.002
@@ -48,14 +50,14 @@ async def holder(pipe: Pipe, memberships: int) -> None:
         clients = [f"client-{n:06}" for n in range(min(CLIENTS, memberships))]
         for channel in range(memberships // len(clients)):
             with core.lock:
-                mine = core.engine.set_of(DEFAULT_SCOPE)
+                mine = core.engine.member_set(DEFAULT_SCOPE)
                 for client in clients:
                     mine.join(f"channel-{channel:06}", client)
         pipe.send((node.endpoint, monotonic() - started_at))
         await pipe.receive_async(ARRIVED_S)
 
 
-class MembershipWriter:
+class TimedJoiner:
     """Join at a fixed rate, and record the duration and start delay of each join."""
 
     def __init__(self, client: Client) -> None:
@@ -76,7 +78,7 @@ class MembershipWriter:
         self._due = max(self._due, start)
 
 
-class Turns:
+class TurnTimer:
     """The duration of each loop iteration of the I/O thread.
 
     Time spent waiting for events is excluded.
@@ -94,9 +96,9 @@ class Turns:
             self.took_s.append(monotonic() - start - self._waited_s)
             self.cpu_s.append(thread_time() - cpu_at)
 
-        def timed_poll(lead: LoopReceiver, timeout_s: float) -> list[TransportEvent]:
+        def timed_poll(receiver: LoopReceiver, timeout_s: float) -> list[TransportEvent]:
             start = monotonic()
-            happened = poll(lead, timeout_s)
+            happened = poll(receiver, timeout_s)
             self._waited_s += monotonic() - start
             return happened
 
@@ -108,11 +110,11 @@ async def newcomer(pipe: Pipe, endpoint: str, memberships: int, switch_ms: float
     clients = min(CLIENTS, memberships)
     channels = memberships // clients
     before = rss_bytes()
-    turns = Turns()
+    turns = TurnTimer()
     started_at, cpu_at = monotonic(), process_time()
     async with Node("tcp://127.0.0.1:*", seeds=[endpoint], name="newcomer") as node:
         client = node.client("me", max_pending=1)
-        quiet, loaded = MembershipWriter(client), MembershipWriter(client)
+        quiet, loaded = TimedJoiner(client), TimedJoiner(client)
         async with asyncio.timeout(ARRIVED_S):
             while not node.count("channel-000000"):  # noqa: ASYNC110  (it comes; see `wait_for`)
                 await asyncio.sleep(0)

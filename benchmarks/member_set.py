@@ -17,7 +17,7 @@ import sys
 import tracemalloc
 from time import perf_counter
 
-from benchmarks.common import emit, parser
+from benchmarks.harness.output import emit, parser
 from crdtpubsub.crdt.intervals import difference
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
@@ -32,7 +32,7 @@ def copied(channels: int, clients: int) -> tuple[MemberSet, MemberSet, int]:
     for room in rooms:
         for name in names:
             owner.join(room, name)
-    other.hold(owner.me)
+    other.add_owner(owner.me)
     left = owner.seen(owner.me)
     tracemalloc.start()
     while left:

@@ -25,16 +25,17 @@ from statistics import median
 from time import monotonic, process_time, thread_time
 from typing import Any
 
-from benchmarks.bare import pack, unpack
-from benchmarks.common import emit, parser
+from benchmarks.harness.output import emit, parser
+from benchmarks.systems.packing import pack, unpack
 from crdtpubsub import Client, Node
 from crdtpubsub.crdt.delta import PATTERN, Delta
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.messaging.queue_groups import Grade, Turns
+from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from crdtpubsub.wire.codec import Decoder, Encoder, cluster_tag, frame
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import Deltas, Header
 from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
@@ -106,7 +107,7 @@ def set_merge(channels: int, members: int, slice_births: int) -> tuple[float, in
         for low in range(1, total + 1, slice_births)
     ]
     mine = MemberSet(ME)
-    mine.hold(OTHER)
+    mine.add_owner(OTHER)
 
     def work() -> None:
         for delta in deltas:
@@ -199,7 +200,7 @@ def delta_decode(seqs: int) -> tuple[float, int]:
 
 def new_engine() -> Engine:
     engine = Engine(ME, name="me", endpoint="tcp://127.0.0.1:1", rng=random.Random(1), now=0.0)
-    engine.watch(False)
+    engine.replication.watch((), whole=False)
     return engine
 
 
@@ -208,7 +209,7 @@ def engine_join() -> tuple[float, int]:
 
     def work() -> None:
         for client in range(few(20_000)):
-            engine.handle(ev.Join(DEFAULT_SCOPE, "prices", f"client-{client:06}"), client * 1e-5)
+            engine.writer(client * 1e-5).join(DEFAULT_SCOPE, "prices", f"client-{client:06}")
             engine.take()
 
     return timed(work, few(20_000))
@@ -217,8 +218,8 @@ def engine_join() -> tuple[float, int]:
 def engine_route(patterns: int = 0) -> tuple[float, int]:
     engine = new_engine()
     for number in range(patterns):
-        engine.handle(ev.Join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN), 0.0)
-    engine.handle(ev.Join(DEFAULT_SCOPE, "prices", "me"), 0.0)
+        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN)
+    engine.writer(0.0).join(DEFAULT_SCOPE, "prices", "me")
 
     def work() -> None:
         for _ in range(few(50_000)):
@@ -231,7 +232,7 @@ def new_routes(patterns: int) -> tuple[float, int]:
     """The first publication to a channel: it is compared with all patterns."""
     engine = new_engine()
     for number in range(patterns):
-        engine.handle(ev.Join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN), 0.0)
+        engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN)
 
     def work() -> None:
         for channel in range(few(1000)):
@@ -242,7 +243,7 @@ def new_routes(patterns: int) -> tuple[float, int]:
 
 def group_turns(members: int) -> tuple[float, int]:
     """Time picks from a queue group without slow members."""
-    turns = Turns(random.Random(1), lambda _owner: Grade.GOOD)
+    turns = RoundRobin(random.Random(1), lambda _owner: Grade.GOOD)
     group = tuple((f"worker-{n:04}", ME) for n in range(members))
 
     def work() -> None:
@@ -399,7 +400,7 @@ STEPS: dict[str, Step] = {
     "decode a membership, 1500 in a delta": lambda: delta_decode(1500),
     "encode a membership, alone": lambda: delta_encode(1),
     "decode a membership, alone": lambda: delta_decode(1),
-    "Engine.handle(Join) and take": engine_join,
+    "Replication.join and take": engine_join,
     "Engine.route, cached": engine_route,
     "Engine.route, cached, beside 1000 patterns": lambda: engine_route(1000),
     "Engine.route, new channel": lambda: new_routes(0),

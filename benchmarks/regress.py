@@ -1,7 +1,7 @@
 """Did anything get slower? Ratios to bare ZeroMQ in the same run, in a file for each release.
 
 Sketch    Seven figures, alternating crdtpubsub and the baseline, three times: under two minutes.
-Setup     Smaller cases of the benchmarks in `benchmarks.peers`.
+Setup     Smaller cases of the questions that `benchmarks.peers` runs.
 Measures  The ratio for each figure: the median of the repeats, with their range as the noise.
 Excludes  Absolute figures, which depend on the machine.
 Compares  crdtpubsub with the baseline; with --compare, two files.
@@ -20,17 +20,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from benchmarks.common import facts, parser
-from benchmarks.peers.questions import (
-    Numbers,
-    join_seen,
-    latency,
-    members_read,
-    memberships,
-    throughput,
-)
+from benchmarks.harness.output import ROOT, facts, parser
+from benchmarks.harness.question import Numbers
+from benchmarks.join_visible import join_seen
+from benchmarks.joins_bulk import memberships
+from benchmarks.members import members_read
+from benchmarks.publish_latency import latency
+from benchmarks.publish_throughput import throughput
 
-_PROJECT: Final = Path(__file__).resolve().parent.parent / "pyproject.toml"
+_PROJECT: Final = ROOT / "pyproject.toml"
 VERSION: Final[str] = tomllib.loads(_PROJECT.read_text(encoding="utf-8"))["project"]["version"]
 
 MARGIN: Final = 0.10
@@ -47,8 +45,6 @@ FIGURES: Final[dict[str, tuple[Any, tuple[Any, ...], str, str, str]]] = {
 }
 """For each figure: the measurement, its baseline, its key, and which direction is better."""
 
-Release = dict[str, Any]
-
 
 def figure(ratios: Sequence[float], better: str) -> dict[str, Any]:
     """The ratio of a figure over the repeats."""
@@ -60,7 +56,7 @@ def figure(ratios: Sequence[float], better: str) -> dict[str, Any]:
     }
 
 
-def measured(repeat: int) -> Release:
+def measured(repeat: int) -> dict[str, Any]:
     """Measure every figure, alternating between crdtpubsub and the baseline."""
     figures: dict[str, Any] = {}
     lost = 0.0
@@ -72,7 +68,7 @@ def measured(repeat: int) -> Release:
             lost += ours.get("lost") or 0
             ratios.append(float(ours[key] or 0) / float(beside[key] or 1))
         figures[name] = figure(ratios, better)
-        _say(f"{name}: {figures[name]['ratio']} of {floor}, {better} is better")
+        print(f"{name}: {figures[name]['ratio']} of {floor}, {better} is better", flush=True)
     return {"version": VERSION, "lost": lost, "figures": figures, "facts": facts()}
 
 
@@ -106,11 +102,6 @@ def _noise(of: Mapping[str, Any]) -> float:
     return float(max(of["high"] - of["ratio"], of["ratio"] - of["low"]) / of["ratio"])
 
 
-def _say(what: str) -> None:
-    sys.stdout.write(f"{what}\n")
-    sys.stdout.flush()
-
-
 def main() -> int:
     cli = parser(__doc__)
     cli.add_argument("--compare", nargs=2, type=Path, metavar=("OLD", "NEW"))
@@ -121,13 +112,13 @@ def main() -> int:
         old, new = (json.loads(path.read_text(encoding="utf-8")) for path in args.compare)
         found = worse(old, new)
         for line in found or ["nothing got worse beyond noise"]:
-            _say(line)
+            print(line)
         return int(bool(found))
     out: Path = args.out or Path(f"docs/benchmarks/releases/{VERSION}.json")
     release = measured(args.repeat)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(release, indent=1) + "\n", encoding="utf-8")
-    _say(f"written to {out}")
+    print(f"written to {out}")
     return 0
 
 

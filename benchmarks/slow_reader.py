@@ -24,10 +24,14 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable
-from typing import Any
 
-from benchmarks.common import Children, Pipe, emit, linked, parser, rss_bytes, spread_us
-from benchmarks.publish_latency import CHANNEL, node_ear, on_time
+from benchmarks.harness.arena import Arena
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Children, Pipe, rss_bytes
+from benchmarks.harness.roles import CHANNEL, publish_at_rate
+from benchmarks.harness.stats import spread_us
+from benchmarks.harness.waits import linked
+from benchmarks.systems.registry import OURS
 from crdtpubsub import Node, QueueFullError
 
 STOPPED = 5
@@ -55,9 +59,9 @@ async def flood(node: Node, channel: Callable[[int], str]) -> None:
 async def publisher(pipe: Pipe, messages: int) -> None:
     async with Node("tcp://127.0.0.1:*") as node:
         pipe.send(node.endpoint)
-        await node.wait_for(CHANNEL, 1, timeout=20)
+        await node.wait_for(CHANNEL, 1, timeout=60)
         for n in range(STOPPED):
-            await node.wait_for(f"deaf-{n}", 1, timeout=20)
+            await node.wait_for(f"deaf-{n}", 1, timeout=60)
         await linked(node, STOPPED + 1)
         pipe.send("ready")
         start = 0
@@ -69,11 +73,7 @@ async def publisher(pipe: Pipe, messages: int) -> None:
             if phase == "stopped":
                 await pipe.receive_async()
                 grown = rss_bytes()
-
-            async def say(data: dict[str, Any], start: int = start) -> None:
-                await node.publish(CHANNEL, {**data, "n": data["n"] + start})
-
-            await on_time(say, messages, SMALL_PER_S, 100)
+            await publish_at_rate(node.publish, range(start, start + messages), SMALL_PER_S, 100)
             start += messages
             if beside is not None:
                 beside.cancel()
@@ -94,35 +94,33 @@ def main() -> None:
     cli = parser(__doc__)
     cli.add_argument("--messages", type=int, default=1500, help="small ones, in each part")
     options = cli.parse_args()
-    with Children() as children:
-        speaker = children.start(publisher, options.messages)
-        endpoint = speaker.receive()
-        reader = children.start(node_ear, [endpoint], 3 * options.messages)
-        reader.receive()
+    with Children() as children, Arena(OURS) as arena:
+        source = children.start(publisher, options.messages)
+        endpoint = source.receive()
+        reader = arena.start("subscriber", 1, seeds=[endpoint])
+        reader.receive(), reader.receive(), reader.ask(3 * options.messages)
         sleepers = [children.start(deaf, [endpoint], f"deaf-{n}") for n in range(STOPPED)]
         pids = [sleeper.receive() for sleeper in sleepers]
-        assert speaker.receive() == "ready"
-        assert (speaker.receive(), speaker.receive()) == ("quiet", "making")
+        assert source.receive() == "ready"
+        assert (source.receive(), source.receive()) == ("quiet", "making")
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
         try:
-            speaker.send("go")
-            assert speaker.receive() == "stopped"
-            cost = speaker.receive()
+            source.send("go")
+            assert source.receive() == "stopped"
+            cost = source.receive()
             latencies = reader.receive()
         finally:
             for pid in pids:
                 os.kill(pid, signal.SIGCONT)
-        for child in (speaker, reader, *sleepers):
-            child.send("end")
     n = options.messages
     parts = {"quiet": latencies[:n], "making": latencies[n : 2 * n], "stopped": latencies[2 * n :]}
-    told = {part: spread_us(seconds) for part, seconds in parts.items()}
+    spreads = {part: spread_us(seconds) for part, seconds in parts.items()}
     emit(
         "slow_reader",
         f"{STOPPED} stopped",
-        **{f"{part}_{key}": told[part][key] for part in parts for key in ("p50_us", "p99_us")},
-        ratio_p99=round(told["stopped"]["p99_us"] / told["making"]["p99_us"], 2),
+        **{f"{part}_{key}": spreads[part][key] for part in parts for key in ("p50_us", "p99_us")},
+        ratio_p99=round(spreads["stopped"]["p99_us"] / spreads["making"]["p99_us"], 2),
         lost=3 * n - len(latencies),
         **cost,
     )

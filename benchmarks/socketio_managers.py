@@ -21,22 +21,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
+from itertools import count
 from statistics import median
 from time import monotonic, process_time
 from typing import Any, NamedTuple
 
 import socketio
 
-from benchmarks.common import Children, Pipe, emit, parser, spread_us
-from benchmarks.peers.arena import Arena
-from benchmarks.peers.systems import program
+from benchmarks.harness.arena import Arena
+from benchmarks.harness.output import emit, parser
+from benchmarks.harness.processes import Children, Pipe
+from benchmarks.harness.stats import spread_us
+from benchmarks.systems.registry import program
 from crdtpubsub.socketio import AsyncManager, Manager
 
 PER_S = 200.0
-QUIET_S = 10.0
+QUIET_S = 30.0
 
 
 def manager(where: str, *, script: bool = False) -> Any:
@@ -74,27 +78,27 @@ class Heard(NamedTuple):
 async def receiver(pipe: Pipe, where: str) -> None:
     """Receive emits until the last one or a timeout, and report the measurements."""
     server = Server(where)
-    latencies_s: list[float] = []
-    came, last = asyncio.Event(), False
+    latencies_s = defaultdict[int, list[float]](list)  # by run: a late event is not of the next
+    came, ended = asyncio.Event(), set[int]()
 
     def note(event: dict[str, Any]) -> None:
-        nonlocal last
-        latencies_s.append(monotonic() - event["at"])
-        last = event["last"]
+        latencies_s[event["run"]].append(monotonic() - event["at"])
+        if event["last"]:
+            ended.add(event["run"])
         came.set()
 
     server.on_event = note
     await server.open()
     pipe.send("listens")
-    while (quiet_s := await pipe.receive_async()) is not None:
+    while (order := await pipe.receive_async()) is not None:
+        run, quiet_s = order
         cpu_s = process_time()
         with suppress(TimeoutError):
-            while not last:
+            while run not in ended:
                 came.clear()
                 await asyncio.wait_for(came.wait(), quiet_s)
-        pipe.send(Heard(monotonic() if last else 0.0, latencies_s[:], process_time() - cpu_s))
-        last = False
-        latencies_s.clear()
+        last_at = monotonic() if run in ended else 0.0
+        pipe.send(Heard(last_at, latencies_s.pop(run, []), process_time() - cpu_s))
 
 
 async def emitter(pipe: Pipe, where: str) -> None:
@@ -103,20 +107,20 @@ async def emitter(pipe: Pipe, where: str) -> None:
     await server.open()
     pipe.send("listens")
     while (asked := await pipe.receive_async()) is not None:
-        emits, pause_s = asked
+        run, emits, pause_s = asked
         start, cpu_s = monotonic(), process_time()
         for n in range(emits):
             if (left_s := start + n * pause_s - monotonic()) > 0:
                 await asyncio.sleep(left_s)
-            event = {"n": n, "at": monotonic(), "last": n == emits - 1}
+            event = {"run": run, "n": n, "at": monotonic(), "last": n == emits - 1}
             await server.emit("tick", event)
         pipe.send((start, process_time() - cpu_s))
 
 
-async def script(pipe: Pipe, where: str) -> None:
+async def script(pipe: Pipe, where: str, run: int) -> None:
     """Emit once; `Manager` blocks, as in a script."""
     at, cpu_s = monotonic(), process_time()
-    manager(where, script=True).emit("tick", {"n": 0, "at": at, "last": True})
+    manager(where, script=True).emit("tick", {"run": run, "n": 0, "at": at, "last": True})
     pipe.send((monotonic() - at, process_time() - cpu_s))
 
 
@@ -129,21 +133,26 @@ def measure(where: str, emits: int, servers: int) -> dict[str, list[float]]:
         for server in [source, *others]:
             server.receive()
 
-        def after(act: Callable[[], Any], quiet_s: float = QUIET_S) -> tuple[Any, list[Heard]]:
-            for other in others:
-                other.send(quiet_s)
-            return act(), [other.receive() for other in others]
+        runs = count()
 
-        for _ in range(100):  # warm-up, until all have subscribed
-            _, heard = after(lambda: source.ask((max(emits // 10, 10), 0.0)), 0.3)
+        def after(act: Callable[[int], Any], quiet_s: float = QUIET_S) -> tuple[Any, list[Heard]]:
+            run = next(runs)
+            for other in others:
+                other.send((run, quiet_s))
+            return act(run), [other.receive() for other in others]
+
+        for attempt in range(1, 30):  # warm-up, until all have subscribed
+            _, heard = after(lambda run: source.ask((run, max(emits // 10, 10), 0.0)), attempt / 4)
             if all(one.last_at for one in heard):
                 break
 
-        (start, emit_cpu_s), heard = after(lambda: source.ask((emits, 0.0)))
+        (start, emit_cpu_s), heard = after(lambda run: source.ask((run, emits, 0.0)))
         got = sum(len(one.latencies_s) for one in heard)
         rate = got / (max(one.last_at for one in heard) - start) if got else 0.0
-        _, paced = after(lambda: source.ask((max(emits // 10, 20), 1 / PER_S)))
-        (returned_s, first_cpu_s), first = after(lambda: children.start(script, where).receive())
+        _, paced = after(lambda run: source.ask((run, max(emits // 10, 20), 1 / PER_S)))
+        (returned_s, first_cpu_s), first = after(
+            lambda run: children.start(script, where, run).receive()
+        )
     return {
         "rate": [rate],
         "lost": [emits * len(others) - got],

@@ -6,15 +6,21 @@ from types import ModuleType
 from crdtpubsub.api.client import Client, Subscription
 from crdtpubsub.api.node import Node
 from crdtpubsub.api.scope import Scope
-from crdtpubsub.api.sync import SyncNode
-from crdtpubsub.api.sync_clients import SyncClient, SyncEvents, SyncSubscription, SyncWatch
-from crdtpubsub.api.sync_overlay import SyncScope
+from crdtpubsub.api.sync import (
+    SyncClient,
+    SyncEvents,
+    SyncNode,
+    SyncScope,
+    SyncSubscription,
+    SyncWatch,
+)
 from crdtpubsub.api.types import Address, Member, Peer, Stats
 from crdtpubsub.api.watch import Change, Events, Snapshot, Watch
 from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.effects import Cause
+from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import (
     BindError,
     ClosedError,
@@ -31,13 +37,14 @@ from crdtpubsub.errors import (
     UnreachableError,
     WouldBlockError,
 )
-from crdtpubsub.moved import MOVED
+from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId
-from crdtpubsub.runtime import Exit, Message, Outcome, Receipt, Replied
-from crdtpubsub.runtime.limits import LIMITS, LimitReached
-from crdtpubsub.runtime.notices import (
+from crdtpubsub.runtime.clients.message import Exit, Message, Replied
+from crdtpubsub.runtime.reports.notices import (
+    LIMITS,
     Claimed,
     Gap,
+    LimitReached,
     Lost,
     Missed,
     NameShared,
@@ -51,6 +58,7 @@ from crdtpubsub.runtime.notices import (
     SlowWatcher,
     Unanswered,
 )
+from crdtpubsub.support.aliases import MOVED
 
 __all__ = [
     "LIMITS",

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from crdtpubsub import Client, ConfigError, DrainError, Exit, Node, Scope
-from crdtpubsub.errors import shown
+from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
 
 try:
@@ -41,7 +41,7 @@ class Backend(BroadcastBackend):
     def __init__(self, *, node: Node | Scope | None = None, **options: Any) -> None:
         """Start nothing; `Broadcast.connect` does."""
         if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {shown(node)}")
+            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
         if node is not None and options:
             raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
         self._given = node

@@ -17,7 +17,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from crdtpubsub.errors import ConfigError, shown
+from crdtpubsub.errors import ConfigError, short_repr
 
 __all__ = ["Codec"]
 
@@ -56,7 +56,7 @@ class Codec:
     def __post_init__(self) -> None:
         for name in ("default", "object_hook"):
             if not callable(function := getattr(self, name)):
-                raise ConfigError(f"{name} must be a function, got {shown(function)}")
+                raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
     @staticmethod
     def standard(*types: type) -> Codec:
@@ -81,7 +81,7 @@ class Codec:
             if not isinstance(unchecked, type) or not (
                 is_dataclass(unchecked) or issubclass(unchecked, Enum)
             ):
-                raise ConfigError(f"types must be dataclasses and enums, got {shown(cls)}")
+                raise ConfigError(f"types must be dataclasses and enums, got {short_repr(cls)}")
         return _standard(types)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from math import inf, log10
 from typing import Final
 
-from crdtpubsub.errors import ConfigError, shown
+from crdtpubsub.errors import ConfigError, short_repr
 
 __all__ = ["Config"]
 
@@ -215,7 +215,7 @@ class Config:
         """
         unchecked: object = nodes
         if not isinstance(unchecked, int):
-            raise ConfigError(f"nodes must be a whole number, got {shown(nodes)}")
+            raise ConfigError(f"nodes must be a whole number, got {short_repr(nodes)}")
         return self.suspicion_mult * max(1.0, log10(max(nodes, 1))) * self.probe_interval_s
 
     def suspicion_max_s(self, nodes: int) -> float:
@@ -241,4 +241,6 @@ class Config:
 
     def _need(self, name: str, holds: bool, rule: str) -> None:
         if not holds:
-            raise ConfigError(f"Config.{name} must be {rule}, got {shown(getattr(self, name))}")
+            raise ConfigError(
+                f"Config.{name} must be {rule}, got {short_repr(getattr(self, name))}"
+            )

@@ -21,17 +21,17 @@ __all__ = [
     "UnreachableError",
     "WireError",
     "WouldBlockError",
-    "shown",
+    "short_repr",
 ]
 
 
-def shown(value: object, letters: int = 80) -> str:
+def short_repr(value: object, max_chars: int = 80) -> str:
     """Return the beginning of the `repr` of `value`, for a message, or else its type.
 
     A `repr` may be the user's own, and raise; Python itself refuses to write down long integers.
     """
     try:
-        return f"{value!r:.{letters}}"
+        return f"{value!r:.{max_chars}}"
     except Exception:  # noqa: BLE001  (whatever it is)
         return f"<{type(value).__name__} object>"
 
@@ -75,7 +75,7 @@ class InvalidNameError(CrdtPubSubError, ValueError):
     """
 
     def __init__(self, *, kind: str, text: object, complaint: str) -> None:
-        super().__init__(f"invalid {kind} {shown(text, 120)}: {complaint}")
+        super().__init__(f"invalid {kind} {short_repr(text, 120)}: {complaint}")
         self.kind = kind
         self.complaint = complaint
 

@@ -37,9 +37,9 @@ from crdtpubsub import (
     UnreachableError,
     WouldBlockError,
 )
-from crdtpubsub.errors import shown
+from crdtpubsub.concurrency.native import cooperative_rlock
+from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
-from crdtpubsub.native import cooperative_rlock
 
 try:
     from socketio.async_pubsub_manager import AsyncPubSubManager
@@ -85,7 +85,7 @@ os.register_at_fork(
 
 def _check_channel(channel: object) -> None:
     if not isinstance(channel, str):
-        raise ConfigError(f"channel must be a str, got {shown(channel)}")
+        raise ConfigError(f"channel must be a str, got {short_repr(channel)}")
     scheme, is_url, _ = channel.partition("://")  # the rest may contain a password
     if is_url:
         raise ConfigError(
@@ -217,7 +217,7 @@ class _Base(BaseManager):
         _check_channel(options.pop("url", channel))
         if node is not None and not isinstance(node, self._node_types):
             expected = " or a ".join([kind.__name__ for kind in self._node_types])
-            raise ConfigError(f"node must be a {expected}, got {shown(node)}")
+            raise ConfigError(f"node must be a {expected}, got {short_repr(node)}")
         if node is not None and options:
             raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
         patcher = sys.modules.get("eventlet.patcher")

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from crdtpubsub.api.shared import other_shared_nodes
+from crdtpubsub.api.node import other_shared_nodes
 from crdtpubsub.discovery import RUNTIME_DIR
 
 __all__ = ["private_cluster"]

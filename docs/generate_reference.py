@@ -30,9 +30,9 @@ from crdtpubsub import (
 )
 from crdtpubsub.cli.__main__ import _parser as command_line
 from crdtpubsub.engine.messaging.confirmed_sender import OPEN_MAX
-from crdtpubsub.runtime.notices import FEED_MAX
-from crdtpubsub.runtime.requests import REQUESTS_MAX
-from crdtpubsub.runtime.watch_feeds import CHANGES_MAX, ROWS_MAX
+from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
+from crdtpubsub.runtime.operations.requests import REQUESTS_MAX
+from crdtpubsub.runtime.reports.notices import FEED_MAX
 from crdtpubsub.transport.options import FDS_PER_LINK
 from crdtpubsub.wire import limits
 

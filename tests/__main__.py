@@ -1,6 +1,7 @@
 """Run every check that must pass before a change lands: `python -m tests [pytest arguments]`.
 
-`python -m tests --nightly` adds the tests that take hours: soaks, fuzzing, thousands of worlds.
+`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: about 30 minutes on two
+cores. `--scale N` multiplies their counts by N, for example 20 or 0.1.
 
 The linters run first and print one line each on success. pytest runs last, so that its summary is
 the last line. All checks run even if one fails; the exit code is that of the first failure.
@@ -8,6 +9,7 @@ the last line. All checks run even if one fails; the exit code is that of the fi
 
 from __future__ import annotations
 
+import argparse
 import os
 import shlex
 import subprocess
@@ -36,20 +38,36 @@ PYTEST: Final = (
     "3",
     "--dist",
     "loadgroup",
-    "--durations=20",
 )
+WITHOUT_SPEEDUPS: Final = ("tests/api", "tests/runtime")
+"""These also run with `speedups.enabled = False`, unless arguments select tests."""
 
 
 def main(arguments: list[str]) -> int:
     """Run all checks, print their durations, and return the first failing exit code."""
-    pytest_arguments = [argument for argument in arguments if argument != "--nightly"]
-    if pytest_arguments != arguments:
+    parser = argparse.ArgumentParser("python -m tests", add_help=False, allow_abbrev=False)
+    parser.add_argument("--nightly", action="store_true")
+    parser.add_argument("--scale", type=float, metavar="N")
+    options, pytest_arguments = parser.parse_known_args(arguments)
+    if options.nightly:
         os.environ["HYPOTHESIS_PROFILE"] = "nightly"
+    if options.scale is not None:
+        if not options.nightly or not 0 < options.scale < float("inf"):
+            parser.error(f"--scale needs --nightly and a number above 0, got {options.scale:g}")
+        os.environ["CRDTPUBSUB_TEST_PERCENT"] = f"{100 * options.scale:g}"
     codes = [_lint(command) for command in LINTERS]
-    pytest = (*PYTEST, *pytest_arguments)
-    print("$", shlex.join(pytest), flush=True)
-    codes.append(subprocess.run(_here(pytest), cwd=ROOT, check=False).returncode)
+    if all(argument == "--require-tools" for argument in pytest_arguments):
+        codes.append(_pytest(WITHOUT_SPEEDUPS, CRDTPUBSUB_TEST_PLAIN="1", HYPOTHESIS_PROFILE="ci"))
+    codes.append(_pytest(("--durations=20", *pytest_arguments)))
     return next((code if code > 0 else 128 - code for code in codes if code != 0), 0)
+
+
+def _pytest(arguments: tuple[str, ...], **variables: str) -> int:
+    command = (*PYTEST, *arguments)
+    print("$", *map("=".join, variables.items()), shlex.join(command), flush=True)
+    return subprocess.run(
+        _here(command), cwd=ROOT, env=os.environ | variables, check=False
+    ).returncode
 
 
 def _lint(command: tuple[str, ...]) -> int:

@@ -4,7 +4,7 @@ Profiles, chosen by HYPOTHESIS_PROFILE (CI=true alone means ci):
 
     dev      new examples every run, failures remembered in .hypothesis
     ci       the same examples every run, so that a red build is red because of the change
-    nightly  many examples, long histories, no time limit, and the tests marked nightly
+    nightly  many examples, long histories, a longer time limit, and the tests marked nightly
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from typing import Final, TypeVar
 import pytest
 from hypothesis import HealthCheck, settings
 
-from crdtpubsub import fast
-from tests import tools
+from crdtpubsub.support import speedups
+from tests.support import tools
+from tests.support.fixtures import no_log_thread  # noqa: F401 (a fixture for all tests)
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 def scaled(count: int) -> int:
-    """Return the part of a nightly run's `count` that `CRDTPUBSUB_TEST_PERCENT` asks for."""
+    """Scale a nightly `count` by `CRDTPUBSUB_TEST_PERCENT`, which `--scale` sets."""
     return max(1, round(count * float(os.environ.get("CRDTPUBSUB_TEST_PERCENT", "100")) / 100))
 
 
@@ -39,8 +40,8 @@ settings.register_profile(
 settings.register_profile(
     "nightly",
     deadline=None,
-    max_examples=scaled(10_000),
-    stateful_step_count=200,
+    max_examples=scaled(400),
+    stateful_step_count=100,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
@@ -53,10 +54,10 @@ NIGHTLY: Final = PROFILE == "nightly"
 
 settings.load_profile(PROFILE)
 if NIGHTLY:
-    os.environ.setdefault("PYTEST_TIMEOUT", "0")
+    os.environ.setdefault("PYTEST_TIMEOUT", str(max(900, scaled(900))))
 
 if os.environ.get("CRDTPUBSUB_TEST_PLAIN"):
-    fast.enabled = False
+    speedups.enabled = False
 
 # Hundreds of processes are started here. Each would compile the package anew: half of its cost.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

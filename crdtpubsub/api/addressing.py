@@ -1,31 +1,29 @@
-"""Conversion of the `to`, `exclude`, `max_age_s` and `headers` arguments of a message."""
+"""Conversion of the `to`, `exclude` and `max_age_s` arguments of a message."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from dataclasses import replace
 from math import ceil
 
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.types import Address, Member, check_who
-from crdtpubsub.api.validation import check_headers, check_seconds
-from crdtpubsub.errors import ConfigError, shown
+from crdtpubsub.api.types import Address, Member, check_recipient
+from crdtpubsub.api.validation import check_seconds
+from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from crdtpubsub.runtime import To
 from crdtpubsub.wire.limits import U32_MAX
 
-__all__ = ["checked", "excluded", "in_ms", "target_of"]
 
-
-def target_of(scope: str, who: Member | Address) -> To:
-    """Return the destination of a member of `scope`, or of an address."""
+def addressed(who: Member | Address, message: Outgoing) -> Outgoing:
+    """Return `message` for a member, or for an address."""
     if isinstance(who, Member):
-        check_who(who)
-        return To(scope, who.channel, who.node, who.id)
+        check_recipient(who)
+        return replace(message, channel=who.channel, owner=who.node, client=who.id)
     if isinstance(who, Address):
-        check_who(who)
-        return To(DEFAULT_SCOPE, "", who.node, who.client)  # every node has the default scope
+        check_recipient(who)  # every node has the default scope
+        return replace(message, scope=DEFAULT_SCOPE, owner=who.node, client=who.client)
     raise ConfigError(
-        f"to must be a Member or an Address (from Address.parse(text)), got {shown(who)}"
+        f"to must be a Member or an Address (from Address.parse(text)), got {short_repr(who)}"
     )
 
 
@@ -36,19 +34,14 @@ def excluded(who: Client | Member | None) -> tuple[NodeId, str] | None:
     if isinstance(who, Client):
         return who.node.id, who.id
     if not isinstance(who, Member):
-        raise ConfigError(f"exclude must be a Client or an item of members(), got {shown(who)}")
-    check_who(who)
+        raise ConfigError(
+            f"exclude must be a Client or an item of members(), got {short_repr(who)}"
+        )
+    check_recipient(who)
     return who.node, who.id
 
 
-def in_ms(max_age_s: float | None) -> int:
-    """Return the age limit in milliseconds for the wire, where 0 means no limit."""
-    if max_age_s is None:
-        return 0
+def in_ms(max_age_s: float) -> int:
+    """Return the age limit in milliseconds for the wire."""
     check_seconds("max_age_s", max_age_s)
     return int(min(ceil(1000 * max_age_s), U32_MAX))
-
-
-def checked(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """Validate and return the headers; None gives an empty dict."""
-    return {} if headers is None else check_headers(headers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
@@ -11,18 +12,18 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.validation import check_handler, check_many, check_timeout
 from crdtpubsub.concurrency import threads as blocking
-from crdtpubsub.concurrency.signals import ring
-from crdtpubsub.concurrency.waits import give_way, next_signal, pause
+from crdtpubsub.concurrency.signals import wait_for_ring
+from crdtpubsub.concurrency.waits import next_signal, pause, yield_gil
 from crdtpubsub.crdt.delta import UNLISTED
 from crdtpubsub.errors import ClosedError
-from crdtpubsub.runtime import Exit, Inbox, Message
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.message import Exit, Message
 from crdtpubsub.wire.payload import unpack
 
 if TYPE_CHECKING:
     from crdtpubsub.api.node import Node
-    from crdtpubsub.api.overlay import Overlay
+    from crdtpubsub.api.scope_base import ScopeBase
 
-__all__ = ["Client", "Subscription"]
 
 T = TypeVar("T")
 
@@ -49,12 +50,11 @@ class Client:
     _finalizer: _Finalizer | None = None
     """Set if a `Subscription` owns this client, so that garbage collection closes it."""
 
-    def __init__(self, home: Overlay, client_id: str, mailbox: Inbox) -> None:
+    def __init__(self, scope: ScopeBase, client_id: str, mailbox: Inbox) -> None:
         """Use `Node.client` instead."""
-        self._home = home
+        self._scope = scope
         self._mailbox = mailbox
-        self._runtime = home._runtime  # noqa: SLF001
-        self._check_process = home._check_process  # noqa: SLF001
+        self._runtime = scope._runtime  # noqa: SLF001
         self.id = client_id
         """The id of the client, unique on its node. Another node can have a client of this id."""
 
@@ -64,7 +64,7 @@ class Client:
     @property
     def node(self) -> Node:
         """The node of this client."""
-        return self._home.node
+        return self._scope.node
 
     @property
     def address(self) -> Address:
@@ -74,8 +74,7 @@ class Client:
     @property
     def channels(self) -> tuple[str, ...]:
         """The channels of which the client is a member, and its pattern, sorted."""
-        channels = self._home._views.channels_of(self.id)  # noqa: SLF001
-        return channels if self._mailbox.channels else ()  # a newer client may have this id
+        return self._runtime.clients.channels_of(self._mailbox)
 
     @property
     def pending(self) -> int:
@@ -124,17 +123,17 @@ class Client:
 
         If cancelled, the client may or may not be a member.
         """
-        home = self._home
+        scope = self._scope
         if meta is queue is wait is timeout is None and visible is True:  # nearly always
-            home._enter(channel, self)  # noqa: SLF001
+            scope._join_plain(channel, self)  # noqa: SLF001
             return
-        await home.join(
+        await scope.join(
             channel, self, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
         )
 
     async def leave(self, channel: str) -> bool:
         """Leave `channel`, without an `Exit`; return whether the client was a member."""
-        return await self._home.leave(channel, self)
+        return await self._scope.leave(channel, self)
 
     def meta(self, channel: str) -> Any:
         """Return the metadata of this client in `channel`, as other nodes see it, or None.
@@ -145,7 +144,7 @@ class Client:
         Raises:
             ConfigError: the client is not a member of `channel`.
         """
-        packed, codec = self._home._meta(channel, self), self._home._runtime.codec  # noqa: SLF001
+        packed, codec = self._scope._meta(channel, self), self._runtime.codec  # noqa: SLF001
         if not packed or packed in UNLISTED:
             return None
         return unpack(packed, None if codec is None else codec.object_hook)
@@ -168,9 +167,9 @@ class Client:
             PayloadError, PayloadTooLargeError: as for `join`. Nothing was changed.
         """
         if merge:
-            self._home._merge(channel, self, meta)  # noqa: SLF001
+            self._scope._merge(channel, self, meta)  # noqa: SLF001
         else:
-            self._home._update(channel, self, meta)  # noqa: SLF001
+            self._scope._update(channel, self, meta)  # noqa: SLF001
 
     async def get(self, *, timeout: float | None = None) -> Message | Exit:
         """Return the next item: a `Message`, or an `Exit` if others ended a membership.
@@ -185,16 +184,17 @@ class Client:
 
         A cancelled `get` loses nothing: the next call returns the item.
         """
-        check_timeout(timeout)
-        self._check_process()
+        if timeout is not None or self._runtime.status.forked:  # calls cost a tenth of a read
+            check_timeout(timeout)
+            self._runtime.status.check_process()
         mailbox = self._mailbox
         while True:
             if (item := mailbox.take()) is not None:
                 return item
-            if mailbox.closed or timeout is not None or blocking.here():
+            if mailbox.closed or timeout is not None or blocking.in_blocking_call():
                 return await self._wait_and_take(mailbox.take, timeout)
-            self._runtime.check_can_wait()
-            await ring(mailbox.bell, mailbox.ready)
+            self._runtime.status.check_can_wait()
+            await wait_for_ring(mailbox.bell, mailbox.ready)
 
     async def get_many(
         self, at_most: int = 1024, *, timeout: float | None = None
@@ -213,15 +213,15 @@ class Client:
         """
         if timeout is not None or at_most.__class__ is not int or at_most < 1:
             check_many(at_most, timeout)
-        self._check_process()
+        self._runtime.status.check_process()
         mailbox = self._mailbox
         while True:
             closed = mailbox.closed  # read first, so that no item queued before the close is lost
             if items := mailbox.take_many(at_most):
                 return items
-            if closed or timeout is not None or blocking.here():
+            if closed or timeout is not None or blocking.in_blocking_call():
                 return await self._wait_and_take(lambda: mailbox.take_many(at_most), timeout)
-            await ring(mailbox.bell, mailbox.ready)
+            await wait_for_ring(mailbox.bell, mailbox.ready)
 
     async def _wait_and_take(self, take: Callable[[], T | None], timeout: float | None) -> T:
         mailbox, runtime = self._mailbox, self._runtime
@@ -232,7 +232,7 @@ class Client:
                 return taken
             if closed:
                 raise ClosedError(f"client {self.id!r} is closed, and its queue is empty")
-            runtime.check_can_wait()
+            runtime.status.check_can_wait()
             left_s = None if until is None else until - monotonic()
             if (left_s is not None and left_s <= 0) or not await next_signal(
                 mailbox.bell, mailbox.ready, left_s
@@ -297,7 +297,7 @@ class Client:
         trace: TracebackType | None,
     ) -> None:
         # `sys.exit` in a forked child leaves the parent's blocks. An error would replace its code.
-        if not self._runtime._forked:  # noqa: SLF001
+        if not self._runtime.status.forked:
             await self.close()
 
     async def close(self) -> None:
@@ -310,12 +310,23 @@ class Client:
         client leaves thousands of channels, other tasks run in between.
         """
         try:
-            await self._home._leave_most(self._mailbox)  # noqa: SLF001
+            await self._leave_all_but_last_batch()
         finally:  # cancelled or not
             self._shut()
 
+    async def _leave_all_but_last_batch(self) -> None:
+        """Shut the mailbox and leave its channels, except one batch left to `Clients.close`."""
+        mailbox = self._mailbox
+        mailbox.shut()
+        names, batch_size = sorted(mailbox.channels), self._runtime.config.transfer_births
+        with suppress(ClosedError):  # the node is closing: all memberships end
+            for number, name in enumerate(names[batch_size:], 1):
+                self._runtime.memberships.leave(name, mailbox)
+                if number % batch_size == 0:
+                    await yield_gil()
+
     def _shut(self) -> None:
-        self._home._close_client(self.id, self._mailbox)  # noqa: SLF001
+        self._runtime.clients.close(self._mailbox)
         if self._finalizer is not None:
             self._finalizer.disarm()
 
@@ -323,10 +334,10 @@ class Client:
 class _Finalizer:
     """The part of a subscription's client that notices its collection, while it is armed."""
 
-    __slots__ = ("_home", "_mailbox")
+    __slots__ = ("_mailbox", "_scope")
 
-    def __init__(self, home: Overlay, mailbox: Inbox) -> None:
-        self._home = home
+    def __init__(self, scope: ScopeBase, mailbox: Inbox) -> None:
+        self._scope = scope
         self._mailbox = mailbox
 
     def disarm(self) -> None:
@@ -342,10 +353,15 @@ class _ArmedFinalizer(_Finalizer):
         if mailbox is None or mailbox.closed:
             return
         channels = sorted([*mailbox.channels])
-        if self._home._abandon(mailbox) and channels:  # noqa: SLF001
+        runtime = self._scope._runtime  # noqa: SLF001
+        if not runtime.running:
+            return
+        runtime.clients.abandon(mailbox)
+        if channels:
             _warn(
                 f"unclosed subscription to {', '.join(map(repr, channels[:4]))} of client "
-                f"{mailbox.client!r} on node {self._home.node.name!r}; use `with`, or call close()",
+                f"{mailbox.client!r} on node {self._scope.node.name!r}; use `with`, or call "
+                "close()",
                 ResourceWarning,
                 source=mailbox,  # made with it; CPython 3.11 cannot trace objects with a dict
             )
@@ -365,8 +381,8 @@ async def _handle(
             return
         handler(items)
         await pause()  # a busy queue must not starve other tasks
-        if not blocking.here():
-            await ring(mailbox.bell, dispatch, asleep=True)
+        if not blocking.in_blocking_call():
+            await wait_for_ring(mailbox.bell, dispatch, check_in_loop=True)
 
 
 class Subscription:
@@ -401,7 +417,7 @@ class Subscription:
     ) -> None:
         """Use `Node.subscribe` instead."""
         self.client = client
-        client._finalizer = _ArmedFinalizer(client._home, client._mailbox)  # noqa: SLF001
+        client._finalizer = _ArmedFinalizer(client._scope, client._mailbox)  # noqa: SLF001
         self.exits: list[Exit] = []
         """One `Exit` for each membership that was ended by others."""
         self._channels = channels
@@ -420,15 +436,15 @@ class Subscription:
         if not self._joined:
             self._joined = True
             try:
-                batch_size = self.client._home._runtime.config.transfer_births  # noqa: SLF001
+                batch_size = self.client._runtime.config.transfer_births  # noqa: SLF001
                 for number, channel in enumerate(self._channels):
                     if number and number % batch_size == 0:
-                        await give_way()
+                        await yield_gil()
                     await self.client.join(
                         channel, meta=self._meta, queue=self._queue, visible=self._visible
                     )
                 if self._pattern is not None:
-                    self.client._home._listen(self._pattern, self.client)  # noqa: SLF001
+                    self.client._scope._join_pattern(self._pattern, self.client)  # noqa: SLF001
             except BaseException:  # such as invalid metadata: leave all and free the id
                 await self.close()
                 raise
@@ -463,7 +479,8 @@ class Subscription:
 
         A cancelled `get` loses no message.
         """
-        check_timeout(timeout)
+        if timeout is not None:
+            check_timeout(timeout)
         if not self._joined:
             await self._join()
         until = None if timeout is None else monotonic() + timeout
@@ -495,7 +512,7 @@ class Subscription:
         client = self.client
         if timeout is not None or at_most.__class__ is not int or at_most < 1:
             check_many(at_most, timeout)
-        client._check_process()  # noqa: SLF001
+        client._runtime.status.check_process()  # noqa: SLF001
         if not self._joined:
             await self._join()
         mailbox = client._mailbox  # noqa: SLF001
@@ -503,11 +520,11 @@ class Subscription:
         while True:
             items = mailbox.take_many(at_most)
             if not items:
-                if mailbox.closed or until is not None or blocking.here():
+                if mailbox.closed or until is not None or blocking.in_blocking_call():
                     left_s = timeout if until is None else max(0.0, until - monotonic())
                     items = await client.get_many(at_most, timeout=left_s)
                 else:
-                    await ring(mailbox.bell, mailbox.ready)
+                    await wait_for_ring(mailbox.bell, mailbox.ready)
                     continue
             if mailbox.exits_total == self._exits_noted:  # the common case: no new exits
                 return items  # type: ignore[return-value]  # `cast()` could be interrupted
@@ -557,7 +574,6 @@ class Subscription:
         await _handle(self.get_many, handler, mailbox, dispatch)
 
     def _messages(self, items: list[Message | Exit]) -> list[Message]:
-        """Record the exits in `items`, and return the messages."""
         for item in items:
             if isinstance(item, Exit):
                 self._record_exit(item)
@@ -565,7 +581,7 @@ class Subscription:
 
     def _record_exit(self, item: Exit) -> None:
         client = self.client
-        if not client._home._views.is_member(client.id):  # noqa: SLF001
+        if not client._runtime.clients.is_member(client._mailbox):  # noqa: SLF001
             client._shut()  # noqa: SLF001
         self._exits_noted += 1  # last, with the append: an interrupted call is repeated
         self.exits.append(item)
@@ -584,8 +600,8 @@ class Subscription:
         if not self._joined:
             await self._join()
         client = self.client
-        if client._runtime._forked:  # noqa: SLF001  (a call for each message is too slow)
-            client._check_process()  # noqa: SLF001
+        if client._runtime.status.forked:  # noqa: SLF001  (a call for each message is too slow)
+            client._runtime.status.check_process()  # noqa: SLF001
         item = client._mailbox.take()  # noqa: SLF001  (avoids the coroutine of `get`)
         if isinstance(item, Message):
             return item

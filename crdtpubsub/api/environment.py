@@ -11,11 +11,9 @@ from typing import Any, Final, TypeVar
 
 from crdtpubsub.api.secret_reader import Secrets, is_file, read_secret_file, read_secret_variable
 from crdtpubsub.api.validation import read_advertise, read_bind, read_seeds, split_seeds
-from crdtpubsub.errors import ConfigError, shown
+from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import check_label, is_name
-from crdtpubsub.text import trim, unquote
-
-__all__ = ["make_from_environment", "read_environment"]
+from crdtpubsub.support.text import trim, unquote
 
 T = TypeVar("T")
 Warn = Callable[[str], object]
@@ -67,8 +65,8 @@ def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
     if (cluster := given.get("cluster", "")) != (meant := unquote(cluster.partition(" # ")[0])):
         warn(
             f"{PREFIX}CLUSTER: quotes, spaces or a comment are a part of the name "
-            f"{shown(cluster)}, so this node does not meet those of cluster {shown(meant)}. Remove "
-            "them for all nodes at the same time"
+            f"{short_repr(cluster)}, so this node does not meet those of cluster "
+            f"{short_repr(meant)}. Remove them for all nodes at the same time"
         )
     if secret := _secret(environ, warn):
         given["secret"] = secret
@@ -171,7 +169,6 @@ def _share_ports(given: dict[str, Any]) -> None:
 
 
 def _warn_about_unknown(environ: Mapping[str, str], warn: Warn) -> None:
-    """Warn about each unknown `CRDTPUBSUB_*` variable, and suggest the right name."""
     for variable, value in sorted(environ.items()):
         name = variable.upper().removeprefix(PREFIX)
         if not variable.upper().startswith(PREFIX) or variable.removeprefix(PREFIX) in _KNOWN:

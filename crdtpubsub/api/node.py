@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Final, Self, cast
 from weakref import WeakValueDictionary
 
 from crdtpubsub.api.environment import make_from_environment
-from crdtpubsub.api.overlay import Overlay
+from crdtpubsub.api.notebook import forget_earlier_run, warn_of_earlier_runs
 from crdtpubsub.api.scope import Scope
-from crdtpubsub.api.sharded import ShardedScope, ShardedViews
-from crdtpubsub.api.shared import shared_node
-from crdtpubsub.api.types import Peer, Views
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.sharded import ShardedScope
+from crdtpubsub.api.types import Member, Peer, member_maker, peers_of
 from crdtpubsub.api.validation import (
     check_choices,
     check_flag,
@@ -25,22 +27,20 @@ from crdtpubsub.api.validation import (
 )
 from crdtpubsub.api.waits import wait_until_closed, wait_until_drained, wait_until_flushed
 from crdtpubsub.codec import Codec
-from crdtpubsub.concurrency.signals import at_once
+from crdtpubsub.concurrency.native import RLock
+from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import loop_here, wait_until
 from crdtpubsub.config import Config
-from crdtpubsub.engine import events as ev
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId, check_label
-from crdtpubsub.notebook import forget_earlier_run, warn_of_earlier_runs
-from crdtpubsub.runtime import Runtime
+from crdtpubsub.runtime.operations.views import Views
+from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.transport import CurveSecurity
-
-__all__ = ["Node"]
 
 LOOPBACK: Final = "tcp://127.0.0.1:*"
 
 
-class Node(Overlay):
+class Node(ScopeBase):
     """A node of the cluster in this process: `async with Node() as node:`.
 
     A node runs in a thread of its own, so a busy event loop does not make it look dead. All methods
@@ -126,8 +126,10 @@ class Node(Overlay):
             security=None if secret is None else CurveSecurity(secret),
             codec=codec,
         )
-        super().__init__(runtime, DEFAULT_SCOPE, Views(runtime, DEFAULT_SCOPE))
-        self._views_of = WeakValueDictionary[str, Views]()
+        super().__init__(
+            runtime, DEFAULT_SCOPE, runtime.scopes.views(DEFAULT_SCOPE, member_maker(codec))
+        )
+        self._views_of = WeakValueDictionary[tuple[str, bool], Views[Member]]()
         self._started = self._shared = False
 
     @classmethod
@@ -178,20 +180,26 @@ class Node(Overlay):
         return make_from_environment(cls, overrides)
 
     def __repr__(self) -> str:
-        state = "closed" if self._runtime.closed else "running" if self._started else "not started"
-        return f"Node({self.name!r} at {self.endpoint or self._runtime.id[:8]}, {state})"
+        state = (
+            "closed"
+            if self._runtime.status.closing
+            else "running"
+            if self._started
+            else "not started"
+        )
+        return f"Node({self.name!r} at {self.endpoint or self._runtime.status.id[:8]}, {state})"
 
     # ---------------------------------------------------------------- lifecycle
 
     @property
     def id(self) -> NodeId:
         """The random id of this node: 32 hexadecimal digits, new for each `Node`."""
-        return self._runtime.id
+        return self._runtime.status.id
 
     @property
     def name(self) -> str:
         """The name of this node, for people and logs."""
-        return self._runtime.name
+        return self._runtime.status.name
 
     @property
     def endpoint(self) -> str:
@@ -199,7 +207,7 @@ class Node(Overlay):
 
         It changes if the machine gets another address.
         """
-        return self._runtime.core.engine.info.endpoint if self._runtime.endpoint else ""
+        return self._runtime.endpoint
 
     async def start(self) -> Self:
         """Start the node, and return when other nodes can connect to it.
@@ -230,10 +238,10 @@ class Node(Overlay):
         except BaseException:  # cancelled, or interrupted
             await self.close()
             raise
-        if runtime.closed:
+        if runtime.status.closing:
             raise ClosedError(f"node {self.name} was closed while it started")
         if loop is not None:
-            runtime.loop_receiver.serve(loop, at_once)
+            runtime.loop_receiver.offer_loop(loop)
         forget_earlier_run(self)
         warn_of_earlier_runs(runtime)
         return self
@@ -263,7 +271,7 @@ class Node(Overlay):
             ConfigError: `timeout` is not a number.
             ClosedError, ForkedError: the node is not running in this process.
         """
-        self._runtime.check()
+        self._runtime.status.check()
         check_timeout(timeout, ends=True)
         await wait_until_flushed(self._runtime, timeout)
 
@@ -324,8 +332,8 @@ class Node(Overlay):
 
         If cancelled, the node is closed, as by `close`.
         """
-        self._runtime.check()
-        self._runtime.check_can_wait()
+        self._runtime.status.check()
+        self._runtime.status.check_can_wait()
         check_timeout(timeout, ends=True)
         try:
             await wait_until_drained(self._runtime, timeout)
@@ -354,7 +362,7 @@ class Node(Overlay):
 
     def peers(self) -> tuple[Peer, ...]:
         """Return all other nodes that this node knows, also those that are down, sorted by id."""
-        return self._views.peers()
+        return peers_of(self._runtime)
 
     def scope(self, name: str, *, sharded: bool | None = None) -> Scope:
         """Open a scope: a separate set of channels, shared only with the nodes that open it, too.
@@ -380,18 +388,90 @@ class Node(Overlay):
             )
         if sharded is not None:
             check_flag("sharded", sharded)
-        self._runtime.write(ev.OpenScope(name, sharded))
-        with self._runtime.core.lock:
-            is_sharded = self._runtime.core.engine.sharded(name)
-            kind = ShardedViews if is_sharded else Views
-            views = self._views_of.get(name)
-            if views is None or views.__class__ is not kind:
-                views = self._views_of[name] = kind(self._runtime, name)
-        if isinstance(views, ShardedViews):
-            return ShardedScope(self, name, views)
-        return Scope(self, name, views)
+        runtime = self._runtime
+        is_sharded = runtime.scopes.open(name, sharded)
+        if (views := self._views_of.get((name, is_sharded))) is None:
+            views = runtime.scopes.views(name, member_maker(runtime.codec), sharded=is_sharded)
+            self._views_of[name, is_sharded] = views
+        return (ShardedScope if is_sharded else Scope)(self, name, views)
 
     @property
     def node(self) -> Self:
         """This node, as `Scope.node` is the node of a scope."""
         return self
+
+
+Key = tuple[tuple[str, Hashable], ...]
+
+
+class _Entry:
+    """A shared node and its start-up error, which is raised in every waiting caller."""
+
+    def __init__(self, node: Node, runtime: Runtime) -> None:
+        self.node = node
+        self.runtime = runtime
+        self.error: BaseException | None = None
+
+    def ready(self) -> bool:
+        try:
+            return self.error is not None or self.runtime.started() or self.runtime.ended()
+        except BaseException as error:  # noqa: BLE001  (raised by `shared_node`)
+            self.error = error
+            return True
+
+
+_entries: Final[dict[Key, _Entry]] = {}
+_entries_lock = RLock()
+
+
+async def shared_node(
+    make: Callable[[], tuple[Node, Runtime]], options: Mapping[str, object]
+) -> Node:
+    """Return the running node of these options; `make` creates it if there is none."""
+    key = tuple([(name, _hashable(options[name])) for name in sorted(options)])
+    with _entries_lock:
+        entry = _entries.get(key)
+        if entry is None or entry.runtime.status.closing:
+            entry = _entries[key] = _Entry(*make())
+            entry.runtime.start()
+    await wait_until(entry.runtime.bell, entry.ready)
+    if entry.error is not None:
+        raise entry.error
+    entry.runtime.status.check()  # it may be closed by now
+    if (loop := loop_here()) is not None:
+        entry.runtime.loop_receiver.offer_loop(loop)
+    return entry.node
+
+
+@contextmanager
+def other_shared_nodes() -> Iterator[None]:
+    """Use a separate set of shared nodes inside this context, and close them on exit."""
+    before = {**_entries}
+    _entries.clear()
+    try:
+        yield
+    finally:
+        made = [entry.node for entry in _entries.values()]
+        _entries.clear()
+        _entries.update(before)
+        for node in made:
+            run(node.close())
+
+
+def _hashable(value: object) -> Hashable:
+    if isinstance(value, list | tuple):
+        return tuple(map(_hashable, value))
+    try:
+        hash(value)
+    except TypeError:
+        return id(value)
+    return value
+
+
+def _forget_in_child() -> None:
+    global _entries_lock  # noqa: PLW0603  (a thread of the parent may hold it)
+    _entries_lock = RLock()
+    _entries.clear()
+
+
+os.register_at_fork(after_in_child=_forget_in_child)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
 from time import monotonic
 from typing import Final
 
-from crdtpubsub.api.addressing import excluded, target_of
+from crdtpubsub.api.addressing import addressed, excluded
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.concurrency.waits import wait_until
-from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import InGroup
 from crdtpubsub.errors import (
     ClosedError,
     ConfigError,
@@ -20,12 +20,13 @@ from crdtpubsub.errors import (
     NotSeenError,
     QueueFullError,
     UnreachableError,
-    shown,
+    short_repr,
 )
-from crdtpubsub.names import check_channel
-from crdtpubsub.runtime import Message, PendingRequest, Runtime, To
-
-__all__ = ["Requester"]
+from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.runtime.receipts import Outcome, PendingRequest
+from crdtpubsub.runtime.runtime import Runtime
 
 _INVITE_S: Final = 10.0
 
@@ -36,36 +37,28 @@ class Requester:
     """Sends requests and invitations: the work behind `Node.request` and `Node.join`."""
 
     def __init__(self, runtime: Runtime, scope: str) -> None:
-        """Ask members of that scope."""
         self._runtime = runtime
         self._scope = scope
 
     async def request(
         self,
         to: str | Member | Address,
-        payload: bytes,
-        headers: dict[str, str],
+        message: Outgoing,
         exclude: Client | Member | None,
         timeout: float,
     ) -> Message:
-        """See `Node.request`; `payload` is packed already."""
-        target = (
-            To(self._scope, check_channel(to))
-            if isinstance(to, str)
-            else target_of(self._scope, to)
-        )
-        requests, until = self._runtime.confirmations.requests, monotonic() + timeout
-        refusals: dict[InGroup, str] = {}
+        if isinstance(to, str):
+            message = replace(message, channel=check_channel(to))
+        else:
+            message = addressed(to, message)
+        requests, until = self._runtime.requests, monotonic() + timeout
+        refusals: dict[tuple[str, NodeId], str] = {}
         skip = self._excluded(to, exclude)
         while (left_s := until - monotonic()) > 0:
             pending = PendingRequest()
             try:
-                if not isinstance(to, str):
-                    requests.ask(pending, target, payload, headers, left_s)
-                else:
-                    total = requests.ask_one(pending, target, skip, payload, headers, left_s)
-                    if total is not None:
-                        raise self._no_member_error(to, total, refusals, exclude)
+                if (total := requests.ask(pending, message, skip, left_s)) is not None:
+                    raise self._no_member_error(message.channel, total, refusals, exclude)
                 if pending.outcome is None or not pending.outcome.refused:
                     await wait_for_outcome(pending, left_s)
             finally:
@@ -80,20 +73,20 @@ class Requester:
                 raise UnreachableError(self._describe_refusals(refusals))
         raise TimeoutError(f"no answer within {timeout:g} s; {self._describe_refusals(refusals)}")
 
-    def _excluded(self, to: object, exclude: Client | Member | None) -> set[InGroup]:
-        """Return the members that must not receive the request."""
+    def _excluded(self, to: object, exclude: Client | Member | None) -> set[tuple[str, NodeId]]:
         skip = excluded(exclude)
         if skip is None:
             return set()
         if not isinstance(to, str):
-            raise ConfigError(f"exclude needs a channel as the first argument, got {shown(to)}")
+            raise ConfigError(
+                f"exclude needs a channel as the first argument, got {short_repr(to)}"
+            )
         owner, client = skip
         return {(client, owner)}
 
     def _no_member_error(
-        self, channel: str, total: int, refusals: Mapping[InGroup, str], exclude: object
+        self, channel: str, total: int, refusals: Mapping[tuple[str, NodeId], str], exclude: object
     ) -> NoMembersError | UnreachableError:
-        """Return the error for a channel that has no member left to try."""
         if refusals:
             return UnreachableError(self._describe_refusals(refusals))
         if not total:
@@ -103,10 +96,13 @@ class Requester:
             f"no connection to the nodes of the {total} members of {channel!r}; nothing was sent"
         )
 
-    def _describe_refusals(self, refusals: Mapping[InGroup, str]) -> str:
-        name_of = self._runtime.confirmations.requests.name_of
+    def _name_of(self, node_id: NodeId) -> str:
+        return self._runtime.queries.names_of([node_id])[0]
+
+    def _describe_refusals(self, refusals: Mapping[tuple[str, NodeId], str]) -> str:
         refused = [
-            f"{client!r} on {name_of(owner)}: {why}" for (client, owner), why in refusals.items()
+            f"{client!r} on {self._name_of(owner)}: {why}"
+            for (client, owner), why in refusals.items()
         ]
         if not refused:
             return "no member was asked"
@@ -114,7 +110,7 @@ class Requester:
         return f"no member accepted the request: {'; '.join(refused[:8])}{more}"
 
     def _raise_if_over(self, pending: PendingRequest, timeout: float) -> None:
-        who = f"{pending.client!r} on {self._runtime.confirmations.requests.name_of(pending.owner)}"
+        who = f"{pending.client!r} on {self._name_of(pending.owner)}"
         if pending.ended:
             raise ClosedError(f"this node was closed before {who} answered; {_MAYBE_HANDLED}")
         if pending.outcome is not None and pending.outcome.refused:
@@ -133,12 +129,13 @@ class Requester:
         timeout: float | None,
     ) -> float | None:
         """Join the remote client, wait until this node sees the join, and return the time left."""
-        self._runtime.check()
+        self._runtime.status.check()
         wait_s = _INVITE_S if timeout is None else timeout
         until = monotonic() + wait_s
-        target = To(self._scope, channel, member.node, member.id)
-        requests = self._runtime.confirmations.requests
-        before = requests.membership(target)
+        target = Outgoing(self._scope, channel, b"", owner=member.node, client=member.id)
+        requests, queries = self._runtime.requests, self._runtime.queries
+        membership = partial(queries.membership, self._scope, channel, member.node, member.id)
+        before = membership()
         pending = PendingRequest()
         try:
             requests.invite(pending, target, meta, group, wait_s)
@@ -146,11 +143,11 @@ class Requester:
                 await wait_for_outcome(pending, wait_s)
         finally:
             requests.forget(pending)
-        self._raise_unless_joined(pending, f"{member.id!r} of {requests.name_of(member.node)}")
+        self._raise_unless_joined(pending, f"{member.id!r} of {self._name_of(member.node)}")
 
         def visible() -> bool:
-            self._runtime.check()
-            now = requests.membership(target)
+            self._runtime.status.check()
+            now = membership()
             if now is None:
                 return False
             if group in ("", now[2]) and meta in (None, now[3]):
@@ -162,12 +159,8 @@ class Requester:
                 self._runtime.bell, visible, timeout_s=max(0.0, until - monotonic()), again_s=0.05
             )
         except TimeoutError:
-            missing = {
-                str(self._runtime.id): (
-                    self._runtime.name,
-                    "the new membership has not arrived here yet",
-                )
-            }
+            status = self._runtime.status
+            missing = {str(status.id): (status.name, "the new membership has not arrived here yet")}
             raise NotSeenError(missing=missing, waited_s=wait_s) from None
         return None if timeout is None else max(0.0, until - monotonic())
 

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crdtpubsub.api.overlay import Overlay
-from crdtpubsub.api.types import Views
-from crdtpubsub.concurrency.waits import give_way
-from crdtpubsub.engine import events as ev
-from crdtpubsub.runtime.scope_closer import ScopeCloser
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Member
+from crdtpubsub.concurrency.waits import yield_gil
+from crdtpubsub.runtime.operations.views import Views
 
 if TYPE_CHECKING:
     from crdtpubsub.api.node import Node
 
-__all__ = ["Scope"]
 
-
-class Scope(Overlay):
+class Scope(ScopeBase):
     """A separate set of channels, shared by the nodes that opened it. Created by `Node.scope`.
 
     A scope has the methods of a `Node` for channels, clients and messages. It shares only the
@@ -34,7 +31,7 @@ class Scope(Overlay):
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    def __init__(self, node: Node, name: str, views: Views) -> None:
+    def __init__(self, node: Node, name: str, views: Views[Member]) -> None:
         """Use `Node.scope` instead."""
         super().__init__(node._runtime, name, views)  # noqa: SLF001  (a scope is part of its node)
         self._node = node
@@ -45,7 +42,7 @@ class Scope(Overlay):
     @property
     def name(self) -> str:
         """The name of this scope."""
-        return self._scope
+        return self._scope_name
 
     @property
     def node(self) -> Node:
@@ -63,19 +60,16 @@ class Scope(Overlay):
         Raises:
             ForkedError: the node runs in the parent of this process.
         """
-        if self._runtime.closed:
+        if self._runtime.status.closing:
             return
-        self._runtime.check()
-        closer = ScopeCloser(self._runtime.core, self._scope)
-        if not closer.is_needed():
-            self._runtime.write(ev.CloseScope(self._scope))
+        if (closer := self._runtime.scopes.close(self._scope_name)) is None:
             return
         try:
             closer.close()
             while True:  # no condition: CPython 3.13 can skip `finally` there (cpython#130279)
                 if not closer.queue_exits():
                     break
-                await give_way()
+                await yield_gil()
         finally:  # cancelled or interrupted: each client still gets its exits
             while closer.queue_exits():
                 pass

@@ -17,10 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from crdtpubsub.errors import ConfigError
-from crdtpubsub.text import INVISIBLE, encoding_of, trim, unquote
-from crdtpubsub.transport.secret import SecretReadings, check_secrets
-
-__all__ = ["Secrets", "is_file", "read_secret_file", "read_secret_variable"]
+from crdtpubsub.support.text import INVISIBLE, encoding_of, trim, unquote
+from crdtpubsub.transport.security import SecretReadings, check_secrets
 
 Secrets = tuple[str, ...] | SecretReadings
 """What `Node(secret=...)` takes."""
@@ -150,7 +148,6 @@ class _ParsedSecrets:
         return part not in self.secrets and all(trim(x) in comments for x in part.splitlines())
 
     def complaint(self, source: str) -> str:
-        """Return why the secrets cannot be what was meant, or an empty string."""
         if not self.secrets:
             why = "is empty" if self.empty else "contains no secret, only comments or quotes"
             return f"{source} {why}"
@@ -162,7 +159,6 @@ class _ParsedSecrets:
         return _complaint(self.secrets, source)
 
     def _line(self, line: str) -> Iterator[str]:
-        """Yield the secrets in one line."""
         if (found := self._json(line)) is not None:
             yield from found
             return
@@ -271,7 +267,6 @@ def _choose(
 
 
 def _complaint(secrets: list[str], source: str) -> str:
-    """Return why the secrets are not valid, or an empty string."""
     try:
         check_secrets(secrets[0] if len(secrets) == 1 else secrets, source)
     except ConfigError as error:

@@ -2,34 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from crdtpubsub.api.bulk import pairs_of
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.memberships import pairs_of, parts
 from crdtpubsub.api.scope import Scope
-from crdtpubsub.api.types import Address, Member, Views
+from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, check_token
 from crdtpubsub.api.waits import wait_until_seen, wait_until_seen_here
 from crdtpubsub.api.watch import Change, Snapshot, Watch
-from crdtpubsub.concurrency.waits import give_way, wait_until
-from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.messaging.routes import Route
-from crdtpubsub.engine.sharding.groups import GroupLookup
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
-from crdtpubsub.names import DECLARATION, NodeId, check_channel
-from crdtpubsub.runtime import Message, Receipt, Runtime
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.runtime.operations.views import Views
 
 if TYPE_CHECKING:
     from crdtpubsub.api.node import Node
 
-__all__ = ["ShardedScope", "ShardedViews"]
 
 _ANSWER_S: Final = 10.0
 """How long the owners of members that are to be removed have to answer."""
@@ -43,58 +41,12 @@ _RENEW_S: Final = 20.0
 """Renewal interval for following a channel in use; each renewal lasts a minute."""
 
 
-class ShardedViews(Views):
-    """Reads of a sharded scope. Members of others are held in followed channels only."""
-
-    def __init__(self, runtime: Runtime, scope: str) -> None:
-        super().__init__(runtime, scope)
-        self.listed = {}  # always empty: each read checks whether the channel is still followed
-
-    def _check(self, channel: str) -> None:
-        self._runtime.check()
-        check_channel(channel)
-        with self._runtime.core.lock:
-            if self._runtime.core.engine.followed(self._scope, channel):
-                return
-        raise ConfigError(
-            f"channel must be one that this node follows, since scope {self._scope!r} is sharded: "
-            f"call `await scope.wait_for({channel!r}, 0)` or read `scope.watch({channel!r})` first"
-        )
-
-    def members(self, channel: str) -> tuple[Member, ...]:
-        """See `Views.members`."""
-        self._check(channel)
-        known = self._cache.listed.get(channel)
-        return super().members(channel) if known is None else known
-
-    def members_with_down(self, channel: str) -> tuple[Member, ...]:
-        """See `Views.members_with_down`."""
-        self._check(channel)
-        return super().members_with_down(channel)
-
-    def count(self, channel: str) -> int:
-        """See `Views.count`."""
-        self._check(channel)
-        return super().count(channel)
-
-    def local_members(self, channel: str) -> tuple[Member, ...]:
-        """Return the members that are clients of this node, sorted by id."""
-        runtime = self._runtime
-        runtime.check()
-        check_channel(channel)
-        with runtime.core.lock:
-            listing = runtime.core.engine.set_of(self._scope).listing(runtime.id, channel)
-        return tuple(self._to_members([(runtime.id, False, listing)]))
-
-
 class ShardedScope(Scope):
     """See docs/guide/sharding.md for what differs from other scopes."""
 
-    _views: ShardedViews
-
-    def __init__(self, node: Node, name: str, views: ShardedViews) -> None:
+    def __init__(self, node: Node, name: str, views: Views[Member]) -> None:
         super().__init__(node, name, views)
-        self._routes: Mapping[str, Route] = {}  # the engine's cache, which it invalidates
+        self._shard = self._runtime.scopes.shard(name)
 
     # ---------------------------------------------------------------- following
 
@@ -109,118 +61,57 @@ class ShardedScope(Scope):
             TimeoutError: an owner did not answer.
         """
         check_channel(channel)
-        runtime, scope = self._runtime, self._scope
-        runtime.write(ev.FollowChannel(scope, channel))
+        runtime, shard = self._runtime, self._shard
+        shard.follow(channel)
 
         def followed() -> bool:
-            runtime.check()
-            if enough is not None:
-                return enough()
-            with runtime.core.lock:
-                return bool(runtime.core.engine.followed(scope, channel))
+            runtime.status.check()
+            return shard.is_complete(channel) if enough is None else enough()
 
         if not followed():
-            runtime.check_can_wait()
+            runtime.status.check_can_wait()
             await wait_until(
                 runtime.bell,
                 followed,
                 timeout_s=timeout_s,
-                complaint=lambda: (
+                timeout_message=lambda: (
                     f"the members of {channel!r} are incomplete after {timeout_s} s: "
-                    f"no answer from {self._names(self._unanswered(channel))}"
+                    f"no answer from {self._names(self._shard.unanswered(channel))}"
                 ),
                 again_s=_RENEW_S,
-                again=lambda: runtime.write(ev.FollowChannel(scope, channel)),
+                again=lambda: shard.follow(channel),
             )
-
-    def _unanswered(self, channel: str, also_down: Container[NodeId] = ()) -> set[NodeId]:
-        """Return the alive owners, and those in `also_down`, whose members have not arrived."""
-        with self._runtime.core.lock:
-            engine = self._runtime.core.engine
-            state = engine.sharded_state(self._scope)
-            owners = () if state is None else state.unanswered(channel)
-            return {owner for owner in owners if engine.listed(owner) or owner in also_down}
 
     def _names(self, owners: Iterable[NodeId]) -> str:
-        return ", ".join(sorted(self._runtime.confirmations.requests.names_of(owners)))
-
-    def _can_request(self, channel: str) -> bool:
-        """Return whether all owners have answered, or all linked ones and a member is known."""
-        core = self._runtime.core
-        with core.lock:
-            if core.engine.followed(self._scope, channel):
-                return True
-            state = core.engine.sharded_state(self._scope)
-            assert state is not None
-            awaited = filter(core.engine.listed, state.unanswered(channel))
-            linked = any(map(core.engine.link_of, awaited))
-            return not linked and bool(state.router.all_members(channel))
-
-    # ---------------------------------------------------------------- queue groups
-
-    def _may_miss_groups(self, channel: str) -> bool:
-        """Return `Route.more_groups`, and keep following a channel that has queue groups."""
-        route = self._routes.get(channel) if channel.__class__ is str else None
-        if route is not None and not (route.groups or route.more_groups):
-            return False  # nearly always
-        runtime = self._runtime
-        runtime.check()
-        check_channel(channel)
-        with runtime.core.lock as interrupted:
-            if interrupted:  # a re-entrant call cannot wait
-                return False
-            self._routes = runtime.core.engine.routes(self._scope)  # new after reopening a scope
-            route = runtime.core.engine.route(self._scope, channel)
-            now, state = monotonic(), runtime.core.engine.sharded_state(self._scope)
-            follow = (
-                state is not None
-                and not state.follows.fresh(channel, now)
-                and (route.groups or state.groups.awaits_members(channel, now))
-            )
-        if follow:
-            runtime.write(ev.FollowChannel(self._scope, channel))
-        return route.more_groups
-
-    def _ask_groups(self, question: Callable[[GroupLookup], bool]) -> bool:
-        self._runtime.check()
-        with self._runtime.core.lock:
-            state = self._runtime.core.engine.sharded_state(self._scope)
-            return state is not None and question(state.groups)
-
-    def _misses_group(self, channel: str) -> bool:
-        return self._ask_groups(lambda groups: groups.misses_group(channel))
+        return ", ".join(sorted(self._runtime.queries.names_of(owners)))
 
     async def _find_groups(self, channel: str, confirm: float | None) -> None:
         """Wait for missing marks, and then for the members of the channel's queue groups."""
         runtime = self._runtime
-        if runtime.cannot_wait() and not self._misses_group(channel):
+        if runtime.status.cannot_wait() and not self._shard.misses_group(channel):
             return
-        runtime.check_can_wait()
+        runtime.status.check_can_wait()
         until = inf if confirm is None else monotonic() + confirm
 
-        async def wait_while(question: Callable[[GroupLookup], bool]) -> None:
+        async def wait_while(holds: Callable[[], bool]) -> None:
             with suppress(TimeoutError):  # do not wait for a peer that hangs
                 await wait_until(
                     runtime.bell,
-                    lambda: not self._ask_groups(question),
+                    lambda: not holds(),
                     timeout_s=min(runtime.config.publish_wait_max_s, until - monotonic()),
                     again_s=_POLL_S,
                 )
 
-        await wait_while(lambda groups: groups.awaits_marks(monotonic()))
-        if self._may_miss_groups(channel):
-            await wait_while(lambda groups: groups.awaits_members(channel, monotonic()))
+        await wait_while(self._shard.awaits_marks)
+        if self._shard.may_miss_groups(channel):
+            await wait_while(partial(self._shard.awaits_group_members, channel))
 
     # ---------------------------------------------------------------- members
-
-    def local_members(self, channel: str) -> tuple[Member, ...]:
-        """See `Node.local_members`."""
-        return self._views.local_members(channel)
 
     def channels(self, prefix: str = "") -> tuple[str, ...]:
         """Raise: this node does not know the channels of others."""
         raise ConfigError(
-            f"scope {self._scope!r} is sharded, and so has no list of all channels: use "
+            f"scope {self._scope_name!r} is sharded, and so has no list of all channels: use "
             f"local_channels({prefix!r}), or a node that has opened the scope without sharded=True"
         )
 
@@ -231,8 +122,8 @@ class ShardedScope(Scope):
         watch = super().watch(channel, prefix=prefix, interval=interval)
         if channel is None:
             raise ConfigError(
-                f"channel must be given, since scope {self._scope!r} is sharded: this node does "
-                "not know the channels of others"
+                f"channel must be given, since scope {self._scope_name!r} is sharded: this node "
+                "does not know the channels of others"
             )
         return _ShardedWatch(watch, partial(self._follow, channel))
 
@@ -260,7 +151,9 @@ class ShardedScope(Scope):
         """See `Node.join`."""
         if isinstance(client, Member | Address):
             owner = client.node
-            await self._follow(channel, timeout, lambda: owner not in self._unanswered(channel))
+            await self._follow(
+                channel, timeout, lambda: owner not in self._shard.unanswered(channel)
+            )
         await super().join(
             channel, client, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
         )
@@ -300,29 +193,10 @@ class ShardedScope(Scope):
         Raises:
             UnreachableError: an owner did not confirm.
         """
-        runtime, scope = self._runtime, self._scope
-        runtime.check_can_wait()
+        self._runtime.status.check_can_wait()
         silent = await self._follow_to_remove(channel, only)
-        engine = runtime.core.engine
-        here: list[tuple[NodeId, list[int]]] = []
-        elsewhere: list[tuple[NodeId, Ranges]] = []
-        asked = 0
-        with runtime.core.lock:
-            members = engine.set_of(scope)
-            for owner, clients in members.by_owner(channel).items():
-                chosen = [
-                    seq for who, seq in clients.items() if only is None or (owner, who) in only
-                ]
-                if chosen and members.holds(owner):
-                    here.append((owner, chosen))
-                elif chosen:
-                    elsewhere.append((owner, from_seqs(chosen)))
-                    asked += len(chosen) - (DECLARATION in clients and only is None)
-        ended = 0
-        for number, part in enumerate(parts(here, runtime.config.transfer_births)):
-            if number:
-                await give_way()
-            ended += runtime.write(ev.DeleteChannel(scope, channel, part))
+        here, elsewhere, asked = self._shard.find_members(channel, only)
+        ended = await self._delete(channel, here)
         if elsewhere:
             silent.update(await self._ask_to_remove(elsewhere))
         if silent:
@@ -336,10 +210,10 @@ class ShardedScope(Scope):
     ) -> set[NodeId]:
         """Fetch the members that are to be removed; return the owners that did not answer."""
         check_channel(channel)
-        needed = self._unanswered(channel) if only is None else {owner for owner, _ in only}
+        needed = self._shard.unanswered(channel) if only is None else {owner for owner, _ in only}
 
         def silent() -> set[NodeId]:
-            return needed & self._unanswered(channel, also_down=needed)
+            return needed & self._shard.unanswered(channel, also_down=needed)
 
         with suppress(TimeoutError):
             await self._follow(channel, _ANSWER_S, lambda: not silent())
@@ -347,22 +221,16 @@ class ShardedScope(Scope):
 
     async def _ask_to_remove(self, seqs: list[tuple[NodeId, Ranges]]) -> list[NodeId]:
         """Ask owners to end these memberships; return the owners that did not confirm."""
-        runtime, scope = self._runtime, self._scope
-        event = ev.AskToRemove(scope, seqs)
-
-        def left() -> list[NodeId]:
-            runtime.check()
-            with runtime.core.lock:
-                return runtime.core.engine.not_removed(scope, seqs)
-
-        runtime.write(event)
+        runtime, ask = self._runtime, partial(self._shard.ask_to_remove, seqs)
+        left = partial(self._shard.not_removed, seqs)
+        ask()
         with suppress(TimeoutError):
             await wait_until(
                 runtime.bell,
                 lambda: not left(),
                 timeout_s=_ANSWER_S,
                 again_s=_ASK_AGAIN_S,
-                again=lambda: runtime.write(event),
+                again=ask,
             )
         return left()
 
@@ -373,8 +241,8 @@ class ShardedScope(Scope):
         check_flag("replace", replace)
         if replace:
             raise ConfigError(
-                f"replace must be False, since scope {self._scope!r} is sharded: this node does "
-                "not know the clients of others"
+                f"replace must be False, since scope {self._scope_name!r} is sharded: this node "
+                "does not know the clients of others"
             )
         return super().client(id, **options)
 
@@ -397,7 +265,7 @@ class ShardedScope(Scope):
             await wait_until_seen_here(self._runtime, after, None)
             await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
             after = None
-        if self._may_miss_groups(channel):
+        if self._shard.may_miss_groups(channel):
             await self._find_groups(channel, confirm)
         return await super().publish(
             channel,
@@ -418,7 +286,7 @@ class ShardedScope(Scope):
         exclude: Client | Member | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
-        if self._may_miss_groups(channel) and self._misses_group(channel):
+        if self._shard.may_miss_groups(channel) and self._shard.misses_group(channel):
             raise QueueFullError(
                 f"nothing was sent: this node has just asked who is in the queue groups of "
                 f"{channel!r}; try again, or use publish(), which waits"
@@ -438,7 +306,7 @@ class ShardedScope(Scope):
         check_seconds("timeout", timeout)
         began_at = monotonic()
         if isinstance(to, str):
-            await self._follow(to, timeout, partial(self._can_request, to))
+            await self._follow(to, timeout, partial(self._shard.can_request, to))
         left_s = _seconds_left(began_at + timeout)
         return await super().request(to, data, timeout=left_s, headers=headers, exclude=exclude)
 
@@ -447,7 +315,7 @@ class ShardedScope(Scope):
     def token(self) -> Token:
         """See `Node.token`."""
         token = super().token()
-        self._runtime.write(ev.Flush(self._scope))  # send the changes ahead of the token
+        self._shard.push_pending_changes()  # send the changes ahead of the token
         return token
 
 

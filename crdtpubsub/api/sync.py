@@ -2,26 +2,646 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Final, Literal, Self, TypeVar
 
+from crdtpubsub.api.client import Client, Subscription
 from crdtpubsub.api.environment import make_from_environment
 from crdtpubsub.api.node import Node
-from crdtpubsub.api.sync_overlay import SyncOverlay, SyncScope
-from crdtpubsub.api.twins import explained
-from crdtpubsub.api.types import Peer
+from crdtpubsub.api.notebook import forget_earlier_run
+from crdtpubsub.api.scope import Scope
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Address, Member, Peer, Stats
+from crdtpubsub.api.watch import Change, Events, Snapshot, Watch
 from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.config import Config
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.errors import ClosedError
+from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId
-from crdtpubsub.notebook import forget_earlier_run
+from crdtpubsub.runtime.clients.mailbox import MAX_PENDING_BYTES, Overflow
+from crdtpubsub.runtime.clients.message import Exit, Message
+from crdtpubsub.runtime.reports.notices import Notice
 
-__all__ = ["SyncNode"]
+C = TypeVar("C", bound=type)
+
+_REPLACED: Final = (
+    ("`node = await Node.shared()`", "`node = SyncNode.shared()`"),
+    ("so does `SyncNode.shared()`", "so does `Node.shared()` in asyncio code"),
+    ("async with ", "with "),
+    ("async for ", "for "),
+    ("await ", ""),
+    ("async iterator", "iterator"),
+    ("A cancelled", "An interrupted"),
+    ("a cancelled", "an interrupted"),
+    ("cancelled", "interrupted"),
+    ("Cancelling", "Interrupting"),
+    ("any thread and any event loop", "any thread"),
+    ("any thread and event loop", "any thread"),
+    ("another task", "another thread"),
+    ("other tasks", "other threads"),
+    ("many tasks", "many threads"),
+    ("a task of its own", "a thread of its own"),
+)
+"""Phrases in the docstring of an asyncio method, and their replacements in its blocking twin."""
 
 
-@explained(Node)
-class SyncNode(SyncOverlay):
+def copy_docstrings_from(twin: type) -> Callable[[C], C]:
+    """Return a class decorator that copies the docstrings of the asyncio class `twin`.
+
+    A public method whose docstring has one line gets the text of the same method of `twin`.
+    """
+
+    def decorate(blocking: C) -> C:
+        for name, method in vars(blocking).items():
+            text = inspect.getdoc(getattr(twin, name, None))
+            function = getattr(method, "__func__", method)  # a class method's own
+            if name.startswith("_") or not inspect.isfunction(function) or not text:
+                continue
+            if "\n" in (function.__doc__ or ""):
+                continue
+            for asyncio_words, blocking_words in _REPLACED:
+                text = text.replace(asyncio_words, blocking_words)
+            function.__doc__ = text
+        return blocking
+
+    return decorate
+
+
+@copy_docstrings_from(Client)
+class SyncClient:
+    """A client with a queue of messages, on one node. Created by `SyncNode.client`.
+
+    It is the blocking twin of `Client`. Any number of threads can read at the same time: each
+    message goes to one of them. An interrupted reader loses no message.
+
+    Raises, from any call, with nothing changed:
+        ClosedError: the client or its node is closed.
+        ForkedError: the client was created before `os.fork`, in the parent of this process.
+        InvalidNameError: a name is not 1 to 255 bytes of UTF-8, or contains control characters.
+        ConfigError: an argument is not valid; the message names the argument and the rule.
+    """
+
+    def __init__(self, node: SyncNode, client: Client) -> None:
+        """Use `SyncNode.client` instead."""
+        self._node = node
+        self._client = client
+        self.id = client.id
+        """The id of the client, unique on its node. Another node can have a client of this id."""
+
+    def __repr__(self) -> str:
+        return f"Sync{self._client!r}"
+
+    @property
+    def node(self) -> SyncNode:
+        """The node of this client."""
+        return self._node
+
+    @property
+    def address(self) -> Address:
+        """The address to which every node can `send`, whatever channels the client has joined."""
+        return self._client.address
+
+    @property
+    def channels(self) -> tuple[str, ...]:
+        """The channels of which the client is a member, sorted."""
+        return self._client.channels
+
+    @property
+    def pending(self) -> int:
+        """The number of messages and exits that wait to be read."""
+        return self._client.pending
+
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the waiting messages, payloads and headers, as `max_pending_bytes` counts."""
+        return self._client.pending_bytes
+
+    @property
+    def dropped(self) -> int:
+        """The number of messages lost because the queue was full; see `overflow`."""
+        return self._client.dropped
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client is closed. Messages in its queue can still be read."""
+        return self._client.closed
+
+    def join(
+        self,
+        channel: str,
+        *,
+        meta: object = None,
+        queue: str | None = None,
+        visible: bool = True,
+        wait: Literal["all"] | int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Blocking version of `Client.join`."""
+        joining = self._client.join(
+            channel, meta=meta, queue=queue, visible=visible, wait=wait, timeout=timeout
+        )
+        run(joining)
+
+    def leave(self, channel: str) -> bool:
+        """Blocking version of `Client.leave`."""
+        return run(self._client.leave(channel))
+
+    def meta(self, channel: str) -> Any:
+        """See `Client.meta`."""
+        return self._client.meta(channel)
+
+    def update(self, channel: str, *, meta: object, merge: bool = False) -> None:
+        """Blocking version of `Client.update`."""
+        run(self._client.update(channel, meta=meta, merge=merge))
+
+    def get(self, *, timeout: float | None = None) -> Message | Exit:
+        """Blocking version of `Client.get`."""
+        return run(self._client.get(timeout=timeout))
+
+    def get_many(
+        self, at_most: int = 1024, *, timeout: float | None = None
+    ) -> list[Message | Exit]:
+        """Blocking version of `Client.get_many`."""
+        return run(self._client.get_many(at_most, timeout=timeout))
+
+    def handle(self, handler: Callable[[list[Message | Exit]], object]) -> None:
+        """Blocking version of `Client.handle`."""
+        run(self._client.handle(handler))
+
+    def __iter__(self) -> Self:
+        """Return this client: an iterator over its messages and exits, until it is closed."""
+        return self
+
+    def __next__(self) -> Message | Exit:
+        """Return the next message or exit. Stop when the client is closed and its queue is empty.
+
+        An interrupted call loses nothing, and the iteration can go on.
+        """
+        try:
+            return run(self._client.get())
+        except ClosedError:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        run(self._client.__aexit__(kind, error, trace))
+
+    def close(self) -> None:
+        """Blocking version of `Client.close`."""
+        run(self._client.close())
+
+
+@copy_docstrings_from(Subscription)
+class SyncSubscription:
+    """An iterator over the messages of some channels. Created by `SyncNode.subscribe`.
+
+    It is the blocking twin of `Subscription`, and has joined the channels already. `with` closes it
+    at the end; without `with`, call `close` yourself. A subscription that is garbage-collected is
+    closed, with a `ResourceWarning`. Any number of threads can read at the same time: each message
+    goes to one of them. An interrupted reader loses no message.
+
+    Attributes:
+        client: the `SyncClient` of this subscription. `client.update` changes its metadata.
+        exits: one `Exit` for each membership that was ended by others.
+
+    Raises, from any call:
+        ClosedError: the subscription or its node is closed, and all messages were read.
+        ForkedError: the subscription was created before `os.fork`, in the parent of this process.
+        ConfigError: an argument is not valid; the message names the argument and the rule.
+    """
+
+    def __init__(self, node: SyncNode, subscription: Subscription) -> None:
+        """Use `SyncNode.subscribe` instead."""
+        self._subscription = subscription
+        self.client = SyncClient(node, subscription.client)
+        self.exits = subscription.exits
+        """One `Exit` for each membership that was ended by others."""
+
+    def __repr__(self) -> str:
+        return f"Sync{self._subscription!r}"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        run(self._subscription.__aexit__(kind, error, trace))
+
+    def get(self, *, timeout: float | None = None) -> Message:
+        """Blocking version of `Subscription.get`."""
+        return run(self._subscription.get(timeout=timeout))
+
+    def get_many(self, at_most: int = 1024, *, timeout: float | None = None) -> list[Message]:
+        """Blocking version of `Subscription.get_many`."""
+        return run(self._subscription.get_many(at_most, timeout=timeout))
+
+    def handle(self, handler: Callable[[list[Message]], object]) -> None:
+        """Blocking version of `Subscription.handle`."""
+        run(self._subscription.handle(handler))
+
+    def __iter__(self) -> Self:
+        """Return this subscription: an iterator over its messages, until it is closed."""
+        return self
+
+    def __next__(self) -> Message:
+        """Return the next message.
+
+        Stop when all messages are read and the subscription is closed, or others have ended its
+        last membership. An interrupted call loses nothing, and the iteration can go on.
+        """
+        try:
+            return run(self._subscription.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """Blocking version of `Subscription.close`."""
+        run(self._subscription.close())
+
+
+@copy_docstrings_from(Events)
+class SyncEvents:
+    """An iterator over the notices of a node. Created by `SyncNode.events`.
+
+    It is the blocking twin of `Events`. Any number of threads can read at the same time: each
+    notice goes to one of them. An interrupted reader loses nothing.
+    """
+
+    def __init__(self, events: Events) -> None:
+        """Use `SyncNode.events` instead."""
+        self._events = events
+
+    def __iter__(self) -> Self:
+        """Return this iterator."""
+        return self
+
+    def __next__(self) -> Notice:
+        """Return the next notice. Stop when all are read and the node or iterator is closed."""
+        try:
+            return run(self._events.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """Accept no more notices, and let waiting readers stop. Idempotent.
+
+        Notices that wait in the queue can still be read. This can be called from any thread.
+        """
+        self._events.close()
+
+
+@copy_docstrings_from(Watch)
+class SyncWatch:
+    """An iterator over the members of channels, and their changes. Created by `SyncNode.watch`.
+
+    It is the blocking twin of `Watch`. Any number of threads can read at the same time: each item
+    goes to one of them. An interrupted reader loses nothing.
+    """
+
+    def __init__(self, watch: Watch) -> None:
+        """Use `SyncNode.watch` instead."""
+        self._watch = watch
+
+    def __iter__(self) -> Self:
+        """Return this iterator."""
+        return self
+
+    def __next__(self) -> Snapshot | Change:
+        """Return the next `Snapshot` or `Change`. Stop when the node or this iterator is closed.
+
+        Raises:
+            ClosedError: the node was not started.
+            ForkedError: the node runs in the parent of this process.
+        """
+        try:
+            return run(self._watch.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """Stop watching, and let waiting readers stop. Idempotent.
+
+        Items that are already in the queue can still be read. This can be called from any thread.
+        """
+        self._watch.close()
+
+
+@copy_docstrings_from(ScopeBase)
+class SyncScopeBase:
+    """A set of channels with their members and messages: the base of `SyncNode` and `SyncScope`."""
+
+    def __init__(self, base: ScopeBase) -> None:
+        """Use `SyncNode` or `SyncNode.scope` instead."""
+        self._base = base
+
+    @property
+    @abstractmethod
+    def node(self) -> SyncNode:
+        """The node to which these channels belong."""
+
+    # ---------------------------------------------------------------- channels and members
+
+    def add_channel(self, channel: str) -> None:
+        """Blocking version of `Node.add_channel`."""
+        run(self._base.add_channel(channel))
+
+    def del_channel(self, channel: str) -> int:
+        """Blocking version of `Node.del_channel`."""
+        return run(self._base.del_channel(channel))
+
+    def join(
+        self,
+        channel: str,
+        client: SyncClient | Member | Address,
+        *,
+        meta: object = None,
+        queue: str | None = None,
+        visible: bool = True,
+        wait: Literal["all"] | int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Blocking version of `Node.join`."""
+        joining = self._base.join(
+            channel,
+            _unwrap(client),
+            meta=meta,
+            queue=queue,
+            visible=visible,
+            wait=wait,
+            timeout=timeout,
+        )
+        run(joining)
+
+    def join_many(
+        self,
+        memberships: Iterable[tuple[str, SyncClient]],
+        *,
+        meta: object = None,
+        queue: str | None = None,
+    ) -> int:
+        """Blocking version of `Node.join_many`."""
+        return run(self._base.join_many(_unwrap_pairs(memberships), meta=meta, queue=queue))
+
+    def leave(self, channel: str, member: SyncClient | Member | Address) -> bool:
+        """Blocking version of `Node.leave`."""
+        return run(self._base.leave(channel, _unwrap(member)))
+
+    def leave_many(self, memberships: Iterable[tuple[str, SyncClient | Member | Address]]) -> int:
+        """Blocking version of `Node.leave_many`."""
+        return run(self._base.leave_many(_unwrap_pairs(memberships)))
+
+    def members(self, channel: str, *, include_down: bool = False) -> tuple[Member, ...]:
+        """See `Node.members`."""
+        return self._base.members(channel, include_down=include_down)
+
+    def local_members(self, channel: str) -> tuple[Member, ...]:
+        """See `Node.local_members`."""
+        return self._base.local_members(channel)
+
+    def count(self, channel: str) -> int:
+        """See `Node.count`."""
+        return self._base.count(channel)
+
+    def channels(self, prefix: str = "") -> tuple[str, ...]:
+        """See `Node.channels`."""
+        return self._base.channels(prefix)
+
+    def local_channels(self, prefix: str = "") -> tuple[str, ...]:
+        """See `Node.local_channels`."""
+        return self._base.local_channels(prefix)
+
+    # ---------------------------------------------------------------- messages
+
+    def client(
+        self,
+        id: str | None = None,
+        *,
+        max_pending: int | None = None,
+        max_pending_bytes: int = MAX_PENDING_BYTES,
+        overflow: Overflow = "drop_oldest",
+        replace: bool = False,
+        max_age_s: float | None = None,
+    ) -> SyncClient:
+        """See `Node.client`."""
+        client = self._base.client(
+            id,
+            max_pending=max_pending,
+            max_pending_bytes=max_pending_bytes,
+            overflow=overflow,
+            replace=replace,
+            max_age_s=max_age_s,
+        )
+        return SyncClient(self.node, client)
+
+    def subscribe(  # noqa: PLR0913  (options, each with a default)
+        self,
+        *channels: str,
+        id: str | None = None,
+        meta: object = None,
+        queue: str | None = None,
+        pattern: str | None = None,
+        visible: bool = True,
+        max_pending: int | None = None,
+        max_pending_bytes: int = MAX_PENDING_BYTES,
+        overflow: Overflow = "drop_oldest",
+        replace: bool = False,
+        max_age_s: float | None = None,
+    ) -> SyncSubscription:
+        """Blocking version of `Node.subscribe`."""
+        subscription = self._base.subscribe(
+            *channels,
+            id=id,
+            meta=meta,
+            queue=queue,
+            pattern=pattern,
+            visible=visible,
+            max_pending=max_pending,
+            max_pending_bytes=max_pending_bytes,
+            overflow=overflow,
+            replace=replace,
+            max_age_s=max_age_s,
+        )
+        return SyncSubscription(self.node, run(subscription.__aenter__()))
+
+    def publish(
+        self,
+        channel: str,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        exclude: SyncClient | Member | None = None,
+        confirm: float | None = None,
+        after: Token | None = None,
+        max_age_s: float | None = None,
+    ) -> Receipt:
+        """Blocking version of `Node.publish`."""
+        excluded = _unwrap(exclude)
+        publishing = self._base.publish(
+            channel,
+            data,
+            headers=headers,
+            exclude=excluded,
+            confirm=confirm,
+            after=after,
+            max_age_s=max_age_s,
+        )
+        return run(publishing)
+
+    def publish_nowait(
+        self,
+        channel: str,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        exclude: SyncClient | Member | None = None,
+    ) -> int:
+        """See `Node.publish_nowait`."""
+        return self._base.publish_nowait(channel, data, headers=headers, exclude=_unwrap(exclude))
+
+    def send(
+        self,
+        to: Member | Address,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        confirm: float | None = None,
+        max_age_s: float | None = None,
+    ) -> Receipt:
+        """Blocking version of `Node.send`."""
+        sending = self._base.send(to, data, headers=headers, confirm=confirm, max_age_s=max_age_s)
+        return run(sending)
+
+    def request(
+        self,
+        to: str | Member | Address,
+        data: object,
+        *,
+        timeout: float,
+        headers: Mapping[str, str] | None = None,
+        exclude: SyncClient | Member | None = None,
+    ) -> Message:
+        """Blocking version of `Node.request`."""
+        excluded = _unwrap(exclude)
+        asking = self._base.request(to, data, timeout=timeout, headers=headers, exclude=excluded)
+        return run(asking)
+
+    # ---------------------------------------------------------------- presence and consistency
+
+    def watch(
+        self, channel: str | None = None, *, prefix: str | None = None, interval: float = 0.0
+    ) -> SyncWatch:
+        """Blocking version of `Node.watch`."""
+        return SyncWatch(self._base.watch(channel, prefix=prefix, interval=interval))
+
+    def wait_for(
+        self, channel: str, count: int = 1, *, timeout: float | None = None
+    ) -> tuple[Member, ...]:
+        """Blocking version of `Node.wait_for`."""
+        return run(self._base.wait_for(channel, count, timeout=timeout))
+
+    def token(self) -> Token:
+        """See `Node.token`."""
+        return self._base.token()
+
+    def synced(self, token: Token | None = None, *, timeout: float | None = None) -> None:
+        """Blocking version of `Node.synced`."""
+        run(self._base.synced(token, timeout=timeout))
+
+    def met(self, count: int = 1, *, timeout: float | None = None) -> tuple[Peer, ...]:
+        """Blocking version of `Node.met`."""
+        return run(self._base.met(count, timeout=timeout))
+
+    def converged(self, *, timeout: float | None = None) -> tuple[Peer, ...]:
+        """Blocking version of `Node.converged`."""
+        return run(self._base.converged(timeout=timeout))
+
+    def events(self) -> SyncEvents:
+        """Blocking version of `Node.events`."""
+        return SyncEvents(self._base.events())
+
+    def stats(self) -> Stats:
+        """See `Node.stats`."""
+        return self._base.stats()
+
+
+@copy_docstrings_from(Scope)
+class SyncScope(SyncScopeBase):
+    """A separate set of channels, shared by the nodes that opened it. Created by `SyncNode.scope`.
+
+    It is the blocking twin of `Scope`. All methods can be called from many threads at once. Ctrl-C
+    ends a waiting call at once.
+
+    Raises, from any call, with nothing changed:
+        ClosedError: the scope is closed, or its node is not running.
+        ForkedError: the node was created before `os.fork`, in the parent of this process.
+        InvalidNameError: a name is not 1 to 255 bytes of UTF-8, or contains control characters.
+        ConfigError: an argument is not valid; the message names the argument and the rule.
+    """
+
+    def __init__(self, node: SyncNode, scope: Scope) -> None:
+        """Use `SyncNode.scope` instead."""
+        super().__init__(scope)
+        self._scope = scope
+        self._node = node
+
+    def __repr__(self) -> str:
+        return f"Sync{self._scope!r}"
+
+    @property
+    def name(self) -> str:
+        """The name of this scope."""
+        return self._scope.name
+
+    @property
+    def node(self) -> SyncNode:
+        """The node of this scope."""
+        return self._node
+
+    def close(self) -> None:
+        """Blocking version of `Scope.close`."""
+        run(self._scope.close())
+
+
+T = TypeVar("T")
+
+
+def _unwrap(who: SyncClient | T) -> Client | T:
+    return who._client if isinstance(who, SyncClient) else who  # noqa: SLF001  (our own twin)
+
+
+def _unwrap_pairs(
+    memberships: Iterable[tuple[str, SyncClient | T]],
+) -> Iterable[tuple[str, Client | T]]:
+    """Lazily unwrap each `SyncClient`; pass invalid items on for the async method to reject."""
+
+    def unwrap(row: Any) -> Any:
+        match row:
+            case (channel, who):
+                return channel, _unwrap(who)
+        return row
+
+    unchecked: Any = _unwrap(memberships)  # iterating a `SyncClient` would block
+    return map(unwrap, unchecked) if isinstance(unchecked, Iterable) else unchecked
+
+
+@copy_docstrings_from(Node)
+class SyncNode(SyncScopeBase):
     """A node of the cluster in this process, for blocking code: `with SyncNode() as node:`.
 
     It has the methods of `Node`, without `await`. All methods can be called from many threads at

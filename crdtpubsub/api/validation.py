@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import json
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from math import inf, isnan
 from sys import maxsize
 
@@ -14,47 +14,20 @@ from crdtpubsub.codec import Codec
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.discovery import is_dns
-from crdtpubsub.errors import ConfigError, shown
-from crdtpubsub.runtime import MAX_PENDING_BYTES
-from crdtpubsub.text import unquote
+from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.runtime.clients.mailbox import MAX_PENDING_BYTES
+from crdtpubsub.support.text import unquote
 from crdtpubsub.transport.base import is_endpoint
-from crdtpubsub.transport.endpoints import (
-    PortError,
-    is_everywhere,
-    is_for_this_host,
-    read_endpoint,
-)
-from crdtpubsub.wire.headers import check_headers
-
-__all__ = [
-    "check_choices",
-    "check_flag",
-    "check_handler",
-    "check_headers",
-    "check_interval",
-    "check_many",
-    "check_prefix",
-    "check_queue",
-    "check_reach",
-    "check_seconds",
-    "check_timeout",
-    "check_token",
-    "is_whole",
-    "read_advertise",
-    "read_bind",
-    "read_seeds",
-    "split_seeds",
-]
+from crdtpubsub.transport.endpoints import PortError, is_everywhere, is_for_this_host, read_endpoint
 
 
-def read_seeds(seeds: Sequence[str]) -> tuple[str, ...]:
+def read_seeds(seeds: object) -> tuple[str, ...]:
     """Return the endpoints in `seeds`, normalised; raise `ConfigError` if it is no list of them."""
-    unchecked: object = seeds
-    if isinstance(unchecked, str):
-        raise ConfigError(f"seeds must be a list of endpoints, such as seeds=[{shown(seeds)}]")
-    if not isinstance(unchecked, Collection) or isinstance(unchecked, bytes):
+    if isinstance(seeds, str):
+        raise ConfigError(f"seeds must be a list of endpoints, such as seeds=[{short_repr(seeds)}]")
+    if not isinstance(seeds, Collection) or isinstance(seeds, bytes):
         raise ConfigError(
-            f"seeds must be a list of endpoints, got {shown(seeds)}; pass [] for no seeds"
+            f"seeds must be a list of endpoints, got {short_repr(seeds)}; pass [] for no seeds"
         )
     return tuple(
         read_endpoint(part, "each seed", schemes=("tcp", "dns", "ipc"))
@@ -76,29 +49,28 @@ def split_seeds(text: str) -> list[str]:
     with contextlib.suppress(ValueError, RecursionError):
         listed = json.loads(text) if text.startswith("[") else None
         if isinstance(listed, list):
-            return [part if isinstance(part, str) else shown(part) for part in listed]
+            return [part if isinstance(part, str) else short_repr(part) for part in listed]
     text = re.sub(r"(?s)\A\[(.*://.*)\]\Z", r"\1", text)  # a list of YAML or Python
     text = re.sub(r"(?m)(^|\s)#.*", "", text)  # a remark, as in a list in YAML
     parts = [unquote(part) for part in re.split(r"[\s,;]+", text)]
     return [part for part in parts if part not in ("", "-")]
 
 
-def check_choices(config: Config | None, codec: Codec | None, *, insecure: bool) -> None:
+def check_choices(config: object, codec: object, *, insecure: object) -> None:
     """Raise `ConfigError` if an argument has the wrong type; `insecure` must be a real bool."""
-    unchecked: tuple[object, object, object] = config, insecure, codec
-    if not isinstance(unchecked[0], Config | None):
-        raise ConfigError(f"config must be a Config or None, got {shown(config)}")
-    if not isinstance(unchecked[1], bool):
-        raise ConfigError(f"insecure must be True or False, got {shown(insecure)}")
-    if not isinstance(unchecked[2], Codec | None):
-        raise ConfigError(f"codec must be a Codec, such as Codec.standard(), got {shown(codec)}")
+    if not isinstance(config, Config | None):
+        raise ConfigError(f"config must be a Config or None, got {short_repr(config)}")
+    check_flag("insecure", insecure)
+    if not isinstance(codec, Codec | None):
+        raise ConfigError(
+            f"codec must be a Codec, such as Codec.standard(), got {short_repr(codec)}"
+        )
 
 
-def check_flag(name: str, flag: bool) -> None:
+def check_flag(name: str, flag: object) -> None:
     """Raise `ConfigError` unless `flag` is a bool."""
-    unchecked: object = flag
-    if not isinstance(unchecked, bool):
-        raise ConfigError(f"{name} must be True or False, got {shown(flag)}")
+    if not isinstance(flag, bool):
+        raise ConfigError(f"{name} must be True or False, got {short_repr(flag)}")
 
 
 def is_whole(number: object) -> bool:
@@ -114,25 +86,23 @@ def check_queue(max_pending: int | None, max_pending_bytes: int, overflow: str) 
         max_pending = 1
     if overflow not in ("drop_oldest", "drop_newest", "close"):
         raise ConfigError(
-            f"overflow must be 'drop_oldest', 'drop_newest' or 'close', got {shown(overflow)}"
+            f"overflow must be 'drop_oldest', 'drop_newest' or 'close', got {short_repr(overflow)}"
         )
     least = (("max_pending", max_pending, 0), ("max_pending_bytes", max_pending_bytes, 1))
     for what, limit, at_least in least:
-        unchecked: object = limit
-        if not is_whole(unchecked) and (at_least or unchecked != 0):
+        if not is_whole(limit) and (at_least or limit != 0):
             raise ConfigError(
-                f"{what} must be a whole number of at least {at_least}, got {shown(limit)}"
+                f"{what} must be a whole number of at least {at_least}, got {short_repr(limit)}"
             )
 
 
-def check_timeout(timeout: float | None, *, ends: bool = False) -> None:
+def check_timeout(timeout: object, *, ends: bool = False) -> None:
     """Raise `ConfigError` unless `timeout` is a number of seconds, or None if `ends` is false."""
-    unchecked: object = timeout
-    if unchecked is None and not ends:
+    if timeout is None and not ends:
         return
-    if not _is_time(unchecked):
+    if not _is_time(timeout):
         none = "" if ends else " or None"
-        raise ConfigError(f"timeout must be a number of seconds{none}, got {shown(timeout)}")
+        raise ConfigError(f"timeout must be a number of seconds{none}, got {short_repr(timeout)}")
 
 
 def _is_time(seconds: object) -> bool:
@@ -143,52 +113,51 @@ def _is_time(seconds: object) -> bool:
         return False
 
 
-def check_many(at_most: int, timeout: float | None) -> None:
+def check_many(at_most: object, timeout: float | None) -> None:
     """Raise `ConfigError` unless `at_most` is a number of items, and `timeout` one of seconds."""
     check_timeout(timeout)
-    unchecked: object = at_most
-    if not is_whole(unchecked):
-        raise ConfigError(f"at_most must be a whole number of at least 1, got {shown(at_most)}")
-
-
-def check_handler(handler: Callable[..., object]) -> None:
-    """Raise `ConfigError` unless `handler` is a function that is not a coroutine function."""
-    unchecked: object = handler
-    if not callable(unchecked) or inspect.iscoroutinefunction(unchecked):
+    if not is_whole(at_most):
         raise ConfigError(
-            f"handler must be a function, and not a coroutine function, got {shown(handler)}"
+            f"at_most must be a whole number of at least 1, got {short_repr(at_most)}"
+        )
+
+
+def check_handler(handler: object) -> None:
+    """Raise `ConfigError` unless `handler` is a function that is not a coroutine function."""
+    if not callable(handler) or inspect.iscoroutinefunction(handler):
+        raise ConfigError(
+            f"handler must be a function, and not a coroutine function, got {short_repr(handler)}"
         )
 
 
 def check_seconds(name: str, seconds: float) -> None:
     """Raise `ConfigError` unless `seconds` is a finite number above 0, and not True."""
-    unchecked: object = seconds
-    if isinstance(unchecked, bool) or not _is_time(unchecked) or not 0 < seconds < inf:
-        raise ConfigError(f"{name} must be a positive number of seconds, got {shown(seconds)}")
+    if isinstance(seconds, bool) or not _is_time(seconds) or not 0 < seconds < inf:
+        raise ConfigError(f"{name} must be a positive number of seconds, got {short_repr(seconds)}")
 
 
 def check_interval(interval: float) -> None:
     """Raise `ConfigError` unless `interval` is a finite number of seconds, 0 or more."""
-    unchecked: object = interval
-    if isinstance(unchecked, bool) or not _is_time(unchecked) or not 0 <= interval < inf:
-        raise ConfigError(f"interval must be a number of seconds, 0 or more, got {shown(interval)}")
-
-
-def check_token(token: Token) -> None:
-    """Raise `ConfigError` unless `token` is a `Token`, and not, for example, its text."""
-    unchecked: object = token
-    writes = unchecked.writes if isinstance(unchecked, Token) else None
-    if not isinstance(writes, tuple) or not all(isinstance(part, Writes) for part in writes):
+    if isinstance(interval, bool) or not _is_time(interval) or not 0 <= interval < inf:
         raise ConfigError(
-            f"the token must be a Token, from node.token() or Token.parse(text), got {shown(token)}"
+            f"interval must be a number of seconds, 0 or more, got {short_repr(interval)}"
         )
 
 
-def check_prefix(prefix: str) -> None:
+def check_token(token: object) -> None:
+    """Raise `ConfigError` unless `token` is a `Token`, and not, for example, its text."""
+    writes = token.writes if isinstance(token, Token) else None
+    if not isinstance(writes, tuple) or not all(isinstance(part, Writes) for part in writes):
+        raise ConfigError(
+            "the token must be a Token, from node.token() or Token.parse(text), got "
+            f"{short_repr(token)}"
+        )
+
+
+def check_prefix(prefix: object) -> None:
     """Raise `ConfigError` unless `prefix` is a str."""
-    unchecked: object = prefix
-    if not isinstance(unchecked, str):
-        raise ConfigError(f"prefix must be a str, got {shown(prefix)}")
+    if not isinstance(prefix, str):
+        raise ConfigError(f"prefix must be a str, got {short_repr(prefix)}")
 
 
 def read_bind(bind: str) -> str:
@@ -198,7 +167,7 @@ def read_bind(bind: str) -> str:
     """
     unchecked: object = bind
     if isinstance(unchecked, int):
-        port = shown(bind)
+        port = short_repr(bind)
         raise ConfigError(f"bind must be an endpoint, such as 'tcp://127.0.0.1:{port}', got {port}")
     try:
         return read_endpoint(bind, "bind", listen=True)
@@ -215,7 +184,7 @@ def read_advertise(advertise: str) -> str:
         port = endpoint.rpartition(":")[2]
         raise ConfigError(
             f"advertise must be one address of this host, such as tcp://10.0.0.5:{port}, got "
-            f"{shown(advertise)}, which stands for all addresses"
+            f"{short_repr(advertise)}, which stands for all addresses"
         )
     return endpoint
 
@@ -223,26 +192,23 @@ def read_advertise(advertise: str) -> str:
 def check_reach(bind: str, advertise: str | None, *, meant: bool) -> None:
     """Raise `ConfigError` if `bind` opens the node by accident, or if no node can connect to it.
 
-    Args:
-        bind: the endpoint to listen on.
-        advertise: the endpoint that other nodes dial, where it differs.
-        meant: whether there is a secret, or `insecure=True`.
+    `meant` is true if there is a secret, or `insecure=True`.
     """
     if advertise is not None and advertise.endswith(":*") and bind.startswith("ipc://"):
         raise ConfigError(
-            f"advertise must name a port, got {shown(advertise)}: `*` stands for the port of bind, "
-            f"and {shown(bind)} has none"
+            f"advertise must name a port, got {short_repr(advertise)}: `*` stands for the port "
+            f"of bind, and {short_repr(bind)} has none"
         )
     if is_for_this_host(bind):
         return
     if not meant:
         raise ConfigError(
-            f"bind={shown(bind)} opens this node to the network without encryption or a secret; "
-            "pass secret=... (`crdtpubsub keygen` prints one), or bind to 127.0.0.1, or pass "
-            "insecure=True if every program that can connect may join"
+            f"bind={short_repr(bind)} opens this node to the network without encryption or a "
+            "secret; pass secret=... (`crdtpubsub keygen` prints one), or bind to 127.0.0.1, or "
+            "pass insecure=True if every program that can connect may join"
         )
     if advertise is None and is_everywhere(bind):
         raise ConfigError(
-            f"bind={shown(bind)} stands for all addresses, to which other nodes cannot connect; "
-            "add advertise='tcp://this-host:*' with the name or address of this host"
+            f"bind={short_repr(bind)} stands for all addresses, to which other nodes cannot "
+            "connect; add advertise='tcp://this-host:*' with the name or address of this host"
         )

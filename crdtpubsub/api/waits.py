@@ -5,33 +5,17 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
 from crdtpubsub.concurrency import threads as blocking
-from crdtpubsub.concurrency.waits import give_way, next_signal, wait_until
+from crdtpubsub.concurrency.feed import Feed
+from crdtpubsub.concurrency.waits import next_signal, wait_until, yield_gil
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.replication.tokens import NO_LINK
 from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
-from crdtpubsub.runtime import Feed, Runtime, Ticket
-from crdtpubsub.runtime.core import CLOSE_MAX_S
-from crdtpubsub.runtime.runtime import LATE_MAX_S
-
-__all__ = [
-    "next_of",
-    "wait_for_outcome",
-    "wait_for_room",
-    "wait_until_closed",
-    "wait_until_drained",
-    "wait_until_flushed",
-    "wait_until_seen",
-    "wait_until_seen_here",
-]
-
-_NOT_HERE: Final = "the changes have not arrived here yet"
-
+from crdtpubsub.runtime.operations.consistency import NOT_HERE
+from crdtpubsub.runtime.receipts import Answer
+from crdtpubsub.runtime.runtime import CLOSE_WAIT_MAX_S, Runtime
 
 _ASK_AGAIN_S: Final = 0.1
 
@@ -44,7 +28,7 @@ _POLL_S: Final = 0.02
 """Poll interval, because an acknowledgement that leaves data queued wakes no waiter."""
 
 
-async def next_of(
+async def wait_for_feed(
     runtime: Runtime,
     feed: Feed[Any],
     ready: Callable[[], bool],
@@ -59,17 +43,17 @@ async def next_of(
     """
     reference = feed, object()  # unique, since a feed may have several waiters
     release = partial(runtime.waited_for.discard, reference)
-    runtime.check_can_wait()
+    runtime.status.check_can_wait()
     try:
         runtime.waited_for.add(reference)
         feed.bell.subscribe(release)  # if the loop closes, the next signal releases the feed
-        await next_signal(feed.bell, ready, pause_s, asleep=pause_s is not None)
+        await next_signal(feed.bell, ready, pause_s, check_in_loop=pause_s is not None)
     finally:
         feed.bell.unsubscribe(release)
         release()
 
 
-async def wait_for_outcome(ticket: Ticket, timeout_s: float | None = None) -> None:
+async def wait_for_outcome(ticket: Answer, timeout_s: float | None = None) -> None:
     """Wait until the ticket has an outcome or the timeout expires."""
     until = None if timeout_s is None else monotonic() + timeout_s
     while not ticket.ready:
@@ -81,28 +65,27 @@ async def wait_for_outcome(ticket: Ticket, timeout_s: float | None = None) -> No
 
 async def wait_for_room(runtime: Runtime, endpoint: str) -> None:
     """Wait while the outbox for `endpoint` is above its high-water mark, unless it stalls."""
-    if runtime.cannot_wait():
+    if runtime.status.cannot_wait():
         return
-    config, sender = runtime.config, runtime.core.sender
+    config, publisher = runtime.config, runtime.publisher
     asked_at = monotonic()
-    while (progress_at := sender.room_at(endpoint)) is not None:
+    while (progress_at := publisher.room_at(endpoint)) is not None:
         now = monotonic()
         left_s = max(asked_at, progress_at) + config.publish_stall_s - now
         if left_s <= 0:
-            with runtime.core.lock:
-                runtime.core.counters["stalled"] += sender.stall(endpoint)
+            publisher.stall(endpoint)
             return
         if now - asked_at >= config.publish_wait_max_s:
             return
-        await next_signal(runtime.bell, lambda: sender.room_at(endpoint) is None, left_s)
+        await next_signal(runtime.bell, lambda: publisher.room_at(endpoint) is None, left_s)
 
 
 async def wait_until_closed(runtime: Runtime) -> None:
     """Wait for a stopped node to end, unless the caller stands in the way of its I/O thread."""
-    if runtime.cannot_wait() or runtime.log_thread.is_current():
+    if runtime.status.cannot_wait() or runtime.log_thread.is_current():
         return
     # A finalizer in the I/O thread may need a lock of the code that a signal has interrupted.
-    limit_s = CLOSE_MAX_S + LATE_MAX_S if blocking.here() else None
+    limit_s = CLOSE_WAIT_MAX_S if blocking.in_blocking_call() else None
     try:
         await wait_until(runtime.bell, runtime.ended, timeout_s=limit_s)
     except TimeoutError:
@@ -118,18 +101,10 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
         ClosedError: the node was closed meanwhile.
     """
     began_at = monotonic()
-    own_id = runtime.id
-    for scope, listing in runtime.begin_drain():
-        rows = ((own_id, channel, client) for channel, client, _, _ in listing)
-        while batch := list(islice(rows, runtime.config.slice_births)):
-            with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
-                runtime.write(ev.LeaveMany(scope, batch, by_client=True))
-            await give_way()
+    for _ in runtime.begin_drain():
+        await yield_gil()
     runtime.request_acks()
-    with runtime.core.lock:
-        engine = runtime.core.engine
-        tokens = [engine.seen_tokens.token(scope) for scope in engine.scopes()]
-    for token in filter(None, tokens):
+    for token in runtime.consistency.tokens():
         # A peer's answer arrives after all messages that the peer sent to these clients.
         left_s = max(0.0, min(_LEAVE_CONFIRM_S, began_at + timeout_s - monotonic()))
         with contextlib.suppress(NotSeenError, ClosedError):
@@ -137,8 +112,7 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
     left_s = max(0.0, began_at + timeout_s - monotonic())
     with contextlib.suppress(TimeoutError):
         await wait_until(runtime.bell, runtime.drained, timeout_s=left_s, again_s=_POLL_S)
-    if missing := runtime.undrained():
-        runtime.core.close_max_s = 0.0  # `close` must not wait for the same peers again
+    if missing := runtime.end_drain():
         raise DrainError(publications=missing, waited_s=monotonic() - began_at)
 
 
@@ -149,19 +123,13 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
         DrainError: acknowledgements are missing, or a publication was lost.
     """
     began_at = monotonic()
-    backlog = runtime.backlog()
+    backlog = runtime.begin_flush()
     try:
-
-        def done() -> bool:
-            runtime.check()
-            with runtime.core.lock:
-                return backlog.done
-
         runtime.request_acks()
         with contextlib.suppress(TimeoutError):
-            await wait_until(runtime.bell, done, timeout_s=timeout_s, again_s=_POLL_S)
+            await wait_until(runtime.bell, backlog.done, timeout_s=timeout_s, again_s=_POLL_S)
     finally:
-        missing = runtime.missing(backlog)
+        missing = backlog.close()
     if missing:
         waited_s = monotonic() - began_at
         raise DrainError(publications=missing, waited_s=waited_s, closed=False)
@@ -180,42 +148,21 @@ async def wait_until_seen(
     Raises:
         NotSeenError: `timeout_s` seconds passed.
     """
-    runtime.check_can_wait()
-    number = runtime.write(ev.AskSeen(token))
-    seen_tokens = runtime.core.engine.seen_tokens
-
-    def missing() -> dict[str, tuple[str, str]]:
-        runtime.check()
-        with runtime.core.lock:
-            runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
-            confirmed, reasons = seen_tokens.answers(token, number)
-            seen_locally = seen_tokens.seen(token)
-            names = {peer.node: peer.name for peer in runtime.core.engine.peers()}
-        if enough is not None and len(confirmed) >= enough and seen_locally:
-            return {}
-        lacking = {
-            str(node_id): (names.get(node_id, ""), reason)
-            for node_id, reason in reasons.items()
-            if not (linked_only and reason == NO_LINK)
-        }
-        if not seen_locally:
-            lacking[runtime.id] = (runtime.name, _NOT_HERE)
-        if enough is not None and not lacking:
-            lacking[""] = (f"{enough - len(confirmed)} more", "fewer peers are alive than wait=")
-        return lacking
-
+    runtime.status.check_can_wait()
+    query = runtime.consistency.ask(token)
+    missing = partial(runtime.consistency.lacking, token, query, enough, linked_only)
     try:
         await wait_until(
             runtime.bell,
             lambda: not missing(),
             timeout_s=timeout_s,
             again_s=_ASK_AGAIN_S,
-            again=lambda: runtime.write(ev.AskSeen(token, number)),
+            again=lambda: runtime.consistency.ask(token, query),
         )
     except TimeoutError:
         raise NotSeenError(missing=missing(), waited_s=timeout_s) from None
     finally:
-        seen_tokens.forget(number)
+        runtime.consistency.forget(query)
 
 
 async def wait_until_seen_here(runtime: Runtime, token: Token, timeout_s: float | None) -> None:
@@ -225,16 +172,10 @@ async def wait_until_seen_here(runtime: Runtime, token: Token, timeout_s: float 
         NotSeenError: `timeout_s` seconds passed.
     """
 
-    runtime.check_can_wait()
-
-    def seen() -> bool:
-        runtime.check()
-        with runtime.core.lock:
-            runtime.core.engine.set_of(token.scope)  # raises if the scope is closed
-            return runtime.core.engine.seen_tokens.seen(token)
-
+    runtime.status.check_can_wait()
+    seen = partial(runtime.consistency.seen_here, token)
     try:
         await wait_until(runtime.bell, seen, timeout_s=timeout_s, again_s=_POLL_S)
     except TimeoutError:
-        missing = {str(runtime.id): (runtime.name, _NOT_HERE)}
+        missing = {str(runtime.status.id): (runtime.status.name, NOT_HERE)}
         raise NotSeenError(missing=missing, waited_s=timeout_s) from None

@@ -10,17 +10,16 @@ from time import monotonic
 from typing import Final, Self
 
 from crdtpubsub.api.types import Member, member_maker
-from crdtpubsub.api.waits import next_of
+from crdtpubsub.api.waits import wait_for_feed
+from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.waits import pause
 from crdtpubsub.crdt.delta import UNLISTED, MemberRow
 from crdtpubsub.crdt.owner import Listing
-from crdtpubsub.engine.effects import Cause, Changed
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import NodeId
-from crdtpubsub.native import RLock
-from crdtpubsub.runtime import Notice, Runtime, WatchFeed
-
-__all__ = ["Change", "Events", "Snapshot", "Watch", "WatchReader"]
+from crdtpubsub.runtime.clients.watchers import Cause, Changed, WatchFeed
+from crdtpubsub.runtime.reports.notices import Notice
+from crdtpubsub.runtime.runtime import Runtime
 
 _SLICE: Final = 1000
 """Members that are built at a time: a millisecond of the reader's event loop."""
@@ -79,7 +78,7 @@ class WatchReader:
     @property
     def ended(self) -> bool:
         """Whether nothing more will come."""
-        over = self.feed.closed or self.runtime.closed
+        over = self.feed.closed or self.runtime.status.closing
         return over and not self._changes and self._work is None
 
     @property
@@ -95,8 +94,8 @@ class WatchReader:
 
     def advance(self) -> Snapshot | Change | None:
         """Do one slice of work, and return an item if the slice completes one."""
-        self.runtime.check_process()  # first: a parent's thread may have held the lock at fork
-        self.runtime.check_can_wait()  # or a list would be made in the middle of a change
+        self.runtime.status.check_process()  # first: the lock may stay held after a fork
+        self.runtime.status.check_can_wait()  # or a list would be made in the middle of a change
         if self._working._is_owned():  # type: ignore[attr-defined]  # noqa: SLF001
             raise WouldBlockError(
                 "nothing was read: the same thread is inside a call that reads this watch"
@@ -115,18 +114,14 @@ class WatchReader:
             except BaseException:  # an interrupt, in the middle of an item: begin again
                 self._work = None
                 self._changes.clear()
-                if self.runtime.running:
-                    with self.runtime.core.lock:
-                        self.runtime.core.watchers.end(self.feed)
+                self.runtime.queries.unregister_feed(self.feed)
                 raise
         return None
 
     def close(self) -> None:
         """Close the feed, and wake its readers."""
         self.feed.closed = True  # first, so that no reader registers the feed again
-        if self.runtime.running and self.runtime.endpoint:
-            core = self.runtime.core
-            core.transaction(core.watchers.end, lambda _: None, self.feed)
+        self.runtime.queries.unregister_feed(self.feed)
         self.feed.close()
 
     def _begin(self) -> Generator[None, None, Snapshot | Change | None] | None:
@@ -134,13 +129,10 @@ class WatchReader:
             return self._merged() if self._interval_s else self._change(self._changes.popleft())
         if self.ended or self.pause_s:
             return None
-        runtime = self.runtime
-        runtime.check()
+        listings = self.runtime.queries.read_feed(self.feed, self._changes)
         self._next_at = monotonic() + self._interval_s
-        with runtime.core.lock:
-            if not self.feed.registered:
-                return self._snapshot(runtime.core.watchers.begin(self.feed))
-            self._changes.extend(self.feed.take())
+        if listings is not None:
+            return self._snapshot(listings)
         return self._begin() if self._changes else None
 
     def _snapshot(self, listings: list[tuple[NodeId, Listing]]) -> Generator[None, None, Snapshot]:
@@ -153,10 +145,10 @@ class WatchReader:
         owner = change.owner
         left: list[Member] = []
         joined: list[Member] = []
+        updated: list[Member] = []
         down = change.cause is Cause.NODE_DOWN
         yield from self._members(owner, change.left, left, down=down)
         yield from self._members(owner, change.joined, joined)
-        updated: list[Member] = []
         yield from self._members(owner, change.updated, updated)
         if left and joined:  # left and joined again in one step: it was never absent
             left_keys, joined_keys = set(map(_key, left)), set(map(_key, joined))
@@ -199,12 +191,7 @@ class WatchReader:
         return Change(tuple(joined), tuple(left), tuple(updated), cause)
 
     def _members(
-        self,
-        owner: NodeId,
-        rows: Iterable[MemberRow],
-        members: list[Member],
-        *,
-        down: bool = False,
+        self, owner: NodeId, rows: Iterable[MemberRow], members: list[Member], *, down: bool = False
     ) -> Generator[None, None, None]:
         feed, member = self.feed, self._member
         if isinstance(rows, Listing) and feed.channel is not None:
@@ -247,7 +234,7 @@ class Watch:
                 await pause()  # a long item: let others have their turn
             else:
                 pause_s = reader.pause_s if reader.feed.ready else None
-                await next_of(reader.runtime, reader.feed, lambda: reader.ready, pause_s)
+                await wait_for_feed(reader.runtime, reader.feed, lambda: reader.ready, pause_s)
         return item
 
     def close(self) -> None:
@@ -270,7 +257,7 @@ class Events:
     def __init__(self, runtime: Runtime) -> None:
         """Use `Node.events` instead."""
         self._runtime = runtime
-        self._check_process = runtime.check_process
+        self._check_process = runtime.status.check_process
         self._check_process()
         self._feed = runtime.board.feed()
 
@@ -289,7 +276,7 @@ class Events:
         while (notice := feed.take()) is None:
             if feed.closed and not feed:
                 raise StopAsyncIteration
-            await next_of(self._runtime, feed, lambda: bool(feed) or feed.closed)
+            await wait_for_feed(self._runtime, feed, lambda: bool(feed) or feed.closed)
         return notice
 
     def close(self) -> None:

@@ -18,9 +18,7 @@ from crdtpubsub.asgi.people import key_of, person_of
 from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler
-from crdtpubsub.errors import shown
-
-__all__ = ["Application", "Channels"]
+from crdtpubsub.errors import short_repr
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""
@@ -93,13 +91,13 @@ class Channels:
         """
         _check_async("authorize", authorize)
         if isinstance(relay, str):
-            raise ConfigError(f"relay must be a list of events, got {shown(relay)}")
+            raise ConfigError(f"relay must be a list of events, got {short_repr(relay)}")
         if not names.is_name(prefix):
             raise ConfigError(
-                f"prefix must be the beginning of a channel name, got {shown(prefix)}"
+                f"prefix must be the beginning of a channel name, got {short_repr(prefix)}"
             )
         if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {shown(node)}")
+            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
         headers = {event: _headers(_check_event(event)) for event in relay}
         limits = Limits(frame_bytes_max, topics_max, idle_s, events_per_s, max_pending_bytes)
         self._service = Service(authorize, prefix, headers, limits, node)
@@ -223,7 +221,7 @@ class Channels:
             log.warning(
                 "refused a web socket from a page of another host: name it in origins=, or let the "
                 "proxy pass the header Host; got %s",
-                shown(named),
+                short_repr(named),
             )
         elif _is_websocket(scope) and query.get("vsn", "2.").startswith("2."):
             protocol = {"subprotocol": SUBPROTOCOL} if SUBPROTOCOL in offered else {}
@@ -275,7 +273,7 @@ def _check_event(event: str) -> str:
     if not isinstance(unchecked, str) or not event or frames.is_reserved(event):
         raise ConfigError(
             "an event must be a str that does not begin with phx_ or presence_, which only the "
-            f"server sends, got {shown(event)}"
+            f"server sends, got {short_repr(event)}"
         )
     return event
 
@@ -283,4 +281,4 @@ def _check_event(event: str) -> str:
 def _check_async(name: str, function: object) -> None:
     call = getattr(function, "__call__", None)  # noqa: B004  (an object can be callable, too)
     if not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)):
-        raise ConfigError(f"{name} must be an async function, got {shown(function)}")
+        raise ConfigError(f"{name} must be an async function, got {short_repr(function)}")

@@ -12,12 +12,10 @@ from crdtpubsub.asgi import frames
 from crdtpubsub.asgi.frames import Incoming
 from crdtpubsub.asgi.limits import Pace
 from crdtpubsub.asgi.outbox import Outbox, Send
+from crdtpubsub.asgi.rooms import Session
 from crdtpubsub.asgi.service import Service
-from crdtpubsub.asgi.session import Session
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Join, Presence, Push, PushError
-
-__all__ = ["Connection", "Receive"]
 
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 

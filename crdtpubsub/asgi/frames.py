@@ -14,25 +14,6 @@ from json.encoder import encode_basestring
 from math import isfinite
 from typing import Any, Final, NamedTuple, NoReturn
 
-__all__ = [
-    "CLOSE",
-    "ERROR",
-    "JOIN",
-    "LEAVE",
-    "Incoming",
-    "MalformedFrameError",
-    "Outgoing",
-    "Ref",
-    "broadcast",
-    "control",
-    "encode",
-    "failure",
-    "is_reserved",
-    "json_of",
-    "read",
-    "success",
-]
-
 JOIN: Final = "phx_join"
 LEAVE: Final = "phx_leave"
 REPLY: Final = "phx_reply"

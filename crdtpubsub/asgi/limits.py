@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from math import inf
 
-from crdtpubsub.errors import ConfigError, shown
-
-__all__ = ["Limits", "Pace"]
+from crdtpubsub.errors import ConfigError, short_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +25,7 @@ class Limits:
             kinds = int if whole else int | float
             if isinstance(limit, bool) or not isinstance(limit, kinds) or not 0 < limit < inf:
                 kind = "a whole number of at least 1" if whole else "a positive number"
-                raise ConfigError(f"{field.name} must be {kind}, got {shown(limit)}")
+                raise ConfigError(f"{field.name} must be {kind}, got {short_repr(limit)}")
 
 
 class Pace:

@@ -6,9 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import urlsplit
 
-from crdtpubsub.errors import ConfigError, shown
-
-__all__ = ["Origins"]
+from crdtpubsub.errors import ConfigError, short_repr
 
 PORTS: Final = {"http": 80, "https": 443}
 
@@ -19,7 +17,7 @@ class Origins:
     def __init__(self, origins: Iterable[str] | None) -> None:
         """Check the argument `origins` of `Channels`."""
         if isinstance(origins, str) and origins != "*":
-            raise ConfigError(f"origins must be a list or '*', got {shown(origins)}")
+            raise ConfigError(f"origins must be a list or '*', got {short_repr(origins)}")
         given = [] if origins is None else list(origins)
         self._all = "*" in given
         self._named = frozenset([_normal(origin) for origin in given if origin != "*"])
@@ -58,7 +56,8 @@ def _normal(origin: object) -> str:
     if isinstance(origin, str) and (origin == "null" or _is_origin(origin)):
         return _without_port(origin.lower())
     raise ConfigError(
-        f"each of origins must be 'https://host', 'https://host:port' or '*', got {shown(origin)}"
+        "each of origins must be 'https://host', 'https://host:port' or '*', got "
+        f"{short_repr(origin)}"
     )
 
 

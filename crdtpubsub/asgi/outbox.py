@@ -13,8 +13,6 @@ from typing import Any, Final
 
 from crdtpubsub.asgi.frames import Outgoing
 
-__all__ = ["CLOSE_S", "Outbox", "Send"]
-
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 """The function by which an ASGI server sends."""
 

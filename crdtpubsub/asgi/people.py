@@ -8,8 +8,6 @@ from typing import Any, Final, NamedTuple
 from crdtpubsub import Change, Member, NodeId, PayloadError, Snapshot
 from crdtpubsub.asgi.frames import json_of
 
-__all__ = ["People", "Person", "key_of", "person_of"]
-
 MemberId = tuple[NodeId, str]
 
 

@@ -13,8 +13,6 @@ from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.tasks import Tasks
 from crdtpubsub.asgi.types import Authorize, Handler
 
-__all__ = ["Service"]
-
 MET_S: Final = 2.0
 """The longest wait of the first call for other nodes. Meeting them takes 20 ms on one host."""
 

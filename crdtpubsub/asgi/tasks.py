@@ -7,8 +7,6 @@ import logging
 from collections.abc import Coroutine
 from typing import Any, Final
 
-__all__ = ["Tasks", "log"]
-
 log: Final = logging.getLogger("crdtpubsub.asgi")
 
 

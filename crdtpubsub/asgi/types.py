@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
-from crdtpubsub.errors import ConfigError, CrdtPubSubError, shown
-
-__all__ = ["Authorize", "Handler", "Join", "Presence", "Push", "PushError"]
+from crdtpubsub.errors import ConfigError, CrdtPubSubError, short_repr
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -46,9 +44,9 @@ class Presence:
         """
         unchecked: object = key
         if not isinstance(unchecked, str | int | UUID) or isinstance(unchecked, bool) or key == "":
-            raise ConfigError(f"key must be the id of a user, got {shown(key)}")
+            raise ConfigError(f"key must be the id of a user, got {short_repr(key)}")
         if meta is not None and not isinstance(meta, Mapping):
-            raise ConfigError(f"meta must be a dict, got {shown(meta)}")
+            raise ConfigError(f"meta must be a dict, got {short_repr(meta)}")
         object.__setattr__(self, "key", str(key))
         object.__setattr__(self, "meta", {} if meta is None else dict(meta))
         object.__setattr__(self, "visible", bool(visible))

@@ -29,8 +29,6 @@ from crdtpubsub.cli import (
 from crdtpubsub.cli.options import EXITS, Help
 from crdtpubsub.cli.output import notify, prepare_streams
 
-__all__ = ["main"]
-
 INTERRUPTED: Final = 130
 """128 + SIGINT: the exit code that a shell expects after Ctrl-C."""
 

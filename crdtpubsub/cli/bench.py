@@ -9,20 +9,14 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
-from crdtpubsub.cli.options import verb_parser, whole
+from crdtpubsub.cli.options import Subparsers, verb_parser, whole
 from crdtpubsub.cli.output import notify, print_json
 from crdtpubsub.cli.progress import Bar
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser", "run"]
-
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = verb_parser(
         subparsers,
         "bench",

@@ -9,11 +9,8 @@ The command uses the address of the service, with its own port and name:
 
 from __future__ import annotations
 
-from crdtpubsub.transport.addresses import address_of_interface
-from crdtpubsub.transport.endpoints import each_port, is_everywhere
+from crdtpubsub.transport.endpoints import address_of_interface, each_port, is_everywhere
 from crdtpubsub.transport.options import is_interface
-
-__all__ = ["own_endpoints", "service_endpoint"]
 
 
 def own_endpoints(bind: str | None, advertise: str | None) -> tuple[str | None, str | None]:

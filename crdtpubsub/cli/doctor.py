@@ -6,10 +6,11 @@ import argparse
 import asyncio
 from collections import Counter
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub import Events, Node, Peer, Unanswered
-from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.options import Subparsers
+from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.probe import Seen, probe
 from crdtpubsub.cli.session import (
     add_verb,
@@ -21,11 +22,6 @@ from crdtpubsub.cli.session import (
 )
 from crdtpubsub.transport.endpoints import is_for_this_host
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
-
 POLL_S: Final = 0.05
 PROBE_S: Final = 2.0
 SETTLE_S: Final = 1.0
@@ -33,7 +29,6 @@ SETTLE_S: Final = 1.0
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "doctor", _run,
         summary="find out why nodes do not see each other",
@@ -68,7 +63,9 @@ class _Findings:
         if self._as_json:
             print_json({"about": about, "finding": finding, "ok": ok, "words": words})
         else:
-            print(f"{'ok   ' if ok else 'WRONG'} {shown(about)}: {shown(words)}", flush=True)
+            print(
+                f"{'ok   ' if ok else 'WRONG'} {printable(about)}: {printable(words)}", flush=True
+            )
 
 
 async def _run(args: argparse.Namespace) -> int:

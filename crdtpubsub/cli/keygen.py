@@ -5,20 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from crdtpubsub.cli.options import verb_parser
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser", "run"]
+from crdtpubsub.cli.options import Subparsers, verb_parser
 
 SECRET_BYTES: Final = 32
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = verb_parser(
         subparsers,
         "keygen",

@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING
 
 from crdtpubsub import Member, PayloadError
+from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json, table
 from crdtpubsub.cli.session import add_verb, joined, wait_for_peers, warn_of_silent
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser", "meta_of"]
-
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "members", _run,
         summary="list the members of a channel, on all nodes",

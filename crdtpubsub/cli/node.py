@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 from crdtpubsub import LimitReached, Notice
-from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.options import Subparsers
+from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.session import add_verb, make_node, warn_of_address
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     add_verb(
         subparsers, "node", _run,
         summary="run a node without members, and print the events of the cluster",
@@ -37,7 +31,7 @@ async def _run(args: argparse.Namespace) -> int:
             record = {"event": "Started", "node": node.id, "name": node.name}
             print_json({**record, "endpoint": node.endpoint})
         else:
-            print(f"node {node.name} ({node.id[:8]}) on {shown(node.endpoint)}", flush=True)
+            print(f"node {node.name} ({node.id[:8]}) on {printable(node.endpoint)}", flush=True)
         async for notice in notices:
             _show(notice, as_json=args.json)
     return 1
@@ -52,4 +46,4 @@ def _show(notice: Notice, *, as_json: bool) -> None:
         return
     if node_id := fields.get("node"):
         fields["node"] = node_id[:8]
-    print(event, " ".join(f"{key}={shown(value)}" for key, value in fields.items()), flush=True)
+    print(event, " ".join(f"{key}={printable(value)}" for key, value in fields.items()), flush=True)

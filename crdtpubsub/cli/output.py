@@ -21,7 +21,6 @@ except ImportError:  # the extra `cli` is not installed
 else:
     _HAS_RICH = True
 
-__all__ = ["jsonable", "notify", "prepare_streams", "print_json", "shown", "table"]
 
 STDERR: Final = 2
 DEPTH_MAX: Final = 100
@@ -42,11 +41,10 @@ def prepare_streams() -> None:
 
 def notify(text: str) -> None:
     """Print a message for the user to stderr."""
-    print(f"crdtpubsub: {shown(text)}", file=sys.stderr, flush=True)
+    print(f"crdtpubsub: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def print_json(record: dict[str, object]) -> None:
-    """Print one result as a line of JSON."""
     print(json.dumps(jsonable(record, finite=True), allow_nan=False), flush=True)
 
 
@@ -79,7 +77,7 @@ def jsonable(data: object, *, finite: bool = False, depth: int = 0) -> object:
     return str(data)
 
 
-def shown(data: object) -> str:
+def printable(data: object) -> str:
     """Format `data` on one line, with terminal control characters escaped."""
     text = data if isinstance(data, str) else json.dumps(jsonable(data), ensure_ascii=False)
     if text.isprintable():
@@ -91,7 +89,7 @@ def shown(data: object) -> str:
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with rich if it is installed and stdout is a terminal."""
-    cells = [[shown(cell) for cell in row] for row in rows]
+    cells = [[printable(cell) for cell in row] for row in rows]
     if _HAS_RICH and sys.stdout.isatty():
         drawn = Table(header_style="bold")
         for column in columns:

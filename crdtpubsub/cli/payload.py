@@ -8,8 +8,6 @@ import json
 from crdtpubsub import ConfigError
 from crdtpubsub.cli import stdin
 
-__all__ = ["add_data", "payload", "read_message"]
-
 
 def add_data(parser: argparse.ArgumentParser) -> None:
     """Add DATA, --parse and --header."""
@@ -29,7 +27,6 @@ def add_data(parser: argparse.ArgumentParser) -> None:
 
 
 async def read_message(args: argparse.Namespace) -> object:
-    """Return the message to send."""
     if args.data in (None, "-"):
         stdin.invite("type the message; Ctrl-D on a line of its own ends it")
         read: str | bytes = await stdin.whole()
@@ -64,7 +61,6 @@ def payload(read: str | bytes, *, parse: bool) -> object:
 
 
 def header(text: str) -> tuple[str, str]:
-    """Read one --header."""
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise argparse.ArgumentTypeError(f"must be KEY=VALUE, got {text!r}")

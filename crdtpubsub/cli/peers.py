@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
+from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, table
 from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
-
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     add_verb(
         subparsers, "peers", _run,
         summary="list the nodes of the cluster, as a new node sees them",

@@ -7,8 +7,6 @@ import contextlib
 from dataclasses import dataclass
 from typing import Final
 
-__all__ = ["Seen", "probe"]
-
 GREETING_BYTES: Final = 64
 OPENING: Final = b"\xff" + bytes(8) + b"\x7f\x03"
 """ZMTP 3 (https://rfc.zeromq.org/spec/23/): the signature and the major version. The mechanism, 20

@@ -15,7 +15,6 @@ except ImportError:  # the extra `cli` is not installed
 else:
     _HAS_RICH = True
 
-__all__ = ["Bar"]
 
 WIDTH: Final = 30
 CLEAR_LINE: Final = "\r\x1b[K"

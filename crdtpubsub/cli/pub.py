@@ -5,27 +5,22 @@ from __future__ import annotations
 import argparse
 import asyncio
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Receipt
 from crdtpubsub.cli import stdin
+from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json
 from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers, warn_of_silent
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
-
 SHOW_EVERY: Final = 500
 POLL_S: Final = 0.01
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "pub", _run,
         summary="publish a message to a channel",
@@ -68,9 +63,8 @@ async def _run(args: argparse.Namespace) -> int:
 
 def _has_readers(node: Node, channel: str) -> bool:
     """Return whether the channel has subscribers, including hidden and pattern subscribers."""
-    core = node._runtime.core  # noqa: SLF001  (no program needs to know it)
-    with core.lock:
-        return core.engine.route(DEFAULT_SCOPE, check_channel(channel)).members > 0
+    queries = node._runtime.queries  # noqa: SLF001  (no program needs to know it)
+    return queries.has_receivers(DEFAULT_SCOPE, check_channel(channel))
 
 
 async def _lines(node: Node, args: argparse.Namespace) -> int:

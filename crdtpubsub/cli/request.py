@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import argparse
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub import NoMembersError, PayloadError
-from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.options import Subparsers
+from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.payload import add_data, read_message
 from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
 
 LEFT_MIN_S: Final = 0.05
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "request", _run,
         summary="send a request to one member of a channel, and print the answer",
@@ -51,5 +46,5 @@ async def _run(args: argparse.Namespace) -> int:
         source = {"channel": args.channel, "node": answer.sender, "name": names.get(answer.sender)}
         print_json({**source, "data": reply, "headers": dict(answer.headers)})
     else:
-        print(shown(reply), flush=True)
+        print(printable(reply), flush=True)
     return 0

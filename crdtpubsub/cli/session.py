@@ -11,34 +11,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from crdtpubsub import BindError, ConfigError, CrdtPubSubError, InvalidNameError, Node
 from crdtpubsub.api.environment import make_from_environment, read_environment
 from crdtpubsub.api.secret_reader import Secrets, read_secret_file
 from crdtpubsub.api.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
-from crdtpubsub.cli.options import EXITS, number, verb_parser
+from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser
 from crdtpubsub.cli.output import notify
 from crdtpubsub.transport.endpoints import is_everywhere
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-    Verb = Callable[[argparse.Namespace], Coroutine[None, None, int]]
+Verb = Callable[[argparse.Namespace], Coroutine[None, None, int]]
 
-__all__ = [
-    "add_verb",
-    "cluster_of",
-    "joined",
-    "make_node",
-    "patience_s",
-    "run_verb",
-    "secret_of",
-    "seeds_of",
-    "wait_for_peers",
-    "warn_of_address",
-    "warn_of_silent",
-]
 
 TIMEOUT_S: Final = 5.0
 SERVICE: Final = "node"
@@ -160,7 +145,6 @@ def _name(verb: str) -> str:
 
 
 def cluster_of(args: argparse.Namespace) -> str:
-    """Return the name of the cluster to join."""
     return str(args.cluster or _from_env("cluster") or "default")
 
 
@@ -208,7 +192,6 @@ def _warn(args: argparse.Namespace, warning: str) -> None:
 
 
 def patience_s(args: argparse.Namespace) -> float:
-    """Return how many seconds to wait."""
     return TIMEOUT_S if args.timeout is None else float(args.timeout)
 
 
@@ -222,7 +205,7 @@ async def joined(args: argparse.Namespace, verb: str) -> AsyncIterator[Node]:
 
 def warn_of_address(node: Node) -> None:
     """Print what a started node has logged about its address; commands show no log."""
-    if warning := node._runtime.address_warning:  # noqa: SLF001
+    if warning := node._runtime.addresses.warning:  # noqa: SLF001
         notify(warning)
 
 

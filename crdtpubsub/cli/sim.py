@@ -6,21 +6,14 @@ import argparse
 import json
 import sys
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
-from crdtpubsub.cli.options import number, verb_parser, whole
+from crdtpubsub.cli.options import Subparsers, number, verb_parser, whole
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.sim import Summary, run_world
 from crdtpubsub.sim.summary import RareWalks
 
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser", "run"]
-
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = verb_parser(
         subparsers,
         "sim",

@@ -11,9 +11,7 @@ from typing import Final
 
 from crdtpubsub import ConfigError
 from crdtpubsub.cli.output import notify
-from crdtpubsub.text import encoding_of
-
-__all__ = ["invite", "lines", "whole"]
+from crdtpubsub.support.text import encoding_of
 
 STDIN: Final = 0
 READ_BYTES: Final = 65_536

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub import Client, Exit, Message, PayloadError, QueueFullError
-from crdtpubsub.cli.options import whole
-from crdtpubsub.cli.output import notify, print_json, shown
+from crdtpubsub.cli.options import Subparsers, whole
+from crdtpubsub.cli.output import notify, print_json, printable
 from crdtpubsub.cli.session import add_verb, joined, patience_s
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
 
 ACKNOWLEDGED_S: Final = 0.15
 """A node acknowledges a received message within 100 ms."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "sub", _run,
         summary="print the messages of channels",
@@ -117,5 +111,6 @@ def _show(item: Message | Exit, args: argparse.Namespace) -> None:
         print_json({**record, "headers": dict(item.headers), **group, **asks})
     else:
         print(
-            f"{item.channel}: {shown(data)}" if len(args.channels) > 1 else shown(data), flush=True
+            f"{item.channel}: {printable(data)}" if len(args.channels) > 1 else printable(data),
+            flush=True,
         )

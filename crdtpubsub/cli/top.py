@@ -6,17 +6,11 @@ import argparse
 import asyncio
 import sys
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from crdtpubsub import Node
-from crdtpubsub.cli.options import number, whole
-from crdtpubsub.cli.output import plain_table, print_json, shown
+from crdtpubsub.cli.options import Subparsers, number, whole
+from crdtpubsub.cli.output import plain_table, print_json, printable
 from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
 
 CHANNELS_SHOWN = 20
 LAG_S = 2.0
@@ -25,7 +19,6 @@ CLEAR = "\x1b[H\x1b[2J"
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "top", _run,
         summary="show nodes, channels, rates and lag, live",
@@ -96,12 +89,12 @@ def _show(sample: dict[str, object], *, as_json: bool) -> None:
         *plain_table(
             ("node", "node id", "state", "link"),
             [
-                [shown(n["name"]), n["node"][:8], n["state"], "yes" if n["linked"] else "no"]
+                [printable(n["name"]), n["node"][:8], n["state"], "yes" if n["linked"] else "no"]
                 for n in nodes
             ],
         ),
         "",
-        *plain_table(("channel", "members"), [[shown(c), str(n)] for c, n in largest.items()]),
+        *plain_table(("channel", "members"), [[printable(c), str(n)] for c, n in largest.items()]),
     ]
     print((CLEAR if sys.stdout.isatty() else "") + "\n".join(lines), flush=True)
 

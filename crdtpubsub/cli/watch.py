@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from crdtpubsub import ConfigError, Member, NodeId, Snapshot
 from crdtpubsub.cli.members import meta_of
-from crdtpubsub.cli.output import print_json, shown
+from crdtpubsub.cli.options import Subparsers
+from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
-
-__all__ = ["add_parser"]
 
 NAMES_MAX: Final = 4096
 """Limit of cached node names. Departed nodes stay cached to label the members that left."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = add_verb(
         subparsers, "watch", _run,
         summary="print members that join and leave, as it happens",
@@ -79,7 +74,7 @@ def _show(
         sign = {"joined": "+", "left": "-", "updated": "~"}.get(event, " ")
         why = f"  ({cause})" if cause not in ("op", "snapshot") else ""
         group = f"  [{m.group}]" if m.group else ""
-        details = "" if meta is None else f"  {shown(meta)}"
+        details = "" if meta is None else f"  {printable(meta)}"
         print(
             f"{sign} {m.channel}: {m.id} on {name or m.node[:8]}{group}{details}{why}", flush=True
         )

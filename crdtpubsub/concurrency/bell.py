@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-__all__ = ["Bell"]
-
 
 class Bell:
     """A set of callbacks that each run once, at the next `ring`. Thread-safe without a lock.
@@ -28,7 +26,6 @@ class Bell:
         self.wakers[waker] = True
 
     def unsubscribe(self, waker: Callable[[], None]) -> None:
-        """Remove `waker` if it is subscribed."""
         self.wakers.pop(waker, None)
 
     def ring(self) -> None:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from crdtpubsub.native import RLock, owner_check
-
-__all__ = ["FairLock"]
+from crdtpubsub.concurrency.native import RLock, owner_check
 
 
 class FairLock:
@@ -41,14 +39,15 @@ class FairLock:
     awaited_here: Callable[[], bool]
     """Return whether the calling thread is next in line, so that no other can get the lock."""
 
-    def __init__(self) -> None:
+    def __init__(self, run_postponed: Callable[[], object]) -> None:
+        """Each holder first calls `run_postponed` if `postponed` is not empty."""
         self._turnstile = RLock()  # a handler may interrupt a thread that waits in it
         self._lock = RLock()
         self.__exit__ = self._lock.__exit__
         self.held_here = owner_check(self._lock)
         self.awaited_here = owner_check(self._turnstile)
         self.postponed: deque[Callable[[], object]] = deque()
-        self.run_postponed: Callable[[], object] = self.postponed.clear  # until there is a core
+        self.run_postponed = run_postponed
 
     def __enter__(self) -> bool:
         """Acquire the lock; return whether the calling thread already held it."""

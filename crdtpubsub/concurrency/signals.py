@@ -21,23 +21,21 @@ from weakref import ref
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.errors import WouldBlockError
 
-__all__ = ["Signal", "at_once", "loop_of_task", "ring"]
-
 SPARE_MAX: Final = 4096
 
 Call = Callable[["Signal"], object]
 
 
 @coroutine
-def ring(
-    bell: Bell, ready: Callable[[], bool], *, asleep: bool = False
+def wait_for_ring(
+    bell: Bell, ready: Callable[[], bool], *, check_in_loop: bool = False
 ) -> Generator[Any, None, None]:
     """Wait for one ring unless `ready()` is true. Wake-ups may be spurious: check again.
 
     A waiter unsubscribes when it stops waiting, so polling a silent bell costs no memory.
 
-    With `asleep`, the loop calls `ready` in the task's context at each ring, and resumes the task
-    only when `ready` returns true or raises. The exception is raised here.
+    With `check_in_loop`, the loop calls `ready` in the task's context at each ring, and resumes the
+    task only when `ready` returns true or raises. The exception is raised here.
     """
     signals = _here.awake or _of_this_loop()
     spare, wakers = signals.spare, bell.wakers
@@ -45,7 +43,7 @@ def ring(
     wakers[signal] = True
     try:
         if not ready():  # the state may have changed since the caller checked
-            if asleep:
+            if check_in_loop:
                 signal.condition, signal.wakers = ready, wakers
             signal._asyncio_future_blocking = True  # noqa: SLF001  (asyncio's future protocol)
             yield signal
@@ -83,7 +81,9 @@ class Signal:
         self._signals = signals
         self.call: Call | None = None  # the done callback, run in `context`
         self.context: Context | None = None
-        self.condition: Callable[[], bool] | None = None  # checked before waking; see `ring`
+        self.condition: Callable[[], bool] | None = (
+            None  # checked before waking; see `wait_for_ring`
+        )
         self.wakers: dict[Callable[[], None], bool] = {}  # the subscribers of the awaited bell
         self.get_loop = signals.loop
         """Return the loop whose tasks may await this signal."""
@@ -91,7 +91,6 @@ class Signal:
         """Raise if the signal was cancelled or its condition raised."""
 
     def __call__(self) -> None:
-        """Wake the task."""
         signals = self._signals
         signals.due.append(self)
         if not signals.scheduled:
@@ -207,7 +206,9 @@ class _LoopSignals:
         _here.awake = call = condition = None
 
 
-def at_once(action: Callable[..., object], then: Callable[[], object], *arguments: object) -> None:
+def run_and_resume_tasks(
+    action: Callable[..., object], then: Callable[[], object], *arguments: object
+) -> None:
     """In a loop callback: call `action`, resume the tasks that it woke, then call `then`."""
     signals = _of_this_loop()
     try:

@@ -1,8 +1,8 @@
 """Runs this package's coroutines in a thread without an event loop.
 
 The blocking API runs the coroutines of the asyncio API to completion with one `send(None)`. Every
-wait goes through `waits`, which checks `here()` and blocks the thread instead of suspending. A call
-needs no event loop or second thread, and costs one coroutine object.
+wait goes through `waits`, which checks `in_blocking_call()` and blocks the thread instead of
+suspending. A call needs no event loop or second thread, and costs one coroutine object.
 """
 
 from __future__ import annotations
@@ -16,9 +16,7 @@ from threading import TIMEOUT_MAX
 from typing import Any, Final, Protocol, TypeVar
 
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.native import Lock, RLock, can_yield, has_greenlets
-
-__all__ = ["Rung", "here", "next_ring", "run"]
+from crdtpubsub.concurrency.native import Lock, RLock, can_yield, has_greenlets
 
 T = TypeVar("T")
 
@@ -66,7 +64,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     )
 
 
-def here() -> bool:
+def in_blocking_call() -> bool:
     """Return whether the caller is inside `run`, and so must block instead of suspending.
 
     Return False inside an event loop that a signal handler started during the wait.
@@ -82,7 +80,7 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-class Rung(Protocol):
+class OneShotEvent(Protocol):
     """A one-shot event for one waiting thread or greenlet."""
 
     def set(self) -> None:
@@ -152,7 +150,7 @@ class _GreenletEvent:
 
 def next_ring(bell: Bell, ready: Callable[[], bool], timeout_s: float | None) -> bool:
     """Block until the next ring unless `ready()` is true; return False on timeout."""
-    event: Rung = _GreenletEvent() if can_yield() else _ThreadEvent()
+    event: OneShotEvent = _GreenletEvent() if can_yield() else _ThreadEvent()
     waker = event.set
     bell.subscribe(waker)
     try:

@@ -11,18 +11,10 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from crdtpubsub import native
+from crdtpubsub.concurrency import native
 from crdtpubsub.concurrency import threads as blocking
 from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.concurrency.signals import loop_of_task, ring
-
-__all__ = [
-    "give_way",
-    "loop_here",
-    "next_signal",
-    "pause",
-    "wait_until",
-]
+from crdtpubsub.concurrency.signals import loop_of_task, wait_for_ring
 
 _MIN_SLEEP_S: Final = 1e-6
 _BUSY_FACTOR: Final = 5
@@ -33,21 +25,21 @@ async def next_signal(
     ready: Callable[[], bool],
     timeout_s: float | None,
     *,
-    asleep: bool = False,
+    check_in_loop: bool = False,
 ) -> bool:
     """Wait for one ring unless `ready()` is true; return False on timeout.
 
-    A ring carries no value: the caller must check its condition again. With `asleep` and a timeout,
-    a ring resumes a task only if `ready()` is true.
+    A ring carries no value: the caller must check its condition again. With `check_in_loop` and a
+    timeout, a ring resumes a task only if `ready()` is true.
     """
-    if blocking.here():
+    if blocking.in_blocking_call():
         return blocking.next_ring(bell, ready, timeout_s)
     if timeout_s is None:
-        await ring(bell, ready)
+        await wait_for_ring(bell, ready)
         return True
     try:
         async with asyncio.timeout(timeout_s):
-            await ring(bell, ready, asleep=asleep)
+            await wait_for_ring(bell, ready, check_in_loop=check_in_loop)
     except TimeoutError:
         return False
     return True
@@ -55,16 +47,15 @@ async def next_signal(
 
 def loop_here() -> asyncio.AbstractEventLoop | None:
     """Return the running event loop, or None in a blocking call."""
-    return None if blocking.here() else loop_of_task()
+    return None if blocking.in_blocking_call() else loop_of_task()
 
 
 async def pause() -> None:
-    """Yield to the other tasks of this event loop."""
-    if not blocking.here():
+    if not blocking.in_blocking_call():
         await asyncio.sleep(0)
 
 
-async def give_way() -> None:
+async def yield_gil() -> None:
     """Yield to other tasks and to the I/O thread, between the short steps of a long job.
 
     A thread that releases the GIL (at a lock, in a selector) and retakes it at once starves the I/O
@@ -81,7 +72,7 @@ async def wait_until(
     holds: Callable[[], bool],
     *,
     timeout_s: float | None = None,
-    complaint: Callable[[], str] = str,
+    timeout_message: Callable[[], str] = str,
     again_s: float | None = None,
     again: Callable[[], object] = lambda: None,
 ) -> None:
@@ -90,13 +81,13 @@ async def wait_until(
     If the bell keeps ringing, call `again()` every `_BUSY_FACTOR * again_s` seconds.
 
     Raises:
-        TimeoutError: `timeout_s` seconds passed; with `complaint()` as its text.
+        TimeoutError: `timeout_s` seconds passed; with `timeout_message()` as its text.
     """
     start = done_at = monotonic()
     while not holds():
         left_s = None if timeout_s is None else start + timeout_s - monotonic()
         if left_s is not None and left_s <= 0:
-            raise TimeoutError(complaint())
+            raise TimeoutError(timeout_message())
         pauses = [pause_s for pause_s in (left_s, again_s) if pause_s is not None]
         rung = await next_signal(bell, holds, min(pauses, default=None))
         if not rung or (again_s is not None and monotonic() - done_at >= _BUSY_FACTOR * again_s):

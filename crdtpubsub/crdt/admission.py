@@ -7,8 +7,6 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, intersection, pairs, top, union
 
-__all__ = ["JUMP_MAX", "RANGES_MAX", "SEQS_END", "admissible", "dense_keys"]
-
 RANGES_MAX: Final = 64
 """Maximum number of seen ranges per owner. Further ranges are dropped until gossip repeats them."""
 

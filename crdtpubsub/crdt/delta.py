@@ -8,10 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from crdtpubsub.crdt.intervals import Ranges, intersection, pairs
-from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
-
-__all__ = ["GAP", "HIDDEN", "PATTERN", "PLAIN", "UNLISTED", "Change", "Delta", "Extra", "MemberRow"]
+from crdtpubsub.support.dataclass import fast_dataclass
 
 Extra = tuple[int, str, bytes]
 """`(version, queue group, packed metadata)` of a membership."""
@@ -43,7 +41,7 @@ MemberRow = tuple[str, str, int, Extra]
 """`(channel, client id, seq, extra)`: one membership of an owner that is known from context."""
 
 
-@light
+@fast_dataclass
 class Delta:
     """Some seq ranges of one owner, and *every* live entry in them.
 

@@ -17,8 +17,6 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import NO_CLIENTS, Listing, Owner
 from crdtpubsub.names import NodeId
 
-__all__ = ["Followed", "ShardedMembers", "narrowed", "parts_of", "tally_of"]
-
 _U64 = (1 << 64) - 1
 
 
@@ -95,7 +93,7 @@ class Followed(MemberSet):
 
     def merge_in(self, channel: str, delta: Delta) -> Change:
         """Merge a delta that describes only this channel; return the change."""
-        held, owner = self.hold(delta.owner), delta.owner
+        held, owner = self.add_owner(delta.owner), delta.owner
         known = self.known(channel, owner)
         ranges = admissible(known, delta.ranges)
         change = Change(owner)
@@ -153,7 +151,6 @@ class Followed(MemberSet):
 
     @property
     def unswept(self) -> bool:
-        """Whether `sweep_ended` has something to do."""
         return bool(self._ended)
 
     def sweep_ended(self, seqs_max: int | None = None) -> bool:
@@ -180,7 +177,6 @@ class Followed(MemberSet):
         self._ended = [row for row in self._ended if row[0] is not held]
 
     def drop(self, owner: NodeId) -> None:
-        """Forget an owner."""
         self._mutating = True
         for known in self._known.values():
             known.pop(owner, None)
@@ -202,49 +198,40 @@ class ShardedMembers(MemberSet):
         self.followed = Followed(me)
 
     def owners(self) -> Iterable[NodeId]:
-        """As `MemberSet.owners`."""
         return {**dict.fromkeys(super().owners()), **dict.fromkeys(self.followed.owners())}
 
     def by_owner(self, channel: str) -> dict[NodeId, Mapping[str, int]]:
-        """As `MemberSet.by_owner`."""
         return super().by_owner(channel) | self.followed.by_owner(channel)
 
     def clients(self, owner: NodeId, channel: str) -> Mapping[str, int]:
-        """As `MemberSet.clients`."""
         if owner in self._owners:
             return super().clients(owner, channel)
         return self.followed.clients(owner, channel)
 
     def grouped(self, owner: NodeId, channel: str) -> Mapping[str, str]:
-        """As `MemberSet.grouped`."""
         if owner in self._owners:
             return super().grouped(owner, channel)
         return self.followed.grouped(owner, channel)
 
     def unlisted(self, owner: NodeId, channel: str) -> Mapping[str, bytes]:
-        """As `MemberSet.unlisted`."""
         if owner in self._owners:
             return super().unlisted(owner, channel)
         return self.followed.unlisted(owner, channel)
 
     def any_live(self, owner: NodeId, ranges: Ranges) -> bool:
-        """As `MemberSet.any_live`."""
         return super().any_live(owner, ranges) or self.followed.any_live(owner, ranges)
 
-    def extra(self, owner: NodeId, seq: int) -> Extra:
-        """As `MemberSet.extra`."""
+    def attributes(self, owner: NodeId, seq: int) -> Extra:
         if owner in self._owners:
-            return super().extra(owner, seq)  # noqa: S610  (no Django)
-        return self.followed.extra(owner, seq)  # noqa: S610
+            return super().attributes(owner, seq)
+        return self.followed.attributes(owner, seq)
 
     def listing(self, owner: NodeId, channel: str | None = None, prefix: str = "") -> Listing:
-        """As `MemberSet.listing`."""
         if owner in self._owners:
             return super().listing(owner, channel, prefix)
         return self.followed.listing(owner, channel, prefix)
 
     def check(self) -> None:
-        """As `MemberSet.check`."""
         super().check()
         self.followed.sweep_ended()
         self.followed.check()

@@ -10,20 +10,6 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-__all__ = [
-    "EMPTY",
-    "Ranges",
-    "contains",
-    "count",
-    "difference",
-    "from_seqs",
-    "intersection",
-    "is_ranges",
-    "pairs",
-    "top",
-    "union",
-]
-
 Ranges = tuple[int, ...]
 
 EMPTY: Final[Ranges] = ()
@@ -55,7 +41,6 @@ def contains(ranges: Ranges, seq: int) -> bool:
 
 
 def count(ranges: Ranges) -> int:
-    """Return the number of seqs in `ranges`."""
     return sum(ranges[1::2]) - sum(ranges[0::2])
 
 

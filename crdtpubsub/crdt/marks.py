@@ -15,18 +15,6 @@ from hashlib import blake2b
 from sys import byteorder
 from typing import Final
 
-__all__ = [
-    "ARRAYS",
-    "LOG_MAX",
-    "NUMBERS_MAX",
-    "PATTERNS",
-    "MarkTable",
-    "OwnMarks",
-    "mark_of",
-    "pack_marks",
-    "read_marks",
-]
-
 _NUMBER_BITS: Final = 14
 _REST_BITS: Final = 18
 _NUMBER: Final = (1 << _NUMBER_BITS) - 1
@@ -161,7 +149,6 @@ class OwnMarks:
     __slots__ = ("_channels", "_counts", "_log", "_log_from", "sum", "version")
 
     def __init__(self, version: int = 1) -> None:
-        """Start without marks at `version`."""
         self.version = version
         self.sum = 0
         self._channels: dict[str, int] = {}  # 1: members without a queue group, 2: with, 3: both
@@ -180,8 +167,7 @@ class OwnMarks:
         """Return the channels that are marked. A live view."""
         return self._channels.keys()
 
-    def rise(self, version: int) -> None:
-        """Raise the version without changing the marks."""
+    def raise_version(self, version: int) -> None:
         self.version = version
 
     def put(self, channel: str, kinds: int, version: int) -> None:
@@ -242,7 +228,6 @@ def pack_marks(marks: Iterable[int]) -> bytes:
 
 
 def read_marks(packed: bytes) -> Sequence[int]:
-    """Return the marks that were packed."""
     marks = array("I", packed)
     if byteorder == "little":
         marks.byteswap()

@@ -12,7 +12,6 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from itertools import chain, filterfalse, repeat
 from typing import Final
 
-from crdtpubsub import fast
 from crdtpubsub.crdt.admission import JUMP_MAX, RANGES_MAX, SEQS_END, admissible, dense_keys
 from crdtpubsub.crdt.delta import PATTERN, PLAIN, UNLISTED, Change, Delta, Extra
 from crdtpubsub.crdt.intervals import (
@@ -30,8 +29,7 @@ from crdtpubsub.crdt.owner import NO_CLIENTS, NO_GROUPS, Clients, Listing, Owner
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
-
-__all__ = ["RANGES_MAX", "Claimed", "MemberSet", "Owner"]
+from crdtpubsub.support import speedups
 
 
 class Claimed(Exception):
@@ -72,18 +70,17 @@ class MemberSet:
         self._by_channel: dict[str, dict[NodeId, Clients]] = {}
         self._next = first_seq
         self.patterns = Patterns(self._has_unlisted)
-        self._bulk_merge = fast.enabled
+        self._bulk_merge = speedups.enabled
         self.watched: Container[str] | None = None
         """The channels whose bulk joins are itemised in `Change.joined`; None means all."""
         # If this node had the scope open before, the seqs issued then count as removed.
-        self._mine = self.hold(me)
+        self._mine = self.add_owner(me)
         self._mine.seen = (1, first_seq) if first_seq > 1 else EMPTY
 
     # ---------------------------------------------------------------- reading
 
     @property
     def next_seq(self) -> int:
-        """The seq of this node's next join."""
         return self._next
 
     def owners(self) -> Iterable[NodeId]:
@@ -94,7 +91,7 @@ class MemberSet:
         """Return whether `owner` was admitted and not purged."""
         return owner in self._owners
 
-    def hold(self, owner: NodeId) -> Owner:
+    def add_owner(self, owner: NodeId) -> Owner:
         """Admit `owner` and return its state. Idempotent. Only admitted owners are stored."""
         return self._owners.get(owner) or self._owners.setdefault(
             owner, Owner(owner, self.patterns)
@@ -110,7 +107,6 @@ class MemberSet:
         return self.tally(owner)[1]
 
     def total(self) -> int:
-        """Return the number of live entries of all owners."""
         return sum([len(state.seqs) for state in self._owners.values()])
 
     def sum(self, owner: NodeId) -> int:
@@ -127,7 +123,6 @@ class MemberSet:
         return (EMPTY, 0, 0) if state is None else (state.seen, len(state.seqs), state.seqs.sum)
 
     def sum_within(self, owner: NodeId, ranges: Ranges) -> int:
-        """Return the checksum of the live seqs of `owner` inside `ranges`."""
         state = self._owners.get(owner)
         return 0 if state is None else state.seqs.sum_within(ranges, state.extras)
 
@@ -205,11 +200,10 @@ class MemberSet:
         return () if state is None else state.channels.keys()
 
     def any_live(self, owner: NodeId, ranges: Ranges) -> bool:
-        """Return whether any seq of `owner` inside `ranges` is live."""
         state = self._owners.get(owner)
         return state is not None and next(state.seqs.within(ranges), None) is not None
 
-    def extra(self, owner: NodeId, seq: int) -> Extra:
+    def attributes(self, owner: NodeId, seq: int) -> Extra:
         """Return the version, queue group and metadata of a live seq."""
         state = self._owners.get(owner)
         return PLAIN if state is None else state.extras.get(seq, PLAIN)

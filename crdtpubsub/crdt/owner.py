@@ -14,8 +14,6 @@ from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.crdt.seq_index import SeqIndex
 from crdtpubsub.names import DECLARATION, NodeId
 
-__all__ = ["NO_CLIENTS", "NO_GROUPS", "Clients", "Groups", "Listing", "Owner"]
-
 Clients = dict[str, int]
 """Client id -> seq. The garbage collector does not track a dict of str and int."""
 
@@ -84,7 +82,6 @@ class Owner:
         self.unlisted: dict[str, dict[str, bytes]] = {}  # by channel: client id -> HIDDEN, PATTERN
 
     def put_extra(self, channel: str, client: str, seq: int, extra: Extra) -> None:
-        """Set the extra of a membership."""
         self.extras[seq] = extra
         self._set_group(channel, client, extra[1])
         if self.unlisted or extra[2] in UNLISTED:

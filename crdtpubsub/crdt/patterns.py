@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["Patterns"]
-
 
 class Patterns:
     """All patterns of one scope. In a pattern `*` is any text, and nothing else is special."""
@@ -40,12 +38,10 @@ class Patterns:
         self.changed()
 
     def forget(self, pattern: str) -> None:
-        """Drop a pattern without subscribers."""
         self._parts.pop(pattern, None)
         self._matching.clear()
 
     def matching(self, channel: str) -> list[str]:
-        """Return the patterns that match `channel`."""
         found = self._matching.get(channel)
         if found is None:
             if len(self._matching) >= self.CHANNELS_MAX:

@@ -15,8 +15,6 @@ from typing import Any, Final
 
 from crdtpubsub.crdt.intervals import Ranges, pairs
 
-__all__ = ["PAGE_SEQS", "SeqIndex", "mix", "mix_run"]
-
 PAGE_SEQS: Final = 256
 _SHIFT: Final = 8
 _LOW: Final = PAGE_SEQS - 1
@@ -139,7 +137,6 @@ class _Page:
         return slots, [key[0] for key in keys], [key[1] for key in keys]
 
     def _make_dense(self) -> list[str | None]:
-        """Convert the page to a mutable dense list, and return the list."""
         if self.dense is None:
             assert self.sparse is not None
             dense: list[str | None] = [None] * (2 * PAGE_SEQS)

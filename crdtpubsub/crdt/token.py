@@ -7,10 +7,8 @@ from typing import Final, Self
 
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_seqs, is_ranges, union
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.errors import ConfigError, shown
+from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import NodeId, is_name
-
-__all__ = ["TOKEN_NUMBERS_MAX", "Token", "Writes", "seen"]
 
 TOKEN_NUMBERS_MAX: Final = 2048
 """Range bounds, sequence numbers and versions per token: 16 kB on the wire, 32 kB as text."""
@@ -38,7 +36,6 @@ class Writes:
 
     @property
     def seqs(self) -> Ranges:
-        """All sequence numbers in `written`, `removed` and `updates`."""
         updated = from_seqs(seq for seq, _ in self.updates)
         return union(union(self.written, self.removed), updated)
 
@@ -81,7 +78,9 @@ class Token:
                 raise ValueError(version)  # noqa: TRY301
             token = cls(scope, tuple([_parsed(part) for part in parts if part]))
         except ValueError:
-            raise ConfigError(f"text must be from str(node.token()), got {shown(text)}") from None
+            raise ConfigError(
+                f"text must be from str(node.token()), got {short_repr(text)}"
+            ) from None
         if numbers(token.writes) > TOKEN_NUMBERS_MAX:
             raise ConfigError(f"a token must have at most {TOKEN_NUMBERS_MAX} numbers")
         return token

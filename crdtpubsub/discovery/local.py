@@ -32,10 +32,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from crdtpubsub.concurrency.native import socket
 from crdtpubsub.errors import ConfigError
-from crdtpubsub.native import socket
-
-__all__ = ["PATH_BYTES_MAX", "RUNTIME_DIR", "Rendezvous"]
 
 RUNTIME_DIR: Final = "CRDTPUBSUB_RUNTIME_DIR"
 """Names a rendezvous directory. Only nodes with the same value find each other."""
@@ -47,7 +45,7 @@ LOCK_SUFFIX: Final = ".lock"
 """Must match `transport/ipc.py:PathLock`."""
 
 KEPT_SUFFIX: Final = ".kept"
-"""Must match `transport/listeners.py:SocketFile`."""
+"""Must match `transport/accept.py:SocketFile`."""
 
 ORPHAN_AFTER_S: Final = 60.0
 """A lock file without a socket is removed at this age. Before, its node may be about to listen."""
@@ -83,7 +81,6 @@ class Rendezvous:
 
     @property
     def endpoint(self) -> str:
-        """The endpoint at which this node listens."""
         return f"ipc://{self._path}"
 
     def prepare(self) -> None:

@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from crdtpubsub.native import socket, thread
-
-__all__ = ["HUNG_AFTER_S", "Names", "resolve"]
+from crdtpubsub.concurrency.native import socket, thread
 
 LOOKUPS_MAX: Final = 16
 """The most concurrent look-ups, not counting hung ones. Further names wait."""

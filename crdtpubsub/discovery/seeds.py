@@ -6,12 +6,10 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from crdtpubsub.concurrency.native import socket
 from crdtpubsub.discovery.local import Rendezvous
 from crdtpubsub.discovery.names import Names
 from crdtpubsub.names import is_host
-from crdtpubsub.native import socket
-
-__all__ = ["Seeds", "is_dns"]
 
 _NAMED: Final = re.compile(r"(?:dns|tcp)://([0-9A-Za-z._-]+):([0-9]{1,5})", re.ASCII)
 

@@ -28,12 +28,10 @@ from crdtpubsub.django.local import (
     log,
     shared_node,
 )
-from crdtpubsub.errors import shown
+from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import pack, unpack
-
-__all__ = ["ChannelLayer"]
 
 _NODE_OPTIONS: Final = ("advertise", "bind", "cluster", "insecure", "secret", "seeds")
 _KNOWN: Final = ", ".join(_NODE_OPTIONS)
@@ -101,7 +99,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                     f"{_HINTS.get(name, known)}"
                 )
         if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {shown(node)}")
+            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
         if isinstance(node, ShardedScope):  # the layer reads the members of groups from memory
             raise ConfigError(f"node must not be a sharded scope, got {node!r}")
         if node is not None and node_options:

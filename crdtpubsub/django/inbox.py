@@ -10,8 +10,6 @@ from weakref import ref
 
 from crdtpubsub import Client, Exit
 
-__all__ = ["Inbox"]
-
 GONE_S: Final = 5.0
 """A consumer whose task has ended and whose `receive` was cancelled is gone. But a task that uses
 `asyncio.wait_for` looks the same between two calls, so wait this long for the next."""

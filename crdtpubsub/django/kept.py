@@ -8,9 +8,7 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import NamedTuple
 
-from crdtpubsub.native import RLock
-
-__all__ = ["Kept", "KeptMessages"]
+from crdtpubsub.concurrency.native import RLock
 
 
 class Kept(NamedTuple):

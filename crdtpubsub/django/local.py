@@ -28,20 +28,10 @@ from crdtpubsub import (
     Receipt,
     Scope,
 )
+from crdtpubsub.concurrency.native import cooperative_rlock
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.names import is_node_id
-from crdtpubsub.native import cooperative_rlock
-
-__all__ = [
-    "START_S",
-    "SUFFIX_DIGITS",
-    "LocalLayer",
-    "close_dropped",
-    "drop",
-    "log",
-    "shared_node",
-]
 
 log: Final = logging.getLogger("crdtpubsub.django")
 

@@ -13,8 +13,6 @@ from django.contrib import auth
 from django.db import close_old_connections
 from django.http import parse_cookie
 
-__all__ = ["get_user"]
-
 
 async def get_user(scope: Mapping[str, Any]) -> Any:
     """Return the user of an ASGI connection, as `request.user` in a view.

@@ -8,32 +8,9 @@ from enum import StrEnum
 from crdtpubsub.crdt.delta import MemberRow
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import fast_dataclass
 from crdtpubsub.wire.messages import Addressed, Age, Message, Publication, Reply
-
-__all__ = [
-    "Agreed",
-    "Bind",
-    "Cause",
-    "Changed",
-    "Connect",
-    "Deliver",
-    "DeliverRun",
-    "Disconnect",
-    "Effect",
-    "Exited",
-    "Gap",
-    "Greet",
-    "Limited",
-    "Noted",
-    "PeerChanged",
-    "Redial",
-    "Release",
-    "Replied",
-    "Send",
-    "Settled",
-]
 
 
 class Cause(StrEnum):
@@ -55,28 +32,28 @@ class Cause(StrEnum):
 # ---------------------------------------------------------------- towards the network
 
 
-@light
+@fast_dataclass
 class Connect:
     """Dial `endpoint` and keep redialling until `Disconnect`; report `LinkUp` at each handshake."""
 
     endpoint: str
 
 
-@light
+@fast_dataclass
 class Redial:
     """Dial `endpoint` afresh: the link there hangs. Report `LinkDown` first if it was up."""
 
     endpoint: str
 
 
-@light
+@fast_dataclass
 class Disconnect:
     """Drop the link to `endpoint` with whatever is queued, and stop redialling."""
 
     endpoint: str
 
 
-@light
+@fast_dataclass
 class Greet:
     """Send `message` on the link to `endpoint` to `to`, in a frame of its own, ahead of the queue.
 
@@ -89,7 +66,7 @@ class Greet:
     message: Message
 
 
-@light
+@fast_dataclass
 class Bind:
     """From now on frames on the link to `endpoint` are for `node_id`.
 
@@ -100,8 +77,8 @@ class Bind:
     node_id: NodeId
 
 
-@light
-class Release:
+@fast_dataclass
+class FramesAcked:
     """The peer at `endpoint` has dealt with the frames of link `link` up to `seq`."""
 
     endpoint: str
@@ -109,7 +86,7 @@ class Release:
     seq: int
 
 
-@light
+@fast_dataclass
 class Send:
     """Send `message` on each of these links, best effort, in the order of the effects.
 
@@ -124,7 +101,7 @@ class Send:
 # ---------------------------------------------------------------- towards the application
 
 
-@light
+@fast_dataclass
 class Deliver:
     """Put a publication into the queues of these local clients.
 
@@ -138,7 +115,7 @@ class Deliver:
     age: Age | None = None  # how long it waited at its sender, and may wait
 
 
-@light
+@fast_dataclass
 class Replied:
     """A reply to a local request. Report to `Engine.answered` whether a caller took it."""
 
@@ -146,7 +123,7 @@ class Replied:
     reply: Reply
 
 
-@light
+@fast_dataclass
 class DeliverRun:
     """Put these payloads, in order, into the queues of the same local clients."""
 
@@ -158,7 +135,7 @@ class DeliverRun:
     age: Age | None = None
 
 
-@light
+@fast_dataclass
 class Exited:
     """A local client was removed from a channel and gets one `Exit`."""
 
@@ -168,7 +145,7 @@ class Exited:
     cause: Cause
 
 
-@light
+@fast_dataclass
 class Changed:
     """Visible members of `owner` joined, left or were updated."""
 
@@ -182,15 +159,15 @@ class Changed:
     channels: tuple[str, ...] = ()  # unwatched channels with joins that `joined` omits
 
 
-@light
-class Agreed:
-    """A peer answered with a digest equal to this node's; see `Engine.unequal`."""
+@fast_dataclass
+class DigestMatched:
+    """A peer answered with a digest equal to this node's; see `SeenTokens.peers_out_of_sync`."""
 
     scope: str
     node: NodeId
 
 
-@light
+@fast_dataclass
 class PeerChanged:
     """The state of a peer changed. `state` is a `PeerState` value."""
 
@@ -200,7 +177,7 @@ class PeerChanged:
     endpoint: str
 
 
-@light
+@fast_dataclass
 class Settled:
     """The outcome of a confirmed publication at one owner, emitted once per owner."""
 
@@ -210,39 +187,24 @@ class Settled:
     clients: int  # the clients of `node` that queued the message
 
 
-@light
-class Gap:
-    """Publications from `node` were lost. The count is exact, and each loss is reported once."""
+@fast_dataclass
+class Report:
+    """An anomaly, a loss or a reached limit. `runtime/reports/notices.py` maps it to a notice."""
 
-    node: NodeId
-    publications: int
-
-
-@light
-class Limited:
-    """A limit was reached and the excess was rejected. Counted under `what`."""
-
-    what: str  # a counter
-    whom: str  # a node id or an endpoint
-
-
-@light
-class Noted:
-    """Something an operator may want to know; logged, rate-limited, by the driver."""
-
-    what: str  # a fixed word: "claimed", "foreign_claim", "unanswered"
-    about: str
-    whom: str  # a node id or an endpoint
+    kind: str  # a fixed word, such as "gap", "unanswered" or the name of a limit
+    subject: str  # a node id, an endpoint or a client id
+    count: int = 1
+    text: str = ""  # for the log
 
 
 Effect = (
-    Agreed
+    DigestMatched
     | Connect
     | Disconnect
     | Redial
     | Greet
     | Bind
-    | Release
+    | FramesAcked
     | Send
     | Deliver
     | Replied
@@ -251,7 +213,5 @@ Effect = (
     | Exited
     | Changed
     | PeerChanged
-    | Gap
-    | Limited
-    | Noted
+    | Report
 )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from crdtpubsub.names import NAME_BYTES_MAX, NodeId
-
-__all__ = ["GATHERED_BYTES_MAX", "PLACE_BYTES", "PublishBatch"]
+from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.links.receipt import receipt_of
+from crdtpubsub.names import NAME_BYTES_MAX
 
 GATHERED_BYTES_MAX: Final = 192 * 1024
 PLACE_BYTES: Final = 48
@@ -15,7 +15,12 @@ within the longest array (`wire/limits.py:CHUNK`)."""
 
 
 class PublishBatch:
-    """Publications to one channel that have nothing but a payload, and wait to be encoded."""
+    """Publications to one channel that have nothing but a payload, and wait to be encoded.
+
+    The batch is valid while `route` is in `routes`, the engine's cache. Publishers append to it
+    without the lock. `Sender.seal` sets `closed` and then takes the payloads, so a publisher that
+    sees `closed` after its append checks under the lock whether its payload was taken.
+    """
 
     __slots__ = (
         "channel",
@@ -25,16 +30,27 @@ class PublishBatch:
         "left",
         "links",
         "payloads",
+        "receipt",
         "record",
+        "remote_only",
         "room_bytes",
+        "route",
+        "routes",
         "scope",
+        "unpushed",
     )
 
-    def __init__(self, scope: str, channel: str, links: tuple[tuple[NodeId, str], ...]) -> None:
-        """Create an empty batch for `links`, which are pairs of node id and endpoint."""
-        self.scope = scope
+    def __init__(self, state: ScopeState, channel: str) -> None:
+        self.scope = state.scope
         self.channel = channel
-        self.links = links
+        self.route = route = state.router.route(channel)
+        self.routes = state.router.routes
+        self.unpushed = state.gossip.unpushed  # membership changes that must leave first
+        self.links = route.links
+        self.remote_only = bool(route.links) and not (
+            route.unlinked or route.clients or route.groups
+        )
+        self.receipt = receipt_of(state.members.me, route, {}, None)  # while every link has room
         self.head_bytes = 2 * NAME_BYTES_MAX + PLACE_BYTES  # upper bound on the record's overhead
         # Never rebind: the publish fast path appends without the lock.
         self.payloads: list[bytes] = []

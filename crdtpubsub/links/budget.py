@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["FLOOR_BYTES", "SHARED_BYTES", "Budget"]
-
 FLOOR_BYTES: Final = 256 * 1024
 """Every outbox may always hold this much, so that slow peers cannot starve the others."""
 
@@ -45,7 +43,6 @@ class Budget:
         return False
 
     def charge(self, record: bytes) -> None:
-        """Account for `record` entering an outbox."""
         size = len(record)
         if size >= SHARED_BYTES:
             holders = self._holders[id(record)] = self._holders.get(id(record), 0) + 1
@@ -54,7 +51,6 @@ class Budget:
         self.bytes += size
 
     def release(self, record: bytes) -> None:
-        """Account for `record` leaving an outbox."""
         size = len(record)
         if size >= SHARED_BYTES:
             holders = self._holders.pop(id(record), 0) - 1

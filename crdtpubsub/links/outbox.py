@@ -8,28 +8,24 @@ from math import inf
 from struct import Struct
 from typing import Final
 
+from crdtpubsub.engine.effects import Report
 from crdtpubsub.links.budget import SHARED_BYTES, Budget
-from crdtpubsub.links.sent import Sent
 from crdtpubsub.names import NodeId
+from crdtpubsub.wire.encode import chunk
 from crdtpubsub.wire.messages import (
     Ack,
     Addressed,
     Answers,
+    FrameAck,
     Invite,
     Probe,
     ProbeFor,
     RelayedAck,
     Reply,
-    Taken,
     Terms,
 )
 
-__all__ = ["CONFIRMED", "URGENT", "Outbox"]
-
-ChunkEncoder = Callable[[int, int, int, memoryview], bytes]
-"""Encodes a `Chunk` from its id, the size of the whole record, the offset and the data."""
-
-URGENT: Final = (Probe, Ack, ProbeFor, RelayedAck, Taken, Answers)
+URGENT: Final = (Probe, Ack, ProbeFor, RelayedAck, FrameAck, Answers)
 """Probes and acknowledgements. They depend on no other record, so they may skip the queue."""
 
 CONFIRMED: Final = (Addressed, Reply, Invite, Terms)
@@ -50,7 +46,7 @@ URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
 
 WINDOW_MIN_BYTES: Final = 32 * 1024
 """The initial and smallest send window. At 1 Mbit/s it delays the answer to a probe by a third of a
-second. It is twice the amount after which a receiver sends `Taken`."""
+second. It is twice the amount after which a receiver sends `FrameAck`."""
 
 WIDE_FRAME_BYTES: Final = 192 * 1024
 """A publish batch may fill a frame up to this size and a quarter of the window, which fits three
@@ -80,7 +76,6 @@ class Outbox:
         "_chunk_id",
         "_chunk_offset",
         "_encode_age",
-        "_encode_chunk",
         "_greetings",
         "_records",
         "_shrink_at",
@@ -91,9 +86,6 @@ class Outbox:
         "budget",
         "bytes_max",
         "credit_bytes",
-        "dropped_gossip",
-        "dropped_publications",
-        "dropped_urgent",
         "in_flight_bytes",
         "in_flight_publications",
         "lagging",
@@ -110,29 +102,24 @@ class Outbox:
         self,
         bytes_max: int,
         credit_bytes: int,
-        cut: ChunkEncoder,
-        sent: Sent | None = None,
-        budget: Budget | None = None,
-        terms: Callable[[NodeId], bytes | None] = lambda _node_id: None,
-        *,
-        age: Callable[[NodeId, int, int], bytes | None] = lambda _node_id, _waited_ms, _max_ms: (
-            None
-        ),
+        sent: SendCounters,
+        budget: Budget,
+        terms: Callable[[NodeId], bytes | None],
+        age: Callable[[NodeId, int, int], bytes | None],
     ) -> None:
         """Create an empty outbox that is not bound to a node yet.
 
         Args:
             bytes_max: the queue size beyond which records are refused.
             credit_bytes: the largest send window.
-            cut: encodes a chunk.
-            sent: the publication counters, shared by all outboxes of a node.
+            sent: the counters, shared by all outboxes of a node.
             budget: the memory limit, shared by all outboxes of a node.
             terms: encodes the `Terms` that precede confirmed messages to a node. If it returns
                 None, the peer ignores the messages, and they are resent once there are terms.
             age: encodes an `Age` for a node, or returns None if the node does not support it.
         """
-        self.sent = sent or Sent()
-        self.budget = budget or Budget(1 << 62)
+        self.sent = sent
+        self.budget = budget
         self._terms = terms
         self._encode_age = age
         self._stamped = (float("-inf"), 0)  # the last stamp that was queued
@@ -147,13 +134,9 @@ class Outbox:
         self.node_id: NodeId | None = None
         self.lagging = False
         self.queued_bytes = 0
-        self.dropped_gossip = 0
-        self.dropped_publications = 0
-        self.dropped_urgent = 0
         self.window_bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf
         self._shrink_at = float("-inf")
-        self._encode_chunk = cut
         self._chunk_offset = 0  # bytes of the first record already sent as chunks
         self._chunk_id = 0
         self._greetings: deque[tuple[NodeId, bytes]] = deque(maxlen=16)
@@ -167,12 +150,8 @@ class Outbox:
         if self._greetings:
             return True
         return self.node_id is not None and bool(
-            self._urgent or (self._records and self._has_credit)
+            self._urgent or (self._records and self.in_flight_bytes < self.window_bytes)
         )
-
-    @property
-    def _has_credit(self) -> bool:
-        return self.in_flight_bytes < self.window_bytes
 
     def connected(self, link: int) -> None:
         """Start link `link` after a handshake: reset the numbering and drop older records."""
@@ -213,8 +192,8 @@ class Outbox:
             long and sum(map(len, self._urgent)) > URGENT_BYTES_MAX
         ):
             self._urgent.popleft()
-            self.dropped_urgent += 1
-            self.sent.on_limit("dropped_urgent", self.node_id, 1)
+            self.sent.dropped_urgent += 1
+            self.sent.report(Report("dropped_urgent", self.node_id, 1))
 
     def _stamp(self, since: float, max_age_ms: int) -> None:
         """Record the publish time and the age limit of the publications that are queued next."""
@@ -239,15 +218,15 @@ class Outbox:
             return False
         if not self._fits(record):
             if publication:
-                self.dropped_publications += 1
+                self.sent.dropped_publications += 1
             else:
-                dropped_before = self.dropped_gossip
-                self.dropped_gossip += 1
+                dropped_before = self.sent.dropped_gossip
+                self.sent.dropped_gossip += 1
                 if any(kind != _GOSSIP for _, kind in self._records):
                     self._drop_gossip()
                 self.lagging = True
-                dropped = self.dropped_gossip - dropped_before
-                self.sent.on_limit("dropped_gossip", self.node_id, dropped)
+                dropped = self.sent.dropped_gossip - dropped_before
+                self.sent.report(Report("dropped_gossip", self.node_id, dropped))
             return False
         if since is not None:
             self._stamp(since, max_age_ms)
@@ -262,7 +241,7 @@ class Outbox:
         if self.budget.fits(record, queued_bytes):
             return True
         if self.node_id is not None:
-            self.sent.on_limit("outboxes_full", self.node_id, 1)
+            self.sent.report(Report("outboxes_full", self.node_id, 1))
         return False
 
     def _append(self, record: bytes, kind: int) -> None:
@@ -303,18 +282,18 @@ class Outbox:
         """Queue a probe behind all other records. A probe is short, so limits are ignored."""
         self._append(probe, _GOSSIP)
 
-    def draw(  # noqa: PLR0915  (one pass over what is queued)
+    def next_frame(  # noqa: PLR0915  (one pass over what is queued)
         self, frame_bytes: int, now: float, records_max: int = 4096
     ) -> tuple[NodeId, list[bytes], int] | None:
         """Dequeue the next frame: its receiver, its records, and the publications sent before.
 
         Return None if nothing can be sent. A frame has at most about `frame_bytes`, less on a slow
         link and more for a publish batch (see `WIDE_FRAME_BYTES`). The caller numbers the frame
-        with `number()` and keeps it until the transport accepts it.
+        with `next_seq()` and keeps it until the transport accepts it.
         """
         if self._greetings:
             to, record = self._greetings.popleft()
-            return to, [record], self.sent.to(to)
+            return to, [record], self.sent.count_for(to)
         if self.node_id is None or not (self._urgent or self._records):
             return None
         limit = min(frame_bytes, self.window_bytes // 2)
@@ -327,7 +306,7 @@ class Outbox:
         confirmed = False
         queue, budget = self._records, self.budget
         announced_age, age = (0, 0), self._age_at(now)
-        if not self._has_credit:
+        if self.in_flight_bytes >= self.window_bytes:
             records_max = 0
         while queue and len(records) < records_max:
             record, kind = queue[0]
@@ -351,9 +330,8 @@ class Outbox:
             else:
                 records.append(record)
             queue.popleft()
-            if (
-                record_bytes < SHARED_BYTES
-            ):  # `Budget.release` inlined: runs hundreds of times a frame
+            # `Budget.release` inlined: runs hundreds of times a frame.
+            if record_bytes < SHARED_BYTES:
                 budget.bytes -= record_bytes
             else:
                 budget.release(record)
@@ -366,9 +344,9 @@ class Outbox:
             return None
         if confirmed and (terms := self._terms(self.node_id)) is not None:
             records.insert(0, terms)
-        before = self.sent.to(self.node_id)
+        before = self.sent.count_for(self.node_id)
         self.queued_bytes -= size
-        if size:  # the next `number()` gives this frame `self.seq`
+        if size:  # the next `next_seq()` gives this frame `self.seq`
             self._unacked.append((self.seq, size, publications, now))
             self.in_flight_bytes += size
         if publications:
@@ -408,13 +386,13 @@ class Outbox:
     def idle(self) -> bool:
         """Whether the outbox is bound and empty, and the send window is open."""
         queued = self._records or self._urgent or self._greetings
-        return not queued and self.node_id is not None and self._has_credit
+        return not queued and self.node_id is not None and self.in_flight_bytes < self.window_bytes
 
-    def pass_alone(self, size_bytes: int, now: float) -> tuple[NodeId, int, int]:
+    def record_direct_send(self, size_bytes: int, now: float) -> tuple[NodeId, int, int]:
         """Account for one publication that bypasses the queue of an `idle` outbox.
 
-        Equivalent to `put`, `draw` and `number`. Return the receiver, the frame's sequence number
-        and the count of publications sent before.
+        Equivalent to `put`, `next_frame` and `next_seq`. Return the receiver, the frame's sequence
+        number and the count of publications sent before.
         """
         assert self.node_id is not None
         seq = self.seq
@@ -427,9 +405,7 @@ class Outbox:
     def _chunk(self, record: bytes, size: int) -> bytes:
         at = self._chunk_offset
         self._chunk_offset = at + size
-        return self._encode_chunk(
-            self._chunk_id, len(record), at, memoryview(record)[at : at + size]
-        )
+        return chunk(self._chunk_id, len(record), at, memoryview(record)[at : at + size])
 
     def _end_chunking(self) -> None:
         """Stop chunking the first record, and advance the chunk id if it was used."""
@@ -437,7 +413,7 @@ class Outbox:
             self._chunk_offset = 0
             self._chunk_id = (self._chunk_id + 1) & 0xFFFFFFFF
 
-    def number(self) -> int:
+    def next_seq(self) -> int:
         """Allocate the sequence number of the frame that was just drawn."""
         seq = self.seq
         self.seq = seq + 1
@@ -475,12 +451,11 @@ class Outbox:
     @property
     def unacknowledged_since(self) -> float:
         """When the oldest frame in flight was sent; infinite if no acknowledgement is owed."""
-        owed = self.in_flight_publications or not self._has_credit
+        owed = self.in_flight_publications or self.in_flight_bytes >= self.window_bytes
         return self._unacked[0][3] if owed and self._unacked else inf
 
     @property
     def has_publications(self) -> bool:
-        """Whether any publication is queued or unacknowledged."""
         if self.in_flight_publications:
             return True
         return any(kind > 0 for _, kind in reversed(self._records))
@@ -511,7 +486,7 @@ class Outbox:
             if not kind:
                 self.budget.release(record)
         kept = deque(item for item in self._records if item[1])
-        self.dropped_gossip += len(self._records) - len(kept)
+        self.sent.dropped_gossip += len(self._records) - len(kept)
         self._records = kept
         self.queued_bytes = sum(len(record) for record, _ in kept) - self._chunk_offset
 
@@ -524,8 +499,8 @@ class Outbox:
             if kind > 0:
                 unsent += kind
             else:
-                self.dropped_gossip += kind == _GOSSIP
-        self.dropped_publications += unsent
+                self.sent.dropped_gossip += kind == _GOSSIP
+        self.sent.dropped_publications += unsent
         self._records.clear()
         self._stamped = (float("-inf"), 0)
         self.queued_bytes = 0
@@ -533,3 +508,47 @@ class Outbox:
         self.settled += unsent + unknown
         if self.node_id is not None and (unsent or unknown):
             self.sent.lose(self.node_id, unsent=unsent, unknown=unknown)
+
+
+class SendCounters:
+    """Counts sent publications per node, and their outcomes in total.
+
+    Each frame carries the count for its receiver, so the count must outlive a link. Beyond
+    `NODE_IDS_MAX` nodes, the least recently used count is evicted and restarts at 0.
+    """
+
+    NODE_IDS_MAX: Final = 1024
+
+    def __init__(
+        self, report: Callable[[Report], object], on_loss: Callable[[NodeId, int], object]
+    ) -> None:
+        self.report = report
+        self._on_loss = on_loss
+        self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
+        self.publications = 0
+        self.expired = 0  # exceeded their age limit before they were sent
+        self.acknowledged = 0
+        self.unknown = 0  # in flight when the link broke: they may have arrived
+        self.unsent = 0  # still queued when the link broke
+        self._to: dict[NodeId, int] = {}
+
+    def count_for(self, node_id: NodeId) -> int:
+        return self._to.get(node_id, 0)
+
+    def add(self, node_id: NodeId, publications: int) -> int:
+        """Count more publications sent to `node_id`, and return the previous count."""
+        self.publications += publications
+        before = self._to.pop(node_id, 0)
+        self._to[node_id] = before + publications  # in order of use
+        if len(self._to) > self.NODE_IDS_MAX:
+            del self._to[next(iter(self._to))]
+        return before
+
+    def lose(self, node_id: NodeId, *, unsent: int, unknown: int) -> None:
+        """Count and report the publications affected by a broken link to `node_id`."""
+        self.unsent += unsent
+        self.unknown += unknown
+        self._on_loss(node_id, unsent + unknown)
+        for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
+            if count:
+                self.report(Report(kind, node_id, count))

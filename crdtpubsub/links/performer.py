@@ -6,17 +6,15 @@ engine --effects--> Performer --messages--> Sender --frames--> transport
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Protocol
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.events import LinkDrained, LinkLagging
 from crdtpubsub.links.outbox import CONFIRMED, URGENT
-from crdtpubsub.links.sender import Sender
-from crdtpubsub.names import NodeId
-from crdtpubsub.wire.limits import U32_MAX
-from crdtpubsub.wire.messages import Addressed, Age, Taken
-
-__all__ = ["Driver", "Performer"]
+from crdtpubsub.links.sender import FrameSink, Sender
+from crdtpubsub.wire.messages import Addressed, FrameAck
 
 
 class Driver(Protocol):
@@ -24,51 +22,40 @@ class Driver(Protocol):
 
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
         """Open, renew or close a connection. Call `Sender.add` for one that can be opened."""
-        ...
 
     def deliver(self, effect: ef.Deliver) -> None:
         """Queue a message for clients. If it has a counter, call `Engine.answered`."""
-        ...
 
     def deliver_run(self, effect: ef.DeliverRun) -> None:
         """Queue several messages for the same clients."""
-        ...
 
     def on_reply(self, effect: ef.Replied) -> None:
         """Hand over the reply to a request, and call `Engine.answered`."""
-        ...
 
     def on_settled(self, effect: ef.Settled) -> None:
         """Report the outcome of a confirmed message on one node."""
-        ...
 
     def on_changed(self, effect: ef.Changed) -> None:
         """Report changes of members to watchers."""
-        ...
 
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that its membership was ended by others."""
-        ...
 
-    def on_progress(self, effect: ef.Agreed | ef.Bind | ef.Release) -> None:
+    def on_progress(self, effect: ef.DigestMatched | ef.Bind | ef.FramesAcked) -> None:
         """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
-        ...
 
-    def report(self, effect: ef.Gap | ef.Limited | ef.Noted | ef.PeerChanged) -> None:
+    def report(self, effect: ef.Report | ef.PeerChanged) -> None:
         """Report an event to the application or the operator."""
-        ...
 
 
 class Performer:
     """Queues what the engine sends, and hands everything else to the driver, in order."""
 
-    def __init__(self, engine: Engine, sender: Sender[Any], driver: Driver) -> None:
-        self.taken: dict[str, Taken] = {}  # endpoint -> the latest unsent acknowledgement
+    def __init__(self, engine: Engine, sender: Sender, driver: Driver) -> None:
+        self.unsent_acks: dict[str, FrameAck] = {}  # endpoint -> the latest unsent acknowledgement
         self._engine = engine
         self._sender = sender
         self._driver = driver
-        sender.terms = self._terms
-        sender.age = self._age
 
     def perform(self) -> list[ef.Effect]:
         """Perform and return the engine's pending effects. The caller holds the lock."""
@@ -78,7 +65,7 @@ class Performer:
             match effect:
                 case ef.Send():
                     self._send(effect)
-                case ef.Release():
+                case ef.FramesAcked():
                     sender.release(effect.endpoint, effect.link, effect.seq)
                     driver.on_progress(effect)
                 case ef.Deliver():
@@ -105,24 +92,37 @@ class Performer:
                 case ef.Disconnect():
                     sender.shut(effect.endpoint)
                     driver.dial(effect)
-                case ef.Agreed():
+                case ef.DigestMatched():
                     driver.on_progress(effect)
-                case ef.Gap() | ef.Limited() | ef.Noted() | ef.PeerChanged():
+                case ef.Report() | ef.PeerChanged():
                     driver.report(effect)
         return effects
 
-    def send_taken(self) -> None:
+    def send_acks(self) -> None:
         """Queue the pending acknowledgement for each peer. The caller holds the lock."""
-        while True:  # see `Mailbox.take_many` for why the condition is inside the loop
-            if not self.taken:
+        while True:  # no condition: CPython 3.13 can skip handlers there (cpython#130279)
+            if not self.unsent_acks:
                 break
-            endpoint, message = self.taken.popitem()
+            endpoint, message = self.unsent_acks.popitem()
             self._sender.put_urgent(endpoint, self._sender.encoder.message(message))
+
+    def drain(self, transport: FrameSink, on_error: Callable[[str, Exception], object]) -> bool:
+        """Run `Sender.drain`, without the lock. Return whether a link has caught up.
+
+        The caller then performs the effects, and wakes the publishers that wait.
+        """
+        sender = self._sender
+        caught_up = sender.drain(transport, on_error)
+        for endpoint in caught_up:
+            with sender.lock:
+                if (link := sender.links.get(endpoint)) is not None and not link.outbox.lagging:
+                    self._engine.handle(LinkDrained(endpoint), sender.clock())
+        return bool(caught_up)
 
     def _send(self, effect: ef.Send) -> None:
         sender, message = self._sender, effect.message
-        if isinstance(message, Taken):
-            self.taken.update(dict.fromkeys(effect.endpoints, message))
+        if isinstance(message, FrameAck):
+            self.unsent_acks.update(dict.fromkeys(effect.endpoints, message))
             return
         record = sender.encoder.message(message)
         if isinstance(message, URGENT):
@@ -136,14 +136,5 @@ class Performer:
                 sender.put_confirmed(endpoint, record, since or sender.clock(), max_age_ms)
         else:
             for endpoint in effect.endpoints:
-                sender.put_gossip(endpoint, record)
-
-    def _terms(self, node_id: NodeId) -> bytes | None:
-        terms = self._engine.terms(node_id)
-        return None if terms is None else self._sender.encoder.message(terms)
-
-    def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
-        if not self._engine.knows_age(node_id):
-            return None
-        waited_ms, max_ms = min(waited_ms, U32_MAX), min(max_ms, U32_MAX)
-        return self._sender.encoder.message(Age(waited_ms, max_ms))
+                if sender.put_gossip(endpoint, record):
+                    self._engine.handle(LinkLagging(endpoint), sender.clock())

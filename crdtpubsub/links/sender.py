@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from dataclasses import dataclass
+from math import inf
+from typing import Protocol
 
-from crdtpubsub.config import Config
-from crdtpubsub.links.batch import PublishBatch
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.links.batch import GATHERED_BYTES_MAX, PublishBatch
 from crdtpubsub.links.budget import Budget
-from crdtpubsub.links.outbox import Outbox
-from crdtpubsub.links.sent import Sent
+from crdtpubsub.links.outbox import Outbox, SendCounters
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.codec import CHUNK, Encoder, chunk, frame
-from crdtpubsub.wire.messages import Header
-
-__all__ = ["Line", "Sender"]
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.limits import CHUNK, U32_MAX
+from crdtpubsub.wire.messages import Age, Header
 
 FRAMES_PER_TURN = 8
 OVERDUE_S = 1.0
 """A link whose publications stay unacknowledged for this long is probed: its path may be dead."""
 
-Batch = TypeVar("Batch", bound=PublishBatch)
+DIRECT_INTERVAL_S = 0.0003
+"""The shortest interval between sends from callers' threads (GCRA, ITU-T I.371). A burst of two is
+allowed, because a late timer causes one. The I/O thread batches faster traffic."""
+DIRECT_LINKS_MAX = 4
+"""A caller's thread sends directly on at most this many links, at about 15 us each."""
+DIRECT_BYTES_MAX = 4096
 
 
 class FrameSink(Protocol):
@@ -31,15 +34,13 @@ class FrameSink(Protocol):
 
     def try_send(self, endpoint: str, frame: bytes) -> bool:
         """Queue a frame, or return False and have `Sender.writable` called when there is space."""
-        ...
 
     def send_asleep(self, endpoint: str, frame: bytes) -> bool:
         """Try to queue a frame from any thread while the I/O thread sleeps."""
-        ...
 
 
 @dataclass(slots=True)
-class Line:
+class LinkSender:
     """The outbox and the send state of one link."""
 
     outbox: Outbox
@@ -49,174 +50,178 @@ class Line:
     stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
     awaited: bool = False  # a publisher found the outbox above its mark; until there is space
 
-    @property
-    def idle(self) -> bool:
-        """Whether a new record could be sent at once."""
-        busy = self.blocked or self.stalled or self.parked is not None
-        return not busy and self.outbox.idle
 
-
-@dataclass(slots=True)
-class Sender(Generic[Batch]):
+class Sender:
     """All outboxes of a node. Any thread fills them under the lock; the I/O thread drains them."""
 
-    transport: FrameSink
-    lock: AbstractContextManager[object]
-    config: Config
-    cluster: bytes
-    me: NodeId
-    encoder: Encoder
-    clock: Callable[[], float]  # monotonic, in seconds
-    sent: Sent = field(default_factory=Sent)
-    budget: Budget = field(init=False)
-    outbox_bytes_max: int = field(init=False)
-    terms: Callable[[NodeId], bytes | None] = lambda _node_id: None
-    age: Callable[[NodeId, int, int], bytes | None] = lambda _node_id, _waited_ms, _max_ms: None
-    drained_records: int = 0  # in the last drain
-    # Endpoints that dropped gossip, for the engine.
-    lagging: list[str] = field(default_factory=list)
-    open: Batch | None = None  # the batch being filled; ordered after all queued records
-    streamed: int = 0  # total of publications queued or sent as `Publications`
-    failed: list[tuple[str, Exception]] = field(default_factory=list)  # links to redial, and why
-    lines: dict[str, Line] = field(default_factory=dict)
-    to_drain: set[str] = field(default_factory=set)  # endpoints that may have a frame to send
-    _overdue_at: float = 0.0  # when `overdue` next looks at all links
-    _dropped: Counter[str] = field(default_factory=Counter)  # counts of closed links
-
-    def __post_init__(self) -> None:
-        """Create the budget that all outboxes share."""
-        self.budget = Budget(self.config.outboxes_bytes_max)
-        self.outbox_bytes_max = self.config.outbox_bytes_max
+    def __init__(
+        self,
+        engine: Engine,
+        lock: AbstractContextManager[object],
+        cluster: bytes,
+        encoder: Encoder,
+        clock: Callable[[], float],
+        sent: SendCounters,
+    ) -> None:
+        """Send for `engine` in the cluster with the tag `cluster`. `clock` is the engine's."""
+        self.config = config = engine.config
+        self.lock = lock
+        self.encoder = encoder
+        self.clock = clock
+        self.sent = sent
+        self.budget = Budget(config.outboxes_bytes_max)
+        self.outbox_bytes_max = config.outbox_bytes_max
+        self.links: dict[str, LinkSender] = {}  # by endpoint
+        self.to_drain: set[str] = set()  # endpoints that may have a frame to send
+        self.open: PublishBatch | None = None  # being filled; ordered after all queued records
+        self.drained_records = 0  # in the last drain
+        self.streamed = 0  # total of publications queued or sent as `Publications`
+        self._engine = engine
+        self._cluster = cluster
+        self._overdue_at = 0.0  # when `overdue` next looks at all links
+        self._direct_at = -inf  # when the rate limit expects the next direct send
 
     # ---------------------------------------------------------------- under the lock
 
-    def line(self, endpoint: str) -> Line | None:
-        """Return the state of the link to `endpoint`, or None if it is not dialled."""
-        return self.lines.get(endpoint)
-
     def add(self, endpoint: str) -> None:
         """Create the outbox for a newly dialled link. Idempotent."""
-        config = self.config
-        if endpoint not in self.lines:
-            outbox = Outbox(
-                self.outbox_bytes_max,
-                config.link_credit_bytes,
-                chunk,
-                self.sent,
-                self.budget,
-                self.terms,
-                age=self.age,
-            )
-            self.lines[endpoint] = Line(outbox)
+        if endpoint not in self.links:
+            limits = self.outbox_bytes_max, self.config.link_credit_bytes
+            outbox = Outbox(*limits, self.sent, self.budget, self._terms, self._age)
+            self.links[endpoint] = LinkSender(outbox)
+
+    def _terms(self, node_id: NodeId) -> bytes | None:
+        terms = self._engine.confirmed_sender.terms(node_id)
+        return None if terms is None else self.encoder.message(terms)
+
+    def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
+        if not self._engine.knows_age(node_id):
+            return None
+        return self.encoder.message(Age(min(waited_ms, U32_MAX), min(max_ms, U32_MAX)))
 
     def shut(self, endpoint: str) -> None:
         """Remove a link, and count its queued records as lost."""
         self.seal()
-        line = self.lines.pop(endpoint, None)
         self.to_drain.discard(endpoint)
-        if line is None:
-            return
-        outbox = line.outbox
-        outbox.clear()
-        self._dropped["publications"] += outbox.dropped_publications
-        self._dropped["gossip"] += outbox.dropped_gossip
-        self._dropped["urgent"] += outbox.dropped_urgent
+        if (link := self.links.pop(endpoint, None)) is not None:
+            link.outbox.clear()
 
-    def connected(self, endpoint: str, link: int) -> None:
+    def connected(self, endpoint: str, number: int) -> None:
         """Reset the outbox of `endpoint` after a handshake."""
         self.seal()
-        if (line := self.lines.get(endpoint)) is not None:
-            line.outbox.connected(link)
-            line.parked, line.blocked, line.stalled = None, False, False
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.connected(number)
+            link.parked, link.blocked, link.stalled = None, False, False
 
     def bind(self, endpoint: str, node_id: NodeId) -> None:
-        """Record that the link to `endpoint` leads to `node_id`."""
         self.seal()
-        if (line := self.lines.get(endpoint)) is not None:
-            line.outbox.bind(node_id)
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.bind(node_id)
 
     def disconnected(self, endpoint: str) -> None:
         """Clear and block the outbox of a broken connection."""
         self.seal()
-        if (line := self.lines.get(endpoint)) is not None:
-            line.outbox.clear()
-            line.parked, line.blocked, line.stalled = None, True, False
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.clear()
+            link.parked, link.blocked, link.stalled = None, True, False
 
     def writable(self, endpoint: str) -> None:
-        """Resume sending to `endpoint`: the transport accepts frames again."""
-        if (line := self.lines.get(endpoint)) is not None:
-            line.blocked = False
+        if (link := self.links.get(endpoint)) is not None:
+            link.blocked = False
             self.to_drain.add(endpoint)
 
     def put_gossip(self, endpoint: str, record: bytes) -> bool:
-        """Queue a gossip record. Return False if it was dropped; anti-entropy repairs that."""
+        """Queue a gossip record; return whether it was dropped because the link is lagging."""
         self.seal()
-        if (line := self.lines.get(endpoint)) is None:
+        if (link := self.links.get(endpoint)) is None:
             return False
-        if line.outbox.put(record, publication=False):
+        if link.outbox.put(record, publication=False):
             self.to_drain.add(endpoint)
-            return True
-        if line.outbox.lagging and endpoint not in self.lagging:
-            self.lagging.append(endpoint)
-        return False
+            return False
+        return link.outbox.lagging
 
     def put_confirmed(
         self, endpoint: str, record: bytes, since: float, max_age_ms: int = 0
     ) -> None:
         """Queue a confirmed message. The engine resends it if it is lost or does not fit."""
         self.seal()
-        line = self.lines.get(endpoint)
-        if line is not None and line.outbox.put_confirmed(record, since, max_age_ms):
+        link = self.links.get(endpoint)
+        if link is not None and link.outbox.put_confirmed(record, since, max_age_ms):
             self.to_drain.add(endpoint)
 
     def put_urgent(self, endpoint: str, record: bytes) -> None:
-        """Queue a record ahead of all others."""
-        if (line := self.lines.get(endpoint)) is not None:
-            line.outbox.put_urgent(record)
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.put_urgent(record)
             self.to_drain.add(endpoint)
 
     def request_acks(self, probe: bytes) -> None:
         """Queue a probe behind the publications that a peer has not acknowledged."""
         self.seal()
-        for endpoint, line in self.lines.items():
-            if line.outbox.has_publications:
-                line.outbox.put_behind(probe)
+        for endpoint, link in self.links.items():
+            if link.outbox.has_publications:
+                link.outbox.put_behind(probe)
                 self.to_drain.add(endpoint)
 
     def give_up(self, node_ids: Container[NodeId]) -> None:
         """Drop the queued and unacknowledged records for `node_ids`, and count them as lost."""
         self.seal()
-        for line in self.lines.values():
-            if line.outbox.node_id in node_ids:
-                line.outbox.clear()
+        for link in self.links.values():
+            if link.outbox.node_id in node_ids:
+                link.outbox.clear()
 
-    def release(self, endpoint: str, link: int, seq: int) -> None:
+    def release(self, endpoint: str, number: int, seq: int) -> None:
         """Handle the peer's acknowledgement, which may open the send window."""
-        if (line := self.lines.get(endpoint)) is not None:
-            line.progress_at = now = self.clock()
-            line.outbox.release(link, seq, now)
-            if line.outbox:
+        if (link := self.links.get(endpoint)) is not None:
+            link.progress_at = now = self.clock()
+            link.outbox.release(number, seq, now)
+            if link.outbox:
                 self.to_drain.add(endpoint)
 
     def publish(self, endpoint: str, record: bytes, full: list[str], max_age_ms: int = 0) -> bool:
         """Queue a publication; note the link in `full` if it is above its high-water mark."""
         self.seal()
-        line = self.lines.get(endpoint)
-        if line is None:
+        link = self.links.get(endpoint)
+        if link is None:
             return False
-        if line.outbox.queued_bytes > line.outbox.mark_bytes(self.config.outbox_high_water_bytes):
-            if line.stalled:
-                line.outbox.dropped_publications += 1
+        if link.outbox.queued_bytes > link.outbox.mark_bytes(self.config.outbox_high_water_bytes):
+            if link.stalled:
+                self.sent.dropped_publications += 1
                 return False
             full.append(endpoint)
-            line.awaited = True
+            link.awaited = True
         else:
-            line.stalled = False
+            link.stalled = False
         now = self.clock()
-        if not line.outbox.put(record, publication=True, since=now, max_age_ms=max_age_ms):
+        if not link.outbox.put(record, publication=True, since=now, max_age_ms=max_age_ms):
             return False
         self.to_drain.add(endpoint)
         return True
+
+    def gather(self, batch: PublishBatch, payload: bytes) -> bool:
+        """Add `payload` to `batch`. Return False if a link is full or `payload` is too long.
+
+        A batch stays small enough to need no chunks and to exceed no high-water mark. At most one
+        is open, and any other write to an outbox seals it first, which preserves the order.
+        """
+        if self.open is batch and batch.take(payload):
+            return True
+        self.seal()
+        limits = self.config.frame_bytes, self.config.outbox_high_water_bytes
+        room_bytes = GATHERED_BYTES_MAX
+        for _, endpoint in batch.links:
+            if (link := self.links.get(endpoint)) is None:
+                return False
+            room_bytes = min(room_bytes, link.outbox.room_bytes(*limits))
+            if room_bytes <= 0:
+                return False
+            link.stalled = False
+        batch.room_bytes = room_bytes - batch.head_bytes
+        batch.closed = False
+        self.open = batch
+        if batch.take(payload):
+            return True
+        self.seal()  # another thread may have added a payload meanwhile
+        return False
 
     def seal(self) -> None:
         """Encode the open batch once and queue it on all its links. The caller holds the lock.
@@ -235,7 +240,7 @@ class Sender(Generic[Batch]):
             count = len(batch.encoded)
             while batch.left:
                 endpoint = batch.left[-1]
-                self.lines[endpoint].outbox.add(batch.record, count, now)
+                self.links[endpoint].outbox.add(batch.record, count, now)
                 self.to_drain.add(endpoint)
                 batch.left.pop()
             self.streamed += count  # no signal handler runs between here and the next iteration
@@ -245,35 +250,26 @@ class Sender(Generic[Batch]):
 
     @property
     def gathered(self) -> int:
-        """The number of publications in the open batch."""
         return 0 if self.open is None else len(self.open.payloads)
 
     def room_at(self, endpoint: str) -> float | None:
         """Return when a full outbox last made progress, or None if the outbox has space."""
-        line, high_water_bytes = self.lines.get(endpoint), self.config.outbox_high_water_bytes
-        if line is None or line.outbox.queued_bytes <= line.outbox.mark_bytes(high_water_bytes):
+        link, high_water_bytes = self.links.get(endpoint), self.config.outbox_high_water_bytes
+        if link is None or link.outbox.queued_bytes <= link.outbox.mark_bytes(high_water_bytes):
             return None
-        return line.progress_at
-
-    def stall(self, endpoint: str) -> int:
-        """Stop publishers from waiting for this link until it drains. Return 1 if it exists."""
-        if (line := self.lines.get(endpoint)) is None:
-            return 0
-        line.stalled = True
-        return 1
+        return link.progress_at
 
     def greet(self, endpoint: str, to: NodeId, record: bytes) -> None:
-        """Queue a greeting as its own frame."""
-        if (line := self.lines.get(endpoint)) is not None:
-            line.outbox.greet(to, record)
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.greet(to, record)
             self.to_drain.add(endpoint)
 
     def recover(self) -> None:
         """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
         self.seal()
         self.budget.clear()
-        for endpoint, line in self.lines.items():
-            line.outbox.recount()
+        for endpoint, link in self.links.items():
+            link.outbox.recount()
             self.to_drain.add(endpoint)
 
     @property
@@ -283,17 +279,16 @@ class Sender(Generic[Batch]):
 
     @property
     def has_publications(self) -> bool:
-        """Whether any publication still awaits its receiver's acknowledgement."""
-        outboxes = [line.outbox for line in self.lines.values()]
+        outboxes = [link.outbox for link in self.links.values()]
         return self.open is not None or any(outbox.has_publications for outbox in outboxes)
 
     def unacknowledged(self) -> Iterator[tuple[NodeId, int]]:
         """Yield each busy peer and its unacknowledged publications; 0 if only gossip waits."""
         gathered = set() if self.open is None else {endpoint for _, endpoint in self.open.links}
-        for endpoint, line in self.lines.items():
-            count = line.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
-            if line.outbox.node_id is not None and (count or line.outbox.queued_bytes):
-                yield line.outbox.node_id, count
+        for endpoint, link in self.links.items():
+            count = link.outbox.unacknowledged + (self.gathered if endpoint in gathered else 0)
+            if link.outbox.node_id is not None and (count or link.outbox.queued_bytes):
+                yield link.outbox.node_id, count
 
     def overdue(self) -> list[str]:
         """Return the endpoints whose acknowledgement is overdue, at most twice in `OVERDUE_S`."""
@@ -303,95 +298,161 @@ class Sender(Generic[Batch]):
         self._overdue_at = now + OVERDUE_S / 2
         return [
             endpoint
-            for endpoint, line in self.lines.items()
-            if max(line.outbox.unacknowledged_since, line.progress_at) <= now - OVERDUE_S
+            for endpoint, link in self.links.items()
+            if max(link.outbox.unacknowledged_since, link.progress_at) <= now - OVERDUE_S
         ]
 
-    def accounts(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
+    def unacknowledged_by_outbox(self) -> Iterator[tuple[tuple[NodeId, Outbox], int]]:
         """Yield each node and outbox with pending publications, and the `settled` to wait for."""
         self.seal()
-        for line in self.lines.values():
-            outbox = line.outbox
+        for link in self.links.values():
+            outbox = link.outbox
             if outbox.node_id is not None and (count := outbox.unacknowledged):
                 yield (outbox.node_id, outbox), outbox.settled + count
 
-    def queued_bytes(self) -> int:
-        """Return the bytes queued in all outboxes."""
-        return sum(line.outbox.queued_bytes for line in self.lines.values())
+    def counters(self) -> dict[str, int]:
+        sent = self.sent
+        return {
+            "publications": self.streamed + self.gathered,
+            "publications_sent": sent.publications,
+            "publications_acknowledged": sent.acknowledged,
+            "publications_unacknowledged": sent.unknown,
+            "publications_unsent": sent.unsent,
+            "dropped_publications": sent.dropped_publications,
+            "dropped_gossip": sent.dropped_gossip,
+            "dropped_urgent": sent.dropped_urgent,
+            "expired": sent.expired,
+            "outbox_bytes": sum([link.outbox.queued_bytes for link in self.links.values()]),
+            "outboxes_bytes": self.budget.bytes,
+            "outboxes_full": self.budget.refused,
+        }
 
-    def dropped_urgent(self) -> int:
-        """Return the number of urgent records dropped on overflow."""
-        outboxes = [line.outbox for line in self.lines.values()]
-        return self._dropped["urgent"] + sum(outbox.dropped_urgent for outbox in outboxes)
+    # ---------------------------------------------------------------- direct sends
+    # Waking the I/O thread takes longer than sending a frame, so callers send occasional frames
+    # themselves while that thread sleeps: 50 instead of 110 us of latency. Requires the lock.
 
-    def dropped(self) -> tuple[int, int]:
-        """Return the numbers of dropped publications and dropped gossip records."""
-        outboxes = [line.outbox for line in self.lines.values()]
-        return (
-            self._dropped["publications"] + sum(outbox.dropped_publications for outbox in outboxes),
-            self._dropped["gossip"] + sum(outbox.dropped_gossip for outbox in outboxes),
-        )
+    def send_directly(self, transport: FrameSink) -> None:
+        """Send the next frame of each ready link, within the limits on direct sends.
+
+        The I/O thread draws no frame while the caller holds the lock, so frames keep their order.
+        An interrupt may lose a frame; the peer then sees a gap in the frame numbers.
+        """
+        links = len(self.to_drain) + (0 if self.open is None else len(self.open.links))
+        now = self.clock()
+        if not links or links > DIRECT_LINKS_MAX or self._direct_at - now > DIRECT_INTERVAL_S:
+            return
+        self._direct_at = max(self._direct_at, now) + DIRECT_INTERVAL_S
+        self.seal()
+        for endpoint in sorted(self.to_drain):
+            link = self.links.get(endpoint)
+            if link is None or link.blocked or link.parked is not None or link.outbox.lagging:
+                continue
+            if (drawn := self._next_frame(link, now)) is not None:
+                data = frame(*drawn)
+                if not transport.send_asleep(endpoint, data):
+                    link.parked = data
+                    continue
+            if not link.outbox:
+                self.to_drain.discard(endpoint)
+
+    def publish_directly(self, transport: FrameSink, batch: PublishBatch, payload: bytes) -> bool:
+        """Send one publication on idle links without queueing it, which halves its cost.
+
+        Return False, with nothing changed, if a link is busy or a limit on direct sends applies.
+        """
+        if self.open is not None or self.to_drain or len(payload) > DIRECT_BYTES_MAX:
+            return False
+        now, links = self.clock(), batch.links
+        if len(links) > DIRECT_LINKS_MAX or self._direct_at - now > DIRECT_INTERVAL_S:
+            return False
+        for _, endpoint in links:
+            link = self.links.get(endpoint)
+            if link is None or link.blocked or link.stalled or link.parked or not link.outbox.idle:
+                return False
+        self._direct_at = max(self._direct_at, now) + DIRECT_INTERVAL_S
+        record = self.encoder.publications(batch.scope, batch.channel, (payload,))
+        for _, endpoint in links:
+            link = self.links[endpoint]
+            to, seq, before = link.outbox.record_direct_send(len(record), now)
+            header = Header(self._cluster, self._engine.me, to, link.outbox.link, seq, before)
+            data = frame(self.encoder.header(header), (record,))
+            if not transport.send_asleep(endpoint, data):
+                link.parked = data
+                self.to_drain.add(endpoint)
+        self.streamed += 1
+        return True
 
     # ---------------------------------------------------------------- the I/O thread
 
-    def drain(self) -> list[str]:
-        """Pass a few frames per link to the transport. Return the endpoints that ran empty."""
-        emptied: list[str] = []
+    def drain(
+        self, transport: FrameSink, on_error: Callable[[str, Exception], object]
+    ) -> list[str]:
+        """Pass a few frames per link to the transport, taking the lock for each.
+
+        Return the endpoints that have caught up: they lag no more, or have room for a publisher
+        that waits. A link that fails is blocked, and passed to `on_error`.
+        """
+        caught_up: list[str] = []
         self.drained_records, before = 0, self.sent.publications
         if self.open is not None:
             with self.lock:
                 self.seal()
         for endpoint in sorted(self.to_drain):
-            line = self.lines.get(endpoint)
+            link = self.links.get(endpoint)
             try:
-                done = line is None or line.blocked or self._drain_line(endpoint, line)
+                done = link is None or link.blocked or self._drain_link(transport, endpoint, link)
             except Exception as error:  # noqa: BLE001 - one failing link must not stop the others
-                assert line is not None
-                line.parked, line.blocked, done = None, True, True
-                self.failed.append((endpoint, error))
+                assert link is not None
+                link.parked, link.blocked, done = None, True, True
+                on_error(endpoint, error)
             if done:
                 self.to_drain.discard(endpoint)
                 with self.lock:
-                    if line is not None and not line.blocked:
-                        if line.outbox:  # refilled since the last check
+                    if link is not None and not link.blocked:
+                        if link.outbox:  # refilled since the last check
                             self.to_drain.add(endpoint)
-                        else:
-                            emptied.append(endpoint)
+                        elif self._has_caught_up(endpoint, link):
+                            caught_up.append(endpoint)
         self.drained_records = max(self.drained_records, self.sent.publications - before)
-        return emptied
+        return caught_up
 
-    def send_last(self, record: bytes) -> None:
-        """Try to send `record` ahead of the backlog, on every link that still has one."""
-        with self.lock:
-            self.seal()
-            for endpoint, line in self.lines.items():
-                if line.outbox.queued_bytes and line.outbox.node_id is not None:
-                    line.outbox.greet(line.outbox.node_id, record)
-                    self.to_drain.add(endpoint)
-        self.drain()
+    def _has_caught_up(self, endpoint: str, link: LinkSender) -> bool:
+        drained = link.outbox.lagging and not link.outbox.queued_bytes
+        has_room = link.awaited and self.room_at(endpoint) is None
+        link.outbox.lagging &= not drained
+        link.awaited &= not has_room
+        return drained or has_room
 
-    def _drain_line(self, endpoint: str, line: Line) -> bool:
+    def put_last(self, record: bytes) -> None:
+        """Queue `record` ahead of the backlog, on every link that still has one."""
+        self.seal()
+        for endpoint, link in self.links.items():
+            if link.outbox.queued_bytes and link.outbox.node_id is not None:
+                self.greet(endpoint, link.outbox.node_id, record)
+
+    def _drain_link(self, transport: FrameSink, endpoint: str, link: LinkSender) -> bool:
         """Send up to `FRAMES_PER_TURN` frames. Return whether the link is empty or blocked."""
         for _ in range(FRAMES_PER_TURN):
             with self.lock:
                 drawn = None
-                if line.parked is None and (drawn := self.draw(line, self.clock())) is None:
+                if link.parked is None and (drawn := self._next_frame(link, self.clock())) is None:
                     return True
             if drawn is not None:
-                line.parked = frame(*drawn)
+                link.parked = frame(*drawn)
                 self.drained_records += len(drawn[1])
-            assert line.parked is not None
-            if not self.transport.try_send(endpoint, line.parked):
-                line.blocked = True
+            assert link.parked is not None
+            if not transport.try_send(endpoint, link.parked):
+                link.blocked = True
                 return True
-            line.parked = None
+            link.parked = None
         return False
 
-    def draw(self, line: Line, now: float) -> tuple[bytes, list[bytes]] | None:
+    def _next_frame(self, link: LinkSender, now: float) -> tuple[bytes, list[bytes]] | None:
         """Return the header and the records of the next frame, if one can be sent."""
-        outbox = line.outbox
-        if (drawn := outbox.draw(self.config.frame_bytes, now)) is None:
+        outbox = link.outbox
+        if (drawn := outbox.next_frame(self.config.frame_bytes, now)) is None:
             return None
         to, records, published = drawn
-        header = Header(self.cluster, self.me, to, outbox.link, outbox.number(), published)
+        seq = outbox.next_seq()
+        header = Header(self._cluster, self._engine.me, to, outbox.link, seq, published)
         return self.encoder.header(header), records

@@ -8,6 +8,7 @@ from dataclasses import replace
 from crdtpubsub.crdt.delta import GAP
 from crdtpubsub.wire.messages import (
     Deltas,
+    Digest,
     Frame,
     Hello,
     Live,
@@ -16,13 +17,10 @@ from crdtpubsub.wire.messages import (
     Publication,
     Publications,
     Pull,
-    Rows,
-    Sums,
+    SegmentHashes,
 )
 
-__all__ = ["slices"]
-
-COSTLY = frozenset({Rows, Pull, Sums, Live, Hello, ProbeFor})
+COSTLY = frozenset({Digest, Pull, SegmentHashes, Live, Hello, ProbeFor})
 _MAY_NEED_SLICING = COSTLY | {Deltas}
 _DELTA_SEQS = 8
 """Merging any delta costs at least as much as merging this many sequence numbers."""

@@ -10,22 +10,17 @@ import weakref
 from types import ModuleType
 from typing import Final, Protocol
 
-from crdtpubsub.runtime.logs import wait_for_log_threads
-
-__all__ = ["ManagedNode", "register_created", "register_started"]
+from crdtpubsub.runtime.reports.logs import wait_for_log_threads
 
 
 class ManagedNode(Protocol):
     """A node that is closed when its process exits, and notified of a fork."""
 
-    def stop(self) -> None:
-        """Begin to close, and return at once."""
+    def stop(self) -> None: ...
 
-    def close(self) -> None:
-        """Close, and return when that is done."""
+    def close(self) -> None: ...
 
-    def forked(self) -> None:
-        """Handle a fork, in the child process."""
+    def after_fork(self) -> None: ...
 
 
 _created: weakref.WeakSet[ManagedNode] = weakref.WeakSet()
@@ -97,7 +92,7 @@ def _close_in_worker() -> None:
 def _forget_in_child() -> None:
     global _worker_hooks_installed  # noqa: PLW0603
     for node in list(_created):
-        node.forked()
+        node.after_fork()
     _running.clear()  # the parent closes its own nodes
     _worker_hooks_installed = False
 

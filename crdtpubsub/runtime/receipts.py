@@ -1,81 +1,122 @@
-"""`Receipt`: what happened to a published message."""
+"""The state of confirmed messages and requests, while their callers wait."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Self
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.routes import Route
-from crdtpubsub.errors import ConfigError, NoMembersError, UnreachableError
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.engine.messaging.outcome import Outcome as Outcome  # noqa: PLC0414  (for `api/`)
+from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.message import Message
 
-__all__ = ["Outcome", "Receipt", "receipt_of"]
+_PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
+"""If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
 
 
-@dataclass(frozen=True, slots=True)
-class Receipt:
-    """The result of `publish` or `send`: what happened to the message on each node.
+class Answer:
+    """Something that a caller waits for. Fields change under the lock, and are read afterwards."""
 
-    Delivered means that the message is in the queue of a client. The publisher does not learn
-    whether the client reads it and finishes the work: for work that must be done, use
-    `Node.request`.
+    __slots__ = ("bell", "ready")
 
-    Attributes:
-        members: the number of members to which the message was sent, as far as this node knows.
-            With `confirm=`, the exact number of clients that have it in their queues.
-        owners: node id -> `Outcome`, for each node with members, also this one.
-        clients: with `confirm=`, node id -> the number of its clients that have the message, for
-            each node that is `DELIVERED`.
-        groups: name of a queue group -> `Outcome` for the member that was chosen. This member
-            counts in `members`, and its node is in `owners`.
-    """
+    def __init__(self) -> None:
+        self.bell = Bell()
+        self.ready = False  # set before the bell rings
 
-    members: int
-    owners: Mapping[NodeId, Outcome]
-    clients: Mapping[NodeId, int] = field(default_factory=dict)
-    groups: Mapping[str, Outcome] = field(default_factory=dict)
-    _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
-    """With `confirm=`: a description of each node or queue group that lacks the message."""
+
+class Ticket(Answer):
+    """Collects the outcomes of one confirmed publication."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counter = 0  # of the message sent to the owners of ungrouped members
+        self.waiting: set[NodeId] = set()  # the owners that have not answered
+        self.picks: dict[int, str] = {}  # counter -> queue group that has not answered
+        self.owners: dict[NodeId, Outcome] = {}
+        self.clients: dict[NodeId, int] = {}
+        self.groups: dict[str, Outcome] = {}
+        self.listed: dict[NodeId, int] = {}  # ungrouped members at the time of sending, by owner
+        self.owners_maybe_empty: frozenset[NodeId] = frozenset()  # see `Route.maybe`
+        self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
+        self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
+
+    def ask(self, owners: Iterable[NodeId], counter: int) -> None:
+        self.counter = counter
+        self.waiting.update(owners)
 
     @property
-    def complete(self) -> bool:
-        """Whether all members have the message, and one of each queue group.
+    def open(self) -> bool:
+        return bool(self.waiting or self.picks)
 
-        It is False without `confirm=`, and if the channel had no members.
-        """
-        return self._missing == () and self.members > 0
+    def waits_for(self, counter: int) -> bool:
+        """Return whether an outcome is still missing for the message sent under `counter`."""
+        return counter in self.picks or (counter == self.counter and bool(self.waiting))
 
-    def check(self) -> Self:
-        """Raise an error if not all members have the message; else return this receipt.
+    def settle(self, owner: NodeId, outcome: Outcome, clients: int, counter: int = 0) -> None:
+        """Record the outcome for an owner's ungrouped members, or for one queue group."""
+        group = self.picks.pop(counter, None)
+        if group is None:
+            self.waiting.discard(owner)
+            self.delivered_by_owner[owner], self.ungrouped[owner] = clients, outcome
+            if outcome is Outcome.REFUSED_NOBODY and owner in self.owners_maybe_empty:
+                self.listed.pop(owner, None)  # the owner has no members, so none missed it
+                return
+        else:
+            self.groups[group] = outcome
+        previous = self.owners.get(owner)
+        if previous is None or _PRECEDENCE.get(outcome, 0) > _PRECEDENCE.get(previous, 0):
+            self.owners[owner] = outcome
+        if clients:
+            self.clients[owner] = self.clients.get(owner, 0) + clients
 
-        `(await node.publish("orders", order, confirm=5)).check()`
+    def give_up(self) -> None:
+        for owner in list(self.waiting):
+            self.settle(owner, Outcome.UNKNOWN, 0)
+        self.groups.update(dict.fromkeys(self.picks.values(), Outcome.UNKNOWN))
+        self.picks.clear()
 
-        Raises:
-            NoMembersError: the channel had no members; nothing was sent.
-            UnreachableError: some members did not get the message, or their nodes did not answer;
-                the error names them. The others have it.
-            ConfigError: the message was sent without `confirm=`, so no node has answered.
-        """
-        if self._missing:
-            raise UnreachableError(f"not delivered to all members: {'; '.join(self._missing)}")
-        if self.complete:
-            return self
-        if self._missing is None and (self.owners or self.groups):
-            raise ConfigError("check() needs a message that was published or sent with confirm=")
-        raise NoMembersError("the channel had no members; nothing was sent")
+    def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
+        """Build the receipt. `names_of` returns the names of nodes for error messages."""
+        missing = [
+            owner
+            for owner, count in self.listed.items()
+            if self.delivered_by_owner.get(owner, 0) < count
+        ]
+        failures = [*map(self._shortfall, names_of(missing), missing)] if missing else []
+        for group, outcome in self.groups.items():
+            if outcome is not Outcome.DELIVERED:
+                failures.append(f"queue group {group!r}: {_reason(outcome)}")
+        clients = self.clients
+        return Receipt(sum(clients.values()), self.owners, clients, self.groups, tuple(failures))
+
+    def _shortfall(self, name: str, owner: NodeId) -> str:
+        if took := self.delivered_by_owner.get(owner):
+            return f"{name}: delivered to {took} of {self.listed[owner]} clients"
+        outcome = self.ungrouped.get(owner) or self.owners.get(owner, Outcome.UNKNOWN)
+        return f"{name}: {_reason(outcome)}"
 
 
-def receipt_of(
-    me: NodeId, route: Route, refused: dict[NodeId, Outcome], exclude: tuple[NodeId, str] | None
-) -> Receipt:
-    """Build the receipt of an unconfirmed publication, without its queue groups."""
-    owners = {owner: Outcome.QUEUED for owner, _ in route.links}
-    if route.clients:
-        owners[me] = Outcome.DELIVERED
-    owners.update(refused)
-    members = sum(n for owner, n in route.counts if owner not in refused)
-    if exclude is not None:
-        members -= exclude[0] in owners and exclude[0] not in refused
-    return Receipt(members, owners)
+def _reason(outcome: Outcome) -> str:
+    return outcome.reason or "no answer; it may have arrived"
+
+
+class PendingRequest(Answer):
+    """A request or an invitation to one client."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.owner = NodeId("")  # the recipient's node
+        self.client = ""
+        self.channel = ""
+        self.counter = 0  # of the confirmed message
+        self.id = 0  # 0: only an outcome is expected, no reply
+        self.outcome: Outcome | None = None  # of the delivery
+        self.reply: Message | None = None
+        self.gone = False  # the recipient's node is down, or has left
+        self.ended = False  # this node has closed
+
+    def set_recipient(self, to: Outgoing) -> None:
+        assert to.owner is not None
+        self.owner, self.client, self.channel = to.owner, to.client, to.channel

@@ -12,14 +12,11 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Changed, Effect, Exited, PeerChanged, Send
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim.journal import Journal, bits
-from crdtpubsub.sim.suspicions import Suspicions
-from crdtpubsub.wire.messages import Rows
+from crdtpubsub.wire.messages import Digest
 
 if TYPE_CHECKING:
     from crdtpubsub.sim.medium import Medium
     from crdtpubsub.sim.process import Process
-
-__all__ = ["Checks", "Violation"]
 
 _FULL_EACH: Final = 97  # steps of a node between two full checks of its state
 _FEW: Final = 32  # with more owners than this, check only those that a step touched
@@ -70,13 +67,11 @@ class Checks:
         self._steps: dict[NodeId, int] = {}  # steps left until the next full check
 
     def fail(self, text: str) -> NoReturn:
-        """Report a violation."""
         raise Violation(text, seed=self.world.seed, now=self.world.now)
 
     # ---------------------------------------------------------------- operations of the script
 
     def started(self, process: Process) -> None:
-        """Record that a process started."""
         self.index_of[process.node] = process.index
         self.scopes[process.node] = set()
         self.hidden[process.node] = set()
@@ -91,7 +86,6 @@ class Checks:
         self.journal.knows[scope, node] = {}
 
     def gone(self, process: Process) -> None:
-        """Record that a process stopped, for any reason."""
         for scope in sorted(self.scopes[process.node]):
             self._lost(process.node, scope)
         self.scopes[process.node] = set()
@@ -105,16 +99,16 @@ class Checks:
     def joining(self, process: Process, scope: str, channel: str, client: str) -> Iterator[None]:
         """Check that the enclosed join uses one sequence number, or none for a current member."""
         history = self.journal.history(scope, process.node)
-        members = process.engine.set_of(scope)
+        members = process.engine.member_set(scope)
         before = members.next_seq
-        live = self._live_at(members, process.node, channel).get(client)
+        live = members.clients(process.node, channel).get(client)
         if client != DECLARATION and live != history.mine.get((channel, client)):
             self.fail(
                 f"node {process.index} holds {client} in {channel} as {live}: no Exit, no leave"
             )
         if live is None:
             # Journalled first: the effects of the join are checked before it returns.
-            history.minted(before, (channel, client))
+            history.record_join(before, (channel, client))
         yield
         minted = members.next_seq - before
         if minted != (live is None):
@@ -128,33 +122,27 @@ class Checks:
         self, process: Process, scope: str, channel: str, owner: NodeId, client: str
     ) -> None:
         """Record an upcoming removal, which ends only the join that this node has seen."""
-        members = process.engine.set_of(scope)
-        seq = self._live_at(members, owner, channel).get(client)
+        members = process.engine.member_set(scope)
+        seq = members.clients(owner, channel).get(client)
         if seq is not None:
             self.journal.removal(scope, owner, 1 << seq)
 
     def deleting(self, process: Process, scope: str, channel: str) -> None:
         """Record an upcoming channel deletion, which ends all joins that this node has seen."""
-        members = process.engine.set_of(scope)
+        members = process.engine.member_set(scope)
         for owner, clients in members.by_owner(channel).items():
             if members.holds(owner):
                 self.journal.removal(scope, owner, sum(1 << b for b in clients.values()))
 
     def opening(self, process: Process, scope: str) -> None:
-        """Record that a scope is about to be opened."""
         if scope not in self.scopes[process.node]:
             self._open(process.node, scope)
 
     def closing(self, process: Process, scope: str) -> None:
-        """Record that a scope is about to be closed."""
         if scope in self.scopes[process.node]:
             self.scopes[process.node].discard(scope)
             self._lost(process.node, scope)
             self.journal.closed(scope, process.node)
-
-    @staticmethod
-    def _live_at(members: MemberSet, owner: NodeId, channel: str) -> dict[str, int]:
-        return dict(members.clients(owner, channel))
 
     # ---------------------------------------------------------------- after every step
 
@@ -170,7 +158,7 @@ class Checks:
         changed: dict[NodeId, None] = {}
         for effect in effects:
             if isinstance(effect, Send):  # most of them
-                if isinstance(effect.message, Rows):
+                if isinstance(effect.message, Digest):
                     self._check_digest_order(process, effect.message)
             elif isinstance(effect, Changed):
                 if effect.scope in self.scopes[node]:
@@ -179,11 +167,10 @@ class Checks:
             elif isinstance(effect, Exited):
                 self._exited(process, effect)
             elif isinstance(effect, PeerChanged):
-                (
-                    self.hidden[node].add
-                    if effect.state in ("down", "left")
-                    else self.hidden[node].discard
-                )(effect.node)
+                if effect.state in ("down", "left"):
+                    self.hidden[node].add(effect.node)
+                else:
+                    self.hidden[node].discard(effect.node)
                 changed[effect.node] = None
                 if (wrong := self.suspicions.changed(process, effect)) is not None:
                     self.fail(wrong)
@@ -198,11 +185,13 @@ class Checks:
             self._steps[node] = max(_FULL_EACH, len(self.index_of))
             self.full(process)
 
-    def _check_digest_order(self, process: Process, rows: Rows) -> None:
+    def _check_digest_order(self, process: Process, rows: Digest) -> None:
         """Fail if a digest precedes its deltas: peers would pull changes that are still due."""
-        scope = rows.scope
-        if scope in self.scopes[process.node] and process.engine.pending(scope):
-            self.fail(f"node {process.index} says rows in {scope} before what they count")
+        scope, states = rows.scope, process.engine.replication.scopes
+        if scope in self.scopes[process.node] and states[scope].gossip.unpushed:
+            self.fail(
+                f"node {process.index} sent a digest of {scope} before the deltas that it covers"
+            )
 
     def _changed(self, process: Process, effect: Changed) -> None:
         view = self.listed[effect.scope, process.node].setdefault(effect.owner, {})
@@ -217,7 +206,7 @@ class Checks:
                 self.fail(f"node {process.index} lists {client} in {channel} twice")
         for channel, client, seq, _ in effect.updated:
             if view.get((channel, client)) != seq:
-                self.fail(f"node {process.index} updates {client} in {channel}, which it lists not")
+                self.fail(f"node {process.index} updates the unlisted {client} in {channel}")
 
     def _exited(self, process: Process, effect: Exited) -> None:
         if effect.scope not in self.scopes[process.node]:
@@ -250,7 +239,7 @@ class Checks:
 
         Check the owners in `among` (None: all). Skip unchanged owners unless `every` is set.
         """
-        members = process.engine.set_of(scope)
+        members = process.engine.member_set(scope)
         marks = self._marks[scope, process.node]
         if among is None:
             tallies = members.tallies()
@@ -286,20 +275,19 @@ class Checks:
 
     @staticmethod
     def _live(members: MemberSet, owner: NodeId) -> int:
-        channels = members.hold(owner).channels.values()
+        channels = members.add_owner(owner).channels.values()
         return sum(map(_BIT, chain.from_iterable(map(_VALUES, channels))))  # seqs are unique
 
     def full(self, process: Process) -> None:
-        """Check the whole state of one node."""
         for scope in sorted(self.scopes[process.node]):
             try:
-                process.engine.set_of(scope).check()
+                process.engine.member_set(scope).check()
             except AssertionError as error:
                 self.fail(f"node {process.index}, scope {scope}: {error}")
             self._over_claims(process, scope, every=True)
             view = self.listed[scope, process.node]
             reported_by_channel: dict[str, list[tuple[NodeId, str, int]]] = {}
-            unlisted = process.engine.set_of(scope).unlisted
+            unlisted = process.engine.member_set(scope).unlisted
             for owner, members in view.items():
                 for (channel, client), seq in members.items():
                     if client in unlisted(owner, channel):
@@ -346,13 +334,13 @@ class Checks:
 
     def _wrong(self, process: Process, owner: Process, scope: str) -> str | None:
         history = self.journal.history(scope, owner.node)
-        members = process.engine.set_of(scope)
+        members = process.engine.member_set(scope)
         context = f"node {process.index} about node {owner.index} in scope {scope}"
         if not members.holds(owner.node):
             return f"{context}: not admitted"
         if owner.node in self.hidden[process.node]:
             return f"{context}: held down"
-        theirs = owner.engine.set_of(scope)
+        theirs = owner.engine.member_set(scope)
         live = self._live(members, owner.node)
         if lost := history.certain() & ~live:
             return f"{context}: lost {list(bits(lost))}"
@@ -383,3 +371,48 @@ class Checks:
         if len(process.delivered) != len(set(process.delivered)):
             twice = sorted(d for d in set(process.delivered) if process.delivered.count(d) > 1)
             self.fail(f"node {process.index}: delivered twice: {twice[:3]}")
+
+
+# A check that no node is declared down too early.
+#
+# A running node has at least the minimum suspicion timeout to answer. A node may be declared down
+# sooner only if it died, if it refused the connections of two nodes (or of one that has no peer to
+# ask), or if another process has used its endpoint.
+
+
+class Suspicions:
+    """Tracks the start of each suspicion, and refused connections."""
+
+    def __init__(self, world: Medium) -> None:
+        self._world = world
+        self._since: dict[tuple[NodeId, NodeId], float] = {}  # (observer, suspect)
+        self._refused: dict[NodeId, set[NodeId]] = {}  # target -> the nodes that were refused
+
+    def refused(self, observer: NodeId, node_id: NodeId) -> None:
+        self._refused.setdefault(node_id, set()).add(observer)
+
+    def changed(self, process: Process, effect: PeerChanged) -> str | None:
+        """Record a change of peer state; describe the violation if the peer is down too early."""
+        pair, now = (process.node, effect.node), self._world.now
+        if effect.state == "suspect":
+            self._since[pair] = now
+            return None
+        since = self._since.pop(pair, now)
+        if effect.state != "down" or now - since >= process.config.suspicion_min_s(1) - 1e-6:
+            return None
+        if self._excused(process, effect.node):
+            return None
+        return (
+            f"node {process.index} gives up {effect.node[:6]}, which runs, "
+            f"after a suspicion of {now - since:.3f} s"
+        )
+
+    def _excused(self, process: Process, node_id: NodeId) -> bool:
+        accused = next((p for p in self._world.processes if p.node == node_id), None)
+        if accused is None or not accused.running:
+            return True
+        if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.processes):
+            return True
+        refused = self._refused.get(node_id, set())
+        asked = [p for p in process.engine.peers() if p.up and p.linked and p.node != node_id]
+        return len(refused) > 1 or (process.node in refused and not asked)

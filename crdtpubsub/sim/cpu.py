@@ -6,8 +6,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-__all__ = ["IDLE_CORES", "Cpu", "cost_s"]
-
 # Seconds of one core, rounded from real nodes: 30 idle ones use about 0.1 cores.
 STEP_S: Final = 200e-6
 """A wake-up: a frame that arrives, a tick, or a connection event."""
@@ -29,11 +27,9 @@ class Task(Protocol):
 
     def runnable(self, cpu: Cpu) -> bool:
         """Return whether the task has work for this CPU."""
-        ...
 
     def step(self) -> float:
         """Do one piece of work, and return its `cost_s`."""
-        ...
 
 
 class Timer(Protocol):
@@ -43,7 +39,6 @@ class Timer(Protocol):
 
     def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
         """Call `action` at that simulated time."""
-        ...
 
 
 class Cpu:
@@ -56,7 +51,6 @@ class Cpu:
         self._free_at = timer.now
 
     def wake(self, task: Task) -> None:
-        """Queue a task that has got work."""
         if task not in self._queue:
             self._queue.append(task)
             if len(self._queue) == 1:

@@ -12,8 +12,6 @@ from crdtpubsub.sim.faults import ALL_FAULTS, CutMode, Fault
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World
 
-__all__ = ["SIDE", "FaultInjector"]
-
 SIDE: Final = "side"
 """A second scope, which nodes open and close during the simulation."""
 
@@ -61,12 +59,10 @@ class FaultInjector:
         }
 
     def pick_active(self) -> int:
-        """Return the number of a random node that is running and not paused."""
         active = [p.index for p in self.world.running() if not p.paused]
         return self.rng.choice(active)
 
     def any_active(self) -> bool:
-        """Return whether any node is running and not paused."""
         return any(not p.paused for p in self.world.running())
 
     # ---------------------------------------------------------------- faults
@@ -78,7 +74,6 @@ class FaultInjector:
             self.summary.faults[kind.value] = self.summary.faults.get(kind.value, 0) + 1
 
     def faults(self) -> int:
-        """Return the number of faults injected so far."""
         return sum(self.summary.faults.values())
 
     def _spare(self) -> int | None:

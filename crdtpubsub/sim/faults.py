@@ -11,8 +11,6 @@ from enum import StrEnum
 from random import Random
 from typing import Final
 
-__all__ = ["ALL_FAULTS", "CALM", "CutMode", "Fault", "Weather"]
-
 
 class CutMode(StrEnum):
     """What a cut does to connections: drop frames, break connections, or also reject new ones."""

@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from crdtpubsub.engine.events import Flush
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, InGroup
+from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.messages import Addressed, Reply, Request
 
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
     from crdtpubsub.sim.process import Process
     from crdtpubsub.sim.world import World
 
-__all__ = ["Work"]
 
 _CHANNEL: Final = "work"
 _GROUP_OF: Final = {"p0": "pack", "p1": "pack", "s0": "ship"}
@@ -54,9 +52,9 @@ class _Question:
     request: Request
     deadline: float
     last: bool
-    member: InGroup = ("", NodeId(""))  # the latest recipient
+    member: GroupMember = ("", NodeId(""))  # the latest recipient
     counter: int = 0
-    refused: list[InGroup] = field(default_factory=list)
+    refused: list[GroupMember] = field(default_factory=list)
     outcome: Outcome | None = None
     over: bool = False
 
@@ -65,7 +63,6 @@ class Work:
     """The queue group and request workload of one simulation."""
 
     def __init__(self, world: World, seed: int) -> None:
-        """Create the workload for `world`."""
         self._world = world
         self._rng = Random(f"work {seed}")
         self._payload_count = 0
@@ -119,7 +116,7 @@ class Work:
 
     def _ask_groups(self, process: Process, wait_s: float, *, last: bool = False) -> None:
         payload = self._payload()
-        process.feed(Flush(DEFAULT_SCOPE))
+        process.push_pending_changes(DEFAULT_SCOPE)
         for group, members in process.engine.route(DEFAULT_SCOPE, _CHANNEL).groups:
             message = Addressed(0, DEFAULT_SCOPE, _CHANNEL, "", payload, group=group)
             number = process.ask_one(message, wait_s)
@@ -147,14 +144,14 @@ class Work:
         """Send the request to the next member in turn, as `Node.request` does."""
         process, request = question.asker, question.request
         engine = process.engine
-        process.feed(Flush(DEFAULT_SCOPE))
-        all_members = engine.confirmed_groups.all_members(DEFAULT_SCOPE, _CHANNEL)
-        turns = engine.confirmed_groups.turns(DEFAULT_SCOPE)
-        for member in turns.order(_CHANNEL, NO_GROUP, all_members):
+        process.push_pending_changes(DEFAULT_SCOPE)
+        all_members = engine.router(DEFAULT_SCOPE).all_members(_CHANNEL)
+        round_robin = engine.router(DEFAULT_SCOPE).round_robin
+        for member in round_robin.order(_CHANNEL, NO_GROUP, all_members):
             if member in question.refused:
                 continue
             self._check_pick(process, member, all_members, question.refused)
-            turns.took(_CHANNEL, NO_GROUP, member)
+            round_robin.took(_CHANNEL, NO_GROUP, member)
             question.member = member
             client, owner = member
             attempt = Request(
@@ -179,9 +176,9 @@ class Work:
     def _check_pick(
         self,
         process: Process,
-        member: InGroup,
-        all_members: tuple[InGroup, ...],
-        refused: list[InGroup],
+        member: GroupMember,
+        all_members: tuple[GroupMember, ...],
+        refused: list[GroupMember],
     ) -> None:
         """Fail if a suspect or lagging member was picked while a healthy one is reachable."""
         peers = {peer.node: peer for peer in process.engine.peers()}
@@ -215,7 +212,7 @@ class Work:
                 reply = Reply(0, request.id, b"re " + request.payload)
                 if asker == process.node:
                     process.replies.append((asker, reply))
-                elif process.engine.listed(asker):
+                elif process.engine.is_visible(asker):
                     process.ask(reply, (asker,), _REPLY_S)
             self._answered[process.node] = done
         for question in self._open:
@@ -239,7 +236,7 @@ class Work:
                 self._dispatch(question)
         elif any(reply.id == question.request.id for _, reply in process.replies):
             question.over = True
-        elif owner != process.node and not process.engine.listed(owner):
+        elif owner != process.node and not process.engine.is_visible(owner):
             question.over = True  # the lost member may have handled the request: do not retry
             self._world.rare["asked_gone"] += 1
         elif self._world.now >= question.deadline:
@@ -264,7 +261,7 @@ class Work:
         self._advance(running, 1.0)
         self._judge(fair)
 
-    def _in_reach(self, process: Process, members: Iterable[InGroup]) -> list[InGroup]:
+    def _in_reach(self, process: Process, members: Iterable[GroupMember]) -> list[GroupMember]:
         passes, number = self._world.network.passes, self._world.number
         i = process.index
         return [

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 
 from crdtpubsub.names import DECLARATION, NodeId
 
-__all__ = ["Journal", "OwnerHistory", "bits"]
-
 Key = tuple[str, str]
 """`(channel, client)`."""
 
@@ -40,8 +38,7 @@ class OwnerHistory:
     mine: dict[Key, int] = field(default_factory=dict)  # live at the owner, judging by Exits
     open: bool = True
 
-    def minted(self, seq: int, key: Key) -> None:
-        """Record a join."""
+    def record_join(self, seq: int, key: Key) -> None:
         self.added |= 1 << seq
         self.top = seq
         self.keys[seq] = key
@@ -78,7 +75,6 @@ class Journal:
         history.by_others |= seqs
 
     def own_removal(self, scope: str, node: NodeId, key: Key) -> None:
-        """Record that a client left through its own handle."""
         history = self.history(scope, node)
         seq = history.mine.pop(key, None)
         if seq is not None:

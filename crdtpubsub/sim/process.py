@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -11,40 +11,40 @@ from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import (
-    Agreed,
     Bind,
     Changed,
     Connect,
     Deliver,
     DeliverRun,
+    DigestMatched,
     Disconnect,
     Effect,
     Exited,
-    Gap,
+    FramesAcked,
     Greet,
-    Limited,
-    Noted,
     PeerChanged,
     Redial,
-    Release,
     Replied,
+    Report,
     Send,
     Settled,
 )
-from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.events import Event, LinkDrained, LinkLagging, LinkUp, Received, Tick
+from crdtpubsub.engine.engine import Engine, NoClients
+from crdtpubsub.engine.events import Event, LinkUp, Tick
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import InGroup
-from crdtpubsub.engine.messaging.routes import Route
+from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import WireError
-from crdtpubsub.links.batch import PublishBatch
+from crdtpubsub.links.dispatcher import Dispatcher, Outgoing
+from crdtpubsub.links.outbox import SendCounters
 from crdtpubsub.links.performer import Performer
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
-from crdtpubsub.wire.codec import Assemblies, Decoder, Encoder, cluster_tag
-from crdtpubsub.wire.decode import Bodies
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Bodies, Decoder
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import (
     Ack,
     Addressed,
@@ -53,15 +53,11 @@ from crdtpubsub.wire.messages import (
     Echo,
     Frame,
     Live,
-    Message,
-    Publication,
     RelayedAck,
     Reply,
     Request,
     Welcome,
 )
-
-__all__ = ["CLUSTER", "REDIAL_MIN_S", "Flight", "Link", "Observer", "Process"]
 
 CLUSTER: Final = cluster_tag("sim")
 
@@ -106,19 +102,11 @@ class Link:
 class Observer(Protocol):
     """The invariant checker as a process sees it. `Checks` implements this protocol."""
 
-    def fail(self, text: str) -> NoReturn:
-        """Report a violation."""
-        ...
-
+    def fail(self, text: str) -> NoReturn: ...
     def after(
         self, process: Process, effects: list[Effect], *, writes: Iterable[NodeId] | None
-    ) -> None:
-        """Check a process after a step."""
-        ...
-
-    def refused(self, observer: NodeId, node_id: NodeId) -> None:
-        """Take note that a connection to a node was refused."""
-        ...
+    ) -> None: ...
+    def refused(self, observer: NodeId, node_id: NodeId) -> None: ...
 
 
 class Surroundings(Protocol):
@@ -131,40 +119,21 @@ class Surroundings(Protocol):
     slots: list[Process]
 
     @property
-    def checks(self) -> Observer:
-        """The invariant checker."""
-        ...
-
-    def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
-        """Call `action` at that simulated time."""
-        ...
-
-    def later(self, seconds: float, action: Callable[..., Any], *arguments: Any) -> None:
-        """Call `action` after that many simulated seconds."""
-        ...
-
-    def say(self, index: int, text: str) -> None:
-        """Add a line to the trace."""
-        ...
-
-    def send(self, link: Link, data: bytes) -> None:
-        """Carry a frame to the other end of a connection."""
-        ...
-
-    def dial_later(self, link: Link, seconds: float) -> None:
-        """Dial after a while."""
-        ...
-
-    def redial(self, link: Link) -> None:
-        """Drop a connection that hangs, and dial afresh."""
-        ...
-
-    def close(self, link: Link) -> None:
-        """Drop a link."""
-        ...
+    def checks(self) -> Observer: ...
+    def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None: ...
+    def later(self, seconds: float, action: Callable[..., Any], *arguments: Any) -> None: ...
+    def say(self, index: int, text: str) -> None: ...
+    def send(self, link: Link, data: bytes) -> None: ...
+    def dial_later(self, link: Link, seconds: float) -> None: ...
+    def redial(self, link: Link) -> None: ...
+    def close(self, link: Link) -> None: ...
 
 
-class Process:
+Command = Callable[[Replication], object]
+"""A local write."""
+
+
+class Process(NoClients):
     """A running node. Its effects are performed by the code that does it in production.
 
     Sockets, the clock and the clients are simulated.
@@ -204,13 +173,13 @@ class Process:
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
         self.exits: list[Exited] = []
         self.changes: list[Changed] = []
-        self.notes: list[Noted] = []
+        self.notes: list[Report] = []
         self.entries_in = 0  # memberships that came in deltas, known before or not
         self.faulty_frames = 0
         self.bytes_sent = 0
         self.frames_sent = 0
-        self.sent: dict[str, int] = {}  # records sent, by kind
-        self._inbox: deque[bytes | Event] = deque()  # waits for the process to run
+        self.sent: Counter[str] = Counter()  # records sent, by kind
+        self._inbox: deque[bytes | Event | Command] = deque()  # waits for the process to run
         self._batch = 0  # inputs to handle before the next tick
         self._tick_due = False
         self._links_made = 0
@@ -226,37 +195,46 @@ class Process:
             config=config,
             rng=rng,
             now=self.clock(),
+            clients=self,
         )
-        self.sender = Sender[PublishBatch](
-            self, nullcontext(), config, CLUSTER, node, world.encoder, lambda: world.now
+        self.publications = SendCounters(self.report, lambda _node_id, _count: None)
+        self.sender = Sender(
+            self.engine, nullcontext(), CLUSTER, world.encoder, self.clock, self.publications
         )
         self.sender.outbox_bytes_max = _OUTBOX_BYTES
-        self.publications = self.sender.sent
         self._performer = Performer(self.engine, self.sender, self)
+        self._dispatcher = Dispatcher(self.engine, self.sender, self._perform_effects, self)
         self.assemblies = Assemblies(
             node,
             self._decoder,
             config.assemblies_bytes_max,
-            held=self.engine.listed,
+            held=self.engine.is_visible,
             count=lambda what, _sender: self.engine.counters.update((what,)),
         )
 
     def clock(self) -> float:
-        """Return the time on this host's monotonic clock."""
         return self.world.now - self.clock_behind
 
     # ---------------------------------------------------------------- in
 
-    def feed(self, event: Event) -> int:
-        """Hand one event to the engine, or keep it until the process runs again."""
+    def feed(self, item: Event | Command) -> int:
+        """Run an event or a command, or keep it until the process runs again.
+
+        Return the count that a command returns, or 0.
+        """
         if not self.running:
             return 0
         if self.paused:
-            self._inbox.append(event)
+            self._inbox.append(item)
             return 0
-        count = self.engine.handle(event, self.clock())
-        self.perform(writes=() if isinstance(event, LinkUp) else None)
-        return count
+        if not callable(item):
+            self.engine.handle(item, self.clock())
+            self.perform(writes=() if isinstance(item, LinkUp) else None)
+            return 0
+        result = item(self.engine.writer(self.clock()))
+        self._perform_effects()
+        self._end_call()
+        return result if isinstance(result, int) else 0
 
     def receive(self, item: bytes | Event) -> None:
         """Handle a frame or a connection event, or queue it until the process gets to it."""
@@ -266,7 +244,7 @@ class Process:
         elif self.running:
             self._handle(item)
 
-    def _handle(self, item: bytes | Event) -> None:
+    def _handle(self, item: bytes | Event | Command) -> None:
         if not isinstance(item, bytes):
             self.feed(item)
             return
@@ -277,12 +255,14 @@ class Process:
             return
         writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
-            self.perform(run, writes=writes)
-            return
-        for part in slices(arrived, self.config.slice_births):
-            self.engine.handle(Received(part, size_bytes), now)
-            size_bytes = 0
-            self._perform_effects([], writes)
+            self.engine.counters["received_in_order"] += 1
+            self.deliver_run(run)  # takes no effects, as in production: the deadline stays cached
+            self.world.checks.after(self, [run], writes=writes)
+        else:
+            for part in slices(arrived, self.config.slice_births):
+                self.engine.receive(part, size_bytes, now)
+                size_bytes = 0
+                self._perform_effects(writes=writes)
         self._end_turn()
 
     def resume(self, *, frames_first: bool) -> None:
@@ -310,14 +290,13 @@ class Process:
             self.cpu.wake(self)
 
     def runnable(self, cpu: Cpu) -> bool:
-        """Return whether the process has work for this CPU."""
         active = self.cpu is cpu and self.running and not self.paused
         return active and (self._tick_due or bool(self._inbox))
 
     def step(self) -> float:
         """Handle one input, or tick between two batches of input; return the CPU time."""
         frames_before, bytes_before = self.frames_sent, self.bytes_sent
-        item: bytes | Event = b""
+        item: bytes | Event | Command = b""
         if self._batch and self._inbox:
             self._batch -= 1
             self._handle(item := self._inbox.popleft())
@@ -379,42 +358,34 @@ class Process:
 
     # ---------------------------------------------------------------- out
 
-    def perform(self, *runs: DeliverRun, writes: Iterable[NodeId] | None = None) -> None:
-        """Deliver `runs` and perform the engine's effects. See `Checks.after` for `writes`."""
-        for run in runs:
-            self.deliver_run(run)
-        self._perform_effects([*runs], writes)
+    def perform(self, *, writes: Iterable[NodeId] | None = None) -> None:
+        """Perform the engine's effects. See `Checks.after` for `writes`."""
+        self._perform_effects(writes=writes)
         self._end_turn()
 
-    def _perform_effects(self, effects: list[Effect], writes: Iterable[NodeId] | None) -> None:
-        effects += self._performer.perform()
+    def _perform_effects(self, *, writes: Iterable[NodeId] | None = None) -> None:
+        effects = self._performer.perform()
         for effect in effects:
             if isinstance(effect, Send | Greet):
-                self._count(effect.message)
+                self.sent[type(effect.message).__name__] += 1
         self.world.checks.after(self, effects, writes=writes)
 
-    def _end_turn(self) -> None:
-        self._performer.send_taken()
-        self.send_queued()
-        self._schedule_tick()
+    def _end_call(self) -> None:
+        """Send from the caller's thread, as far as it may; the I/O thread does the rest."""
+        self.sender.send_directly(self)
+        self._end_turn()
 
-    def _count(self, message: Message) -> None:
-        kind = type(message).__name__
-        self.sent[kind] = self.sent.get(kind, 0) + 1
+    def _end_turn(self) -> None:
+        self._performer.send_acks()
+        self.send_queued()
+        self.engine.check_caches()
+        self._schedule_tick()
 
     def send_queued(self) -> None:
         """Send until each queue is empty, or its peer reads nothing."""
-        sender, later = self.sender, self.world.later
-        while sender.lagging:
-            later(0.0, self.feed, LinkLagging(sender.lagging.pop(0)))
-        while sender.ready:
-            for endpoint in sender.drain():
-                line = sender.line(endpoint)
-                if line is not None and line.outbox.lagging and not line.outbox.queued_bytes:
-                    line.outbox.lagging = False
-                    later(0.0, self.feed, LinkDrained(endpoint))
-            for _, error in sender.failed:
-                raise error
+        while self.sender.ready:
+            if self._performer.drain(self, _raise):
+                self._perform_effects()
 
     def try_send(self, endpoint: str, frame: bytes) -> bool:
         """Send a frame, unless the peer reads nothing. For `Sender`."""
@@ -426,7 +397,9 @@ class Process:
         self.world.send(link, frame)
         return True
 
-    send_asleep = try_send
+    def send_asleep(self, endpoint: str, frame: bytes) -> bool:
+        self.engine.counters["sent_directly"] += 1
+        return self.try_send(endpoint, frame)
 
     def connected(self, link: Link, peer: Process) -> int:
         """Record a completed handshake; return the connection's number within this process."""
@@ -435,36 +408,16 @@ class Process:
         self.sender.connected(link.endpoint, self._links_made)
         return self._links_made
 
-    def publish(self, route: Route, publication: Publication) -> None:
-        """Publish as the real driver does: one record per owner, local clients directly."""
-        self.delivered += [
-            (client, publication.channel, publication.payload) for client in route.clients
-        ]
-        self._publish(route.endpoints, publication)
-        turns = self.engine.confirmed_groups.turns(publication.scope)
-        for group, members in route.groups:
-            for member in turns.order(publication.channel, group, members):
-                self._pick(publication, group, member)
-                turns.took(publication.channel, group, member)
-                break
-        self.send_queued()
+    def publish(self, *messages: Outgoing) -> None:
+        """Publish in a burst. The first message may leave directly, and the rest is batched."""
+        for message in messages:
+            self._dispatcher.publish(message, [], self)
+            self.sent["Publication"] += 1
+        self.engine.counters["batched"] += self.sender.gathered > 1
+        self._end_call()
 
-    def _publish(self, endpoints: Iterable[str], message: Message) -> None:
-        self._count(message)
-        record = self.world.encoder.message(message)
-        for endpoint in endpoints:
-            self.sender.publish(endpoint, record, [])
-
-    def _pick(self, message: Publication, group: str, member: InGroup) -> None:
-        client, owner = member
-        if owner == self.node:
-            self.delivered.append((client, message.channel, message.payload))
-            self.worked.append((group, client, message.payload))
-        elif (endpoint := self.engine.link_of(owner)) is not None:
-            addressed = Addressed(
-                0, message.scope, message.channel, client, message.payload, group=group
-            )
-            self._publish((endpoint,), addressed)
+    def push_pending_changes(self, scope: str) -> None:
+        self.feed(lambda writer: writer.push_pending_changes(scope))
 
     def ask_one(self, message: Addressed, wait_s: float) -> int:
         """Send a confirmed message to one member of its group; return its key in `settled`."""
@@ -476,7 +429,7 @@ class Process:
 
     def ask_own(self, message: Request) -> Outcome:
         """Deliver a request to a local client, and return the outcome."""
-        if message.client not in self.engine.set_of(message.scope).clients(
+        if message.client not in self.engine.member_set(message.scope).clients(
             self.node, message.channel
         ):
             return Outcome.REFUSED_NOBODY
@@ -496,7 +449,6 @@ class Process:
     # ---------------------------------------------------------------- for the performer
 
     def dial(self, effect: Connect | Redial | Disconnect) -> None:
-        """Let the world open, renew or close a connection."""
         endpoint = effect.endpoint
         match effect:
             case Connect():
@@ -528,12 +480,22 @@ class Process:
             self.engine.answered(effect.sender, confirmed, took=len(took), full=full)
 
     def deliver_run(self, effect: DeliverRun) -> None:
-        """Record which clients received the messages."""
         for payload in effect.payloads:
             self.delivered += [(client, effect.channel, payload) for client in effect.clients]
 
+    def deliver_local(self, message: Outgoing, clients: tuple[str, ...]) -> None:
+        self.delivered += [(client, message.channel, message.payload) for client in clients]
+
+    def deliver_to(self, message: Outgoing, client: str, group: str) -> bool:
+        self.deliver_local(message, (client,))
+        self.worked.append((group, client, message.payload))
+        return True
+
+    def has_room(self, client: str, size_bytes: int) -> bool:
+        del size_bytes
+        return client not in self.full
+
     def on_reply(self, effect: Replied) -> None:
-        """Record and acknowledge a reply."""
         self.replies.append((effect.sender, effect.reply))
         self.engine.answered(effect.sender, effect.reply.counter, took=1, full=0)
 
@@ -546,22 +508,20 @@ class Process:
         outcomes[effect.node] = (effect.outcome, effect.clients)
 
     def on_changed(self, effect: Changed) -> None:
-        """Record a membership change."""
         self.changes.append(effect)
 
     def on_exited(self, effect: Exited) -> None:
-        """Record an Exit."""
         self.exits.append(effect)
 
-    def on_progress(self, effect: Agreed | Bind | Release) -> None:
-        """Do nothing: the script asks `Engine.unequal` itself."""
+    def on_progress(self, effect: DigestMatched | Bind | FramesAcked) -> None:
+        """Do nothing: the script asks `peers_out_of_sync` itself."""
 
-    def report(self, effect: Gap | Limited | Noted | PeerChanged) -> None:
-        """Record gaps and notices, and trace changes of peer state."""
+    def report(self, effect: Report | PeerChanged) -> None:
         match effect:
-            case Gap(node, publications):
+            case Report("gap", subject, publications):
+                node = NodeId(subject)
                 self.gaps[node] = self.gaps.get(node, 0) + publications
-            case Noted():
+            case Report() if effect.text:
                 self.notes.append(effect)
             case PeerChanged(node, _, state, _):
                 self.world.say(self.index, f"holds {node[:6]} {state}")
@@ -574,3 +534,7 @@ class Process:
         if due < self._tick_at and not self._tick_due:
             self._tick_at = due
             self.world.at(due, self.tick, due)
+
+
+def _raise(_endpoint: str, error: Exception) -> NoReturn:
+    raise error

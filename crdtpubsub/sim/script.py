@@ -8,6 +8,7 @@ from typing import Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.delta import HIDDEN, PATTERN
+from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
@@ -16,8 +17,6 @@ from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World
-
-__all__ = ["Summary", "run_world"]
 
 _OPS_MIN: Final = 200
 _FAULTS_MIN: Final = 5
@@ -46,7 +45,6 @@ class _Script(FaultInjector):
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
-        """Perform a random operation on a random node."""
         world, rng = self.world, self.rng
         i = self.pick_active()
         channel = rng.choice(self.channels)
@@ -75,8 +73,9 @@ class _Script(FaultInjector):
             world.join(i, channel, client, scope=scope)
             world.leave(i, channel, client, scope=scope)
         else:
-            self.published += 1
-            world.publish(i, channel, b"%d" % self.published, scope=scope)
+            first, self.published = self.published, self.published + rng.choice((1, 1, 5))
+            burst = [Outgoing(scope, channel, b"%d" % n) for n in range(first, self.published)]
+            world.slots[i].publish(*burst)
         self.summary.ops += 1
 
     # ---------------------------------------------------------------- phases

@@ -9,20 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from operator import methodcaller
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.marks import PATTERNS, mark_of
-from crdtpubsub.engine.events import (
-    AskToRemove,
-    CloseScope,
-    DeleteChannel,
-    FollowChannel,
-    Join,
-    Leave,
-    OpenScope,
-)
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import NodeId
@@ -31,7 +23,6 @@ if TYPE_CHECKING:
     from crdtpubsub.sim.process import Process
     from crdtpubsub.sim.world import World
 
-__all__ = ["SHARDED", "Shards", "sharded_state"]
 
 SHARDED: Final = "sharded"
 """The name of the scope."""
@@ -44,7 +35,7 @@ _SETTLED_S: Final = 30.0
 
 def sharded_state(process: Process) -> ShardedState | None:
     """Return the node's state of the scope `SHARDED`, or None unless it is open and sharded."""
-    found = process.engine._replication.sharded.values()  # noqa: SLF001  (the oracle)
+    found = process.engine.replication.sharded.values()
     return next((state for state in found if state.scope == SHARDED), None)
 
 
@@ -53,8 +44,8 @@ def _stale_table(publisher: Process, owner: Process) -> bool:
 
     The owner then discards the next confirmed publication as a possible duplicate (seed 1030).
     """
-    used = publisher.engine._confirmed_sender._owners.get(owner.node)  # noqa: SLF001  (the oracle)
-    kept = owner.engine._confirmed_receiver._tables.get(publisher.node)  # noqa: SLF001
+    used = publisher.engine.confirmed_sender._owners.get(owner.node)  # noqa: SLF001  (the oracle)
+    kept = owner.engine.confirmed_receiver._tables.get(publisher.node)  # noqa: SLF001
     return used is not None and used.table != 0 and (kept is None or kept.id != used.table)
 
 
@@ -71,7 +62,6 @@ class Shards:
     """The sharded scope workload of one simulation."""
 
     def __init__(self, world: World, seed: int) -> None:
-        """Create the workload for `world`."""
         self._world = world
         self._rng = Random(f"shards {seed}")
         self._full = self._rng.choice((0.0, 0.0, 0.4))
@@ -81,46 +71,49 @@ class Shards:
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
-        """Sometimes perform a random operation on a random node."""
         rng = self._rng
         active = [process for process in self._world.running() if not process.paused]
         if not active or rng.random() < 0.4:
             return
         process = rng.choice(active)
         if SHARDED not in process.engine.scopes():
-            process.feed(OpenScope(SHARDED, sharded=rng.random() >= self._full))
+            self._open(process)
         channel, client = rng.choice(_CHANNELS), rng.choice(_CLIENTS)
         roll = rng.random()
         if roll < 0.35:
             meta = rng.randbytes(2) if rng.random() < 0.2 else None
             if meta is not None and meta[0] < 40:
                 channel, client, meta = "room*", "all", PATTERN
-            process.feed(Join(SHARDED, channel, client, meta=meta))
+            process.feed(lambda writer: writer.join(SHARDED, channel, client, meta=meta))
         elif roll < 0.6:
             if rng.random() < 0.1:
                 channel, client = "room*", "all"
-            process.feed(Leave(SHARDED, channel, process.node, client, by_client=True))
+            process.feed(lambda writer: writer.leave(SHARDED, channel, client))
         elif roll < 0.66:
-            process.feed(FollowChannel(SHARDED, channel))
+            process.feed(lambda writer: writer.follow(SHARDED, channel))
         elif roll < 0.7:
             self._remove(process, channel)
         elif roll < 0.71:
-            process.feed(CloseScope(SHARDED))
+            process.feed(lambda writer: writer.close_scope(SHARDED))
         elif roll < 0.9:
             self._publish(process, channel)
         else:
             self._ask(process, channel, rng.choice((0.3, 3.0)))
 
+    def _open(self, process: Process) -> None:
+        sharded = self._rng.random() >= self._full
+        process.feed(lambda writer: writer.open_scope(SHARDED, sharded=sharded))
+
     def _remove(self, process: Process, channel: str) -> None:
         """End all memberships of that channel that this node knows."""
-        members = process.engine.set_of(SHARDED)
+        members = process.engine.member_set(SHARDED)
         elsewhere = [
             (owner, tuple(x for seq in sorted(clients.values()) for x in (seq, seq + 1)))
             for owner, clients in members.by_owner(channel).items()
             if not members.holds(owner) and len(clients) == 1
         ]
-        process.feed(DeleteChannel(SHARDED, channel))
-        process.feed(AskToRemove(SHARDED, elsewhere))
+        process.feed(lambda writer: writer.delete_channel(SHARDED, channel))
+        process.feed(lambda writer: writer.ask_to_remove(SHARDED, elsewhere))
 
     def _payload(self) -> bytes:
         self._payload_count += 1
@@ -154,18 +147,18 @@ class Shards:
         for other in self._world.running():
             if other is process or process.engine.link_of(other.node) is None:
                 continue
-            if not process.engine.listed(other.node) or other.node in reached:
+            if not process.engine.is_visible(other.node) or other.node in reached:
                 continue
             if other.node in state.interests.unknown or other.node in state.unsynced:
-                self._fail(process, f"sends nothing to {other.index}, which has told nothing")
+                self._fail(process, f"sends nothing to {other.index}, whose marks are unknown")
             theirs, known = sharded_state(other), state.interests.peers.get(other.node)
             if theirs is None or known is None or known.version != theirs.marks.version:
                 continue
             subscribed = other.node in theirs.members.subscribers(channel)
             if subscribed and other.node in state.interests.owners(PATTERNS):
-                self._fail(process, f"knows of patterns of {other.index}, and passes it over")
+                self._fail(process, f"knows of patterns of {other.index}, and skips it")
             if theirs.marks.kinds(channel):
-                self._fail(process, f"knows the marks of {other.index}, and passes it over")
+                self._fail(process, f"knows the marks of {other.index}, and skips it")
 
     def _fail(self, process: Process, what: str) -> None:
         self._world.checks.fail(f"sharded scope: node {process.index} {what}")
@@ -193,8 +186,8 @@ class Shards:
         return None
 
     def _wrong(self, process: Process, state: ShardedState | None, other: Process) -> str | None:
-        theirs, members = sharded_state(other), process.engine.set_of(SHARDED)
-        own = other.engine.set_of(SHARDED)
+        theirs, members = sharded_state(other), process.engine.member_set(SHARDED)
+        own = other.engine.member_set(SHARDED)
         if state is None or theirs is None:  # one of them is a full node
             same = members.sum(other.node) == own.sum(other.node)
             return None if same else "holds other members"
@@ -220,15 +213,15 @@ class Shards:
         world, running = self._world, self._world.running()
         for process in running:
             if SHARDED not in process.engine.scopes():
-                process.feed(OpenScope(SHARDED, sharded=self._rng.random() >= self._full))
-            process.feed(FollowChannel(SHARDED, self._rng.choice(_CHANNELS)))
+                self._open(process)
+            process.feed(methodcaller("follow", SHARDED, self._rng.choice(_CHANNELS)))
         start = world.now
         while (unequal := self._unequal()) is not None:
             if world.now - start >= _SETTLED_S:
                 world.checks.fail(f"sharded scope after {_SETTLED_S} s: {unequal}")
             world.run_for(0.25)
         for process in running:
-            process.engine.set_of(SHARDED).check()
+            process.engine.member_set(SHARDED).check()
         forgotten = {(a.node, b.node) for a in running for b in running if _stale_table(a, b)}
         plain: list[tuple[Process, str, bytes]] = []
         confirmed: list[tuple[Process, str, bytes]] = []
@@ -258,7 +251,7 @@ class Shards:
     def _check_delivery(
         self, process: Process, other: Process, channel: str, payload: bytes
     ) -> None:
-        members = other.engine.set_of(SHARDED)
+        members = other.engine.member_set(SHARDED)
         subscribed = members.subscribers(channel).get(other.node, set())
         clients = subscribed.union(members.clients(other.node, channel))
         got = [client for client, _, data in other.delivered if data == payload]

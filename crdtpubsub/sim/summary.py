@@ -5,11 +5,10 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
-__all__ = ["RARE", "RareWalks", "Summary"]
-
 RARE: Final = (
     "asked_again",  # a request was refused, and the next member asked
     "asked_gone",  # the member that had a request went away
+    "batched",  # publications were encoded together
     "births_met",  # two joins of one client met
     "dirty_repaired",  # a removal of a down node's member was repaired
     "gap_link",  # frames of a link were lost
@@ -22,13 +21,15 @@ RARE: Final = (
     "pull_many_frames",  # a PULL was answered in several frames
     "pull_moved",  # a PULL moved to another peer
     "purged",  # a node was forgotten
+    "received_in_order",  # publications took the shortcut of `Engine.receive_in_order`
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted by an answer through another
     "returned",  # a node that was down came back
     "scope_closed_unheard",  # a node closed a scope while it was partitioned
+    "sent_directly",  # a caller sent a frame while the I/O thread slept
     "slept",  # a node was away for longer than a suspicion
     "stubborn",  # ranges that stay unequal were compared where both have seen
-    "sums",  # SUMS were compared
+    "sums",  # SEGMENT_HASHES were compared
     "suspect_passed",  # a suspect was not asked
 )
 """The rare paths: the counters of the engine, and of the script, that a batch must move."""
@@ -70,7 +71,6 @@ class RareWalks:
         self.worlds = dict.fromkeys(RARE, 0)
 
     def add(self, summary: Summary) -> None:
-        """Count one world."""
         for path in RARE:
             times = summary.counters.get(path, 0)
             self.times[path] += times

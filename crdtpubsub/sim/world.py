@@ -9,25 +9,13 @@ from typing import ClassVar, Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
-from crdtpubsub.engine.events import (
-    CloseScope,
-    Declare,
-    DeleteChannel,
-    Flush,
-    Join,
-    Leave,
-    OpenScope,
-    SayGoodbye,
-)
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather
 from crdtpubsub.sim.medium import Medium
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import Addressed, Publication
-
-__all__ = ["Sent", "World"]
-
+from crdtpubsub.wire.messages import Addressed
 
 _SEEDS: Final = 2  # the first nodes are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16
@@ -136,7 +124,10 @@ class World(Medium):
 
     def goodbye(self, i: int) -> None:
         """Close node `i`, which tells the others."""
-        self.slots[i].feed(SayGoodbye())
+        process = self.slots[i]
+        if process.running and not process.paused:
+            process.engine.say_goodbye(process.clock())
+            process.perform()
         self.crash(i)
 
     def restart(self, i: int, *, new_port: bool = False) -> None:
@@ -185,7 +176,7 @@ class World(Medium):
 
     def gap_shared(self, life: NodeId) -> bool:
         """Return whether the running nodes lack some joins of that node, but know later ones."""
-        sets = [p.engine.set_of(DEFAULT_SCOPE) for p in self.running() if p.node != life]
+        sets = [p.engine.member_set(DEFAULT_SCOPE) for p in self.running() if p.node != life]
         seen: Ranges = EMPTY
         for members in sets:
             seen = union(seen, members.seen(life))
@@ -222,7 +213,7 @@ class World(Medium):
         client = f"client-{i}" if client is None else client
         process = self.slots[i]
         with self.checks.joining(process, scope, channel, client):
-            return process.feed(Join(scope, channel, client, group, meta))
+            return process.feed(lambda writer: writer.join(scope, channel, client, group, meta))
 
     def update(self, i: int, channel: str, client: str, meta: bytes) -> int:
         """Update the metadata of a client of node `i`."""
@@ -235,7 +226,7 @@ class World(Medium):
         client = f"client-{i}" if client is None else client
         process = self.slots[i]
         self.checks.leaving(process, scope, channel, client)
-        return process.feed(Leave(scope, channel, process.node, client, by_client=True))
+        return process.feed(lambda writer: writer.leave(scope, channel, client))
 
     def remove(
         self, i: int, channel: str, owner: NodeId, client: str, *, scope: str = DEFAULT_SCOPE
@@ -243,56 +234,47 @@ class World(Medium):
         """Let node `i` remove a member, whose client can be on any node."""
         process = self.slots[i]
         self.checks.removing(process, scope, channel, owner, client)
-        return process.feed(Leave(scope, channel, owner, client, by_client=False))
+        return process.feed(lambda writer: writer.remove(scope, [(owner, channel, client)]))
 
     def add_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
         """Let node `i` add a channel."""
         process = self.slots[i]
         with self.checks.joining(process, scope, channel, ""):
-            return process.feed(Declare(scope, channel))
+            return process.feed(lambda writer: writer.join(scope, channel, DECLARATION))
 
     def del_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
         """Let node `i` delete a channel with all members that this node knows."""
         process = self.slots[i]
         self.checks.deleting(process, scope, channel)
-        return process.feed(DeleteChannel(scope, channel))
+        return process.feed(lambda writer: writer.delete_channel(scope, channel))
 
     def open_scope(self, i: int, scope: str, *, sharded: bool = False) -> None:
         """Open a scope on node `i`."""
-        if sharded:  # sharded scopes have their own checks in `sim/shards.py`
-            self.slots[i].feed(OpenScope(scope, sharded=True))
-            return
-        self.checks.opening(self.slots[i], scope)
-        self.slots[i].feed(OpenScope(scope))
+        if not sharded:  # sharded scopes have their own checks in `sim/shards.py`
+            self.checks.opening(self.slots[i], scope)
+        self.slots[i].feed(lambda writer: writer.open_scope(scope, sharded=sharded or None))
 
     def close_scope(self, i: int, scope: str) -> None:
         """Close a scope on node `i`."""
         self.checks.closing(self.slots[i], scope)
-        self.slots[i].feed(CloseScope(scope))
+        self.slots[i].feed(lambda writer: writer.close_scope(scope))
 
     def publish(self, i: int, channel: str, payload: bytes, *, scope: str = DEFAULT_SCOPE) -> Sent:
         """Publish on node `i`; return the numbers that a receipt would have."""
         process = self.slots[i]
-        process.feed(Flush(scope))
+        process.publish(Outgoing(scope, channel, payload))
         route = process.engine.route(scope, channel)
-        process.publish(route, Publication(scope, channel, payload))
-        return Sent((len(route.endpoints), len(route.unlinked), len(route.clients)))
+        return Sent((len(route.links), len(route.unlinked), len(route.clients)))
 
     def ask(
-        self,
-        i: int,
-        channel: str,
-        payload: bytes,
-        *,
-        confirm_s: float,
-        scope: str = DEFAULT_SCOPE,
+        self, i: int, channel: str, payload: bytes, *, confirm_s: float, scope: str = DEFAULT_SCOPE
     ) -> tuple[int, tuple[NodeId, ...]]:
         """Publish on node `i` with `confirm_s`; return a counter, and the nodes that must answer.
 
         Their answers are in `slots[i].settled[counter]`.
         """
         process = self.slots[i]
-        process.feed(Flush(scope))
+        process.push_pending_changes(scope)
         route = process.engine.route(scope, channel)
         owners = (*(owner for owner, _ in route.links), *route.unlinked)
         message = Addressed(0, scope, channel, "", payload)
@@ -386,8 +368,7 @@ class World(Medium):
 
     def counters(self) -> dict[str, int]:
         """Return the counters of rare code paths, summed over all processes."""
-        total: dict[str, int] = dict(self.rare)
+        total = self.rare.copy()
         for process in self.processes:
-            for name, count in process.engine.counters.items():
-                total[name] = total.get(name, 0) + count
+            total.update(process.engine.counters)
         return dict(sorted(total.items()))

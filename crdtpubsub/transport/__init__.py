@@ -13,8 +13,7 @@ from crdtpubsub.transport.base import (
     Writable,
     is_endpoint,
 )
-from crdtpubsub.transport.secret import CurveSecurity
-from crdtpubsub.transport.security import Security
+from crdtpubsub.transport.security import CurveSecurity, Security
 from crdtpubsub.transport.zmq import ZmqTransport
 
 __all__ = [

@@ -1,13 +1,15 @@
 """Limits incoming connections, so that they cannot use up the process's file descriptors.
 
 ZeroMQ accepts every connection and keeps a silent one for `HANDSHAKE_IVL`, so this module shuts
-down the newest when there are too many. While descriptors are scarce, the listeners are paused (see
-`transport/listeners.py`). One descriptor is reserved for connections already in the backlog: when
-all others are used, it is released, and ZeroMQ accepts those connections one by one to have them
-shut down.
+down the newest when there are too many. Without a free descriptor, ZeroMQ's I/O thread spins while
+a connection waits (tcp), or aborts the process (ipc, libzmq 4.3.5), so the listeners pause while
+descriptors are scarce. Peers then redial and see no sign that this node has died; existing
+connections are not affected. One descriptor is reserved for connections already in the backlog:
+when all others are used, it is released, and ZeroMQ accepts them one by one to have them shut down.
 
 The module polls for free descriptors. ZeroMQ can report failed accepts, but at 100,000 events a
-second they would delay the report of a successful one.
+second they would delay the report of a successful one. One race remains: the application uses its
+last descriptors between two polls, just as a peer dials the ipc endpoint.
 """
 
 from __future__ import annotations
@@ -16,19 +18,23 @@ import contextlib
 import os
 import selectors
 from math import inf
+from pathlib import Path
 from typing import Final
 
 import zmq
 
-from crdtpubsub.native import socket
+from crdtpubsub.concurrency.native import socket
 from crdtpubsub.transport import fork as inherited
 from crdtpubsub.transport.base import HandshakeFailed, TransportEvent
-from crdtpubsub.transport.handshakes import FAILED, SILENT, why_inbound
-from crdtpubsub.transport.link import DISCONNECTED, monitor_events, open_monitor
-from crdtpubsub.transport.listeners import Listener, Port, SocketFile
+from crdtpubsub.transport.link import (
+    DISCONNECTED,
+    FAILED,
+    SILENT,
+    monitor_events,
+    open_monitor,
+    why_inbound,
+)
 from crdtpubsub.transport.options import free_files
-
-__all__ = ["Acceptor"]
 
 _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _LISTENING: Final = int(zmq.EVENT_LISTENING)
@@ -40,6 +46,13 @@ FILES_LOW: Final = 16
 FILES_LOW_CROWDED: Final = 64
 """With fewer free descriptors the listeners pause, because the application may use the rest before
 the next poll. Under a low limit, the crowded threshold is a sixteenth of that limit."""
+
+KEPT_SUFFIX: Final = ".kept"
+"""Suffix of a paused socket's file. `discovery/local.py` removes those of killed processes."""
+
+_IP_MINTTL: Final = 21  # of <linux/in.h> and <linux/in6.h>; Python does not name them
+_IPV6_MINHOPCOUNT: Final = 73
+_TTL_MAX: Final = 255
 
 
 class Acceptor:
@@ -68,7 +81,7 @@ class Acceptor:
         self._open: set[int] = set()  # descriptors; they belong to ZeroMQ
         self._addresses: list[object] = []  # ports and paths that were bound
         self._listening = 0  # the descriptor that was bound last
-        self._listeners: list[Listener] = []
+        self._listeners: list[Port | SocketFile] = []
         self.paused = False  # descriptors are scarce
         self._reserve: int | None = _open_reserve()
         self._poll_at = 0.0
@@ -123,7 +136,8 @@ class Acceptor:
         self._monitor.close(linger=0)
         self._release_reserve()
         for listener in self._listeners:
-            listener.close()
+            if isinstance(listener, SocketFile):
+                listener.close()
 
     def _on_monitor(self, out: list[TransportEvent], /) -> None:
         """Handle monitor events. Count all rejected connections, and report only the last."""
@@ -175,3 +189,60 @@ def _open_reserve() -> int | None:
         return os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
+
+
+class Port:
+    """A TCP port. While it is paused, the kernel drops the packets of new connections.
+
+    Pausing demands a TTL of 255 (RFC 5082), and hosts send with 64 or 128. On systems without that
+    option, pausing has no effect.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd  # ZeroMQ still owns it
+
+    def pause(self) -> None:
+        self._accept_from(_TTL_MAX)
+
+    def resume(self) -> None:
+        self._accept_from(0)
+
+    def _accept_from(self, ttl_min: int) -> None:
+        with contextlib.suppress(OSError):
+            listening = socket.socket(fileno=self._fd)
+            try:
+                if listening.family == socket.AF_INET6:
+                    listening.setsockopt(socket.IPPROTO_IPV6, _IPV6_MINHOPCOUNT, ttl_min)
+                listening.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, ttl_min)
+            finally:
+                listening.detach()
+
+
+class SocketFile:
+    """The path of an ipc endpoint. While paused, the path is a symbolic link to itself.
+
+    A peer that dials gets ELOOP and retries. ENOENT or ECONNREFUSED would mean that this node is
+    gone.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path)
+        self._kept = Path(path + KEPT_SUFFIX)
+        self._loop = Path(f"{path}.{os.getpid()}")
+
+    def pause(self) -> None:
+        """Replace the path atomically."""
+        with contextlib.suppress(OSError):
+            for leftover in (self._kept, self._loop):  # of a process that was killed
+                leftover.unlink(missing_ok=True)
+            os.link(self._path, self._kept)
+            self._loop.symlink_to(self._path.name)
+            self._loop.rename(self._path)
+
+    def resume(self) -> None:
+        with contextlib.suppress(OSError):  # the file was deleted: the node will recreate it
+            self._kept.rename(self._path)
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            self._kept.unlink(missing_ok=True)

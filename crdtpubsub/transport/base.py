@@ -8,19 +8,6 @@ from typing import Final, Protocol
 
 from crdtpubsub.names import is_host
 
-__all__ = [
-    "FRAME_BYTES_MAX",
-    "Connected",
-    "Disconnected",
-    "Failed",
-    "FrameIn",
-    "Refused",
-    "Transport",
-    "TransportEvent",
-    "Writable",
-    "is_endpoint",
-]
-
 FRAME_BYTES_MAX: Final = 1024 * 1024
 """Longest frame sent or taken. A peer that sends a longer one is disconnected by ZeroMQ."""
 
@@ -104,7 +91,6 @@ class Transport(Protocol):
     @property
     def stats(self) -> dict[str, int]:
         """Counters since the start. The dict is live: copy it for a snapshot."""
-        ...
 
     def bind(self, endpoint: str) -> str:
         """Listen at `endpoint`; return the actual one (`tcp://127.0.0.1:*` takes a free port).
@@ -112,7 +98,6 @@ class Transport(Protocol):
         Raises:
             BindError: the endpoint is in use or invalid. Nothing is left behind.
         """
-        ...
 
     def restore(self, endpoint: str) -> bool:
         """Recreate deleted files of a bound ipc endpoint. Return whether any were recreated.
@@ -122,7 +107,6 @@ class Transport(Protocol):
         Raises:
             BindError: the files cannot be created now. Existing links keep working.
         """
-        ...
 
     def connect(self, endpoint: str, at: str | None = None) -> None:
         """Dial `endpoint`, and keep reconnecting until `disconnect`. Idempotent.
@@ -134,11 +118,9 @@ class Transport(Protocol):
             ConfigError: `is_endpoint(endpoint)` is false, or no file descriptors are left for
                 one more link. Nothing was dialled. Check what a remote peer suggests first.
         """
-        ...
 
     def disconnect(self, endpoint: str) -> None:
         """Drop the link, its queued frames and its pending events. Idempotent."""
-        ...
 
     def redial(self, endpoint: str, at: str | None = None) -> None:
         """Replace a link that hangs with a new connection, optionally `at` another address.
@@ -149,7 +131,6 @@ class Transport(Protocol):
         Raises:
             ConfigError: no file descriptors are left. From now on it is not dialled.
         """
-        ...
 
     def try_send(self, endpoint: str, frame: bytes) -> bool:
         """Queue `frame`, or return False: no connection, or no room.
@@ -160,7 +141,6 @@ class Transport(Protocol):
         Raises:
             PayloadTooLargeError: the frame is longer than `FRAME_BYTES_MAX`.
         """
-        ...
 
     def send_asleep(self, endpoint: str, frame: bytes) -> bool:
         """Queue `frame` from any thread while the owner waits in `poll`, without waking it.
@@ -168,7 +148,6 @@ class Transport(Protocol):
         Return False, with no effect, if the owner is not waiting, the link is down or full, or a
         `Writable` is owed. The caller is responsible for the order of frames.
         """
-        ...
 
     def poll(self, timeout_s: float | None) -> list[TransportEvent]:
         """Wait up to `timeout_s` (None: for ever) and return what happened, in order.
@@ -176,18 +155,15 @@ class Transport(Protocol):
         Returns early on `wake`, and may return early with nothing. A flood of frames is cut
         into portions, so that the caller gets to its other work; the next call has the rest.
         """
-        ...
 
     def lend(self) -> int:
         """Hand receiving over from `poll` to another thread. Return a descriptor to wait on.
 
         The descriptor is edge-triggered: after each wake-up, call `receive` or `has_frames`.
         """
-        ...
 
     def take_back(self) -> None:
         """Undo `lend`, so that `poll` receives again. Idempotent."""
-        ...
 
     def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
         """Append waiting frames to `out`. Return False if they exceed `bytes_max` or more remain.
@@ -195,15 +171,12 @@ class Transport(Protocol):
         Call it after `lend`, from one thread at a time. After False, the descriptor may not signal
         again.
         """
-        ...
 
     def has_frames(self) -> bool:
         """Return whether frames are waiting. The threading rules of `receive` apply."""
-        ...
 
     def wake(self) -> None:
         """Make the current or the next `poll` return. Any thread may call it, at any time."""
-        ...
 
     def close(self, linger_s: float = 0.0) -> None:
         """Release all resources; queued frames get `linger_s` to reach the kernel. Idempotent.
@@ -212,7 +185,6 @@ class Transport(Protocol):
 
         In a child of `os.fork` it does nothing: the sockets are the parent's.
         """
-        ...
 
 
 _TCP = re.compile(r"tcp://(?:\[[0-9A-Za-z:.%_-]+\]|([^:\[\]]+)):([0-9]{1,5})", re.ASCII)

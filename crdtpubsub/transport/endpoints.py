@@ -1,4 +1,4 @@
-"""Lenient parsing of endpoints that users write, with precise errors.
+"""Endpoints: lenient parsing of what users write, and which addresses belong to this host.
 
     localhost:7400   TCP://localhost:7400/   ::1:7400   ->   tcp://host:port
 
@@ -7,27 +7,21 @@ A valid endpoint is returned unchanged. Nothing is resolved here.
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import fcntl
 import re
+import struct
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NoReturn
 
-from crdtpubsub.errors import ConfigError, shown
-from crdtpubsub.native import socket
-from crdtpubsub.text import unquote
+from crdtpubsub.concurrency.native import socket
+from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.support.text import unquote
 from crdtpubsub.transport.base import is_endpoint
-
-__all__ = [
-    "PortError",
-    "each_port",
-    "is_everywhere",
-    "is_for_this_host",
-    "only_this_host",
-    "port_range",
-    "read_endpoint",
-    "with_port_of",
-]
+from crdtpubsub.transport.refusal import address_of
 
 _LOOPBACK_NAMES: Final = frozenset(
     {
@@ -46,6 +40,8 @@ _PORT: Final = re.compile(r"[0-9]{1,9}", re.ASCII)
 _PORTS: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,9})", re.ASCII)
 _PORT_MIN: Final = 1024
 """After an IPv6 address without brackets, a lower number is more likely part of the address."""
+_SIOCGIFADDR: Final = 0x8915
+"""Linux, netdevice(7): the IPv4 address of an interface."""
 
 
 class PortError(ConfigError):
@@ -125,7 +121,7 @@ class _Rule:
     def fail(self, why: str, *, port: bool = False) -> NoReturn:
         """Raise a `ConfigError`; for a `port` to listen at a `PortError`."""
         forms = f"{', '.join(self._forms[:-1])} or {self._forms[-1]}"
-        message = f"{self._argument} must be {forms}, got {shown(self._text)}: {why}"
+        message = f"{self._argument} must be {forms}, got {short_repr(self._text)}: {why}"
         raise PortError(message, why) if port and self.listen else ConfigError(message)
 
 
@@ -157,7 +153,7 @@ def _host(host: str, rule: _Rule) -> str:
     if host.lower() == "localhost.":  # the dot of the root, which few hosts files have
         return host[:-1]
     if (host != "*" or not rule.listen) and not is_endpoint(f"tcp://{host}:1"):
-        rule.fail(f"{shown(host)} is not a valid host name or address")
+        rule.fail(f"{short_repr(host)} is not a valid host name or address")
     return host
 
 
@@ -170,7 +166,7 @@ def _port(port: str, rule: _Rule) -> str:
             rule.fail("a range of ports must rise within 1 to 65535, as 7400-7431", port=True)
         return f"{low}-{high}"
     if not _PORT.fullmatch(port):
-        rule.fail(f"the port must be a number, not {shown(port)}", port=True)
+        rule.fail(f"the port must be a number, not {short_repr(port)}", port=True)
     if not (0 if rule.listen else 1) <= int(port) <= 65535:
         rule.fail(f"the port must be 1 to 65535, not {int(port)}", port=True)
     return str(int(port))
@@ -262,3 +258,41 @@ def _ipv6(text: str) -> IPv6Address | None:
         return IPv6Address(text)
     except ValueError:
         return None
+
+
+def is_here(endpoint: str) -> bool:
+    """Return whether `endpoint` has an address of this machine. False for host names."""
+    found = address_of(endpoint)
+    if found is None or isinstance(found[1], str):
+        return False
+    family, address = found
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((address[0], 0, *address[2:]))
+        except OSError as error:
+            return error.errno != errno.EADDRNOTAVAIL
+    return True
+
+
+def source_to(endpoints: Iterable[str]) -> str | None:
+    """Return the local source address for the first of `endpoints` that has a route."""
+    for endpoint in endpoints:
+        found = address_of(endpoint)
+        if found is None or isinstance(found[1], str):
+            continue
+        with contextlib.suppress(OSError), socket.socket(found[0], socket.SOCK_DGRAM) as probe:
+            probe.connect(found[1])  # for a datagram socket that only looks up the route
+            return str(probe.getsockname()[0])
+    return None
+
+
+def address_of_interface(name: str) -> str | None:
+    """Return the IPv4 address of a network interface, or None if it has none."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            ifreq = fcntl.ioctl(
+                probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15])
+            )
+        except OSError:
+            return None
+    return str(socket.inet_ntoa(ifreq[20:24]))

@@ -19,9 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from crdtpubsub.native import close
-
-__all__ = ["listens"]
+from crdtpubsub.concurrency.native import close
 
 _FILES: Final = Path("/proc/self/fd")
 _WATCHED: Final = re.compile(r"^tfd: +(\d+) .* ino:([0-9a-f]+) ", re.MULTILINE)

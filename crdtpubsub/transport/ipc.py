@@ -13,10 +13,8 @@ from pathlib import Path
 
 import zmq
 
+from crdtpubsub.concurrency.native import socket
 from crdtpubsub.errors import BindError
-from crdtpubsub.native import socket
-
-__all__ = ["PathLock", "check_path", "path_of"]
 
 
 def path_of(endpoint: str) -> str | None:

@@ -1,37 +1,53 @@
-"""The sockets of one link: the outbound socket and its monitor."""
+"""One outbound link: its socket and monitor, when to redial it, and why its handshake failed."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import heapq
 import itertools
+import random
 import struct
+from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
 import zmq
 
-from crdtpubsub.transport.handshakes import FAILED, SILENT
 from crdtpubsub.transport.options import OUTBOUND_OPTIONS, needs_ipv6
 from crdtpubsub.transport.refusal import Address, address_of
 from crdtpubsub.transport.security import Security
-
-__all__ = [
-    "DISCONNECTED",
-    "HANDSHAKE_SUCCEEDED",
-    "REFUSED",
-    "Link",
-    "monitor_events",
-    "open_monitor",
-]
 
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 REFUSED: Final = int(zmq.EVENT_CONNECT_RETRIED)
 """ZeroMQ will redial: the connection was refused or, if another event came first, lost."""
+SILENT: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+"""The other side closed the connection, or the handshake timed out."""
+FAILED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL) | int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+
+NOT_ZMTP: Final = 0
+"""A pseudo-event: the other side does not speak ZMTP, for which ZeroMQ has no event."""
+
+RETRY_MIN_S: Final = 0.1
+RETRY_MAX_S: Final = 5.0
+"""Bounds of the exponential back-off between rounds through all keys."""
+
+SILENT_ROUNDS: Final = 2
+"""Silent rounds before a wrong secret is reported: a peer that hangs up once may be exiting."""
+
+REMEMBERED_MAX: Final = 4096
+"""The most endpoints for which a working key other than the first is remembered."""
+
+_MECHANISM_DIFFERS: Final = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 
 EAGER_S: Final = 0.15
 """For this long `EarlyDials` redials a new link quickly, for nodes that start together."""
+WAIT_S: Final = 0.01
+LATE_S: Final = 0.05
+"""A redial that is overdue by this much is skipped, because ZeroMQ may be about to dial."""
 
 _EVENT: Final = struct.Struct("=HI")
 
@@ -154,3 +170,136 @@ def monitor_events(monitor: zmq.Socket[bytes]) -> Iterator[tuple[int, int]]:
             return
         event, value = _EVENT.unpack(description)
         yield event, value
+
+
+class Retries:
+    """Per endpoint: the key to dial with, and the time to dial again. Reads no clock.
+
+    ZeroMQ redials a refused or broken connection with back-off, but after a failed handshake either
+    ten times a second with the same key or, after an ERROR or a mechanism mismatch, never again.
+    """
+
+    def __init__(self, keys: int) -> None:
+        self._keys = max(keys, 1)
+        self._other: dict[str, int] = {}  # the key that worked last, where it is not the first
+        self._failing: dict[str, _Failing] = {}
+        self.due_at: list[tuple[float, str]] = []  # a heap; may hold stale entries
+
+    def key(self, endpoint: str) -> int:
+        """Return the index of the key for the next dial of `endpoint`."""
+        failing = self._failing.get(endpoint)
+        first = self._other.get(endpoint, 0)
+        return first if failing is None else (first + failing.tries) % self._keys
+
+    def failed(self, endpoint: str, now_s: float) -> int:
+        """Schedule the next dial. Return the failed rounds through all keys, or 0 mid-round."""
+        failing = self._failing.setdefault(endpoint, _Failing())
+        failing.tries += 1
+        rounds, within = divmod(failing.tries, self._keys)
+        failing.due_s = now_s
+        if not within:
+            wait_s = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(rounds - 1, 16))
+            failing.due_s += wait_s * random.uniform(0.8, 1.2)  # jitter: links fail together
+        heapq.heappush(self.due_at, (failing.due_s, endpoint))
+        return 0 if within else rounds
+
+    def worked(self, endpoint: str) -> None:
+        """Remember the key that succeeded, to try it first next time."""
+        key = self.key(endpoint)
+        self._failing.pop(endpoint, None)
+        self._other.pop(endpoint, None)
+        if key:
+            if len(self._other) >= REMEMBERED_MAX:
+                del self._other[next(iter(self._other))]
+            self._other[endpoint] = key
+
+    def forget(self, endpoint: str) -> None:
+        """Stop redialling `endpoint`, but remember its key."""
+        self._failing.pop(endpoint, None)
+
+    def due(self, now_s: float) -> list[str]:
+        """Return the endpoints that are due, once per scheduled dial."""
+        found = []
+        while self.due_at and self.due_at[0][0] <= now_s:
+            due_s, endpoint = heapq.heappop(self.due_at)
+            failing = self._failing.get(endpoint)
+            if failing is not None and failing.due_s == due_s:
+                failing.due_s = float("inf")
+                found.append(endpoint)
+        return found
+
+    def timeout_s(self, limit_s: float | None, now_s: float) -> float | None:
+        """Return the shorter of `limit_s` and the time to the next dial."""
+        if not self.due_at:
+            return limit_s
+        left_s = max(0.0, self.due_at[0][0] - now_s)
+        return left_s if limit_s is None else min(limit_s, left_s)
+
+
+@dataclass(slots=True)
+class _Failing:
+    tries: int = 0
+    due_s: float = float("inf")
+
+
+def why_outbound(event: int, value: int, rounds: int, *, secret: bool) -> str | None:
+    """Explain a failed outgoing handshake, or return None if it is too early to tell."""
+    if not rounds or (event == SILENT and (value == errno.EAGAIN or rounds < SILENT_ROUNDS)):
+        return None  # EAGAIN is a timeout: the peer may be stopped or busy
+    if event == NOT_ZMTP:
+        return "the program that listens there is not a node"
+    if not secret:
+        return "the other side uses a secret or is not a node, and this node has no secret"
+    if event == SILENT:
+        # Also on a mechanism mismatch: the side that reads the greeting first closes.
+        return (
+            "it closes the connection: the secret differs or the other side uses none, or it is "
+            "not a node"
+        )
+    if value == _MECHANISM_DIFFERS:
+        return "the other side uses no secret or is not a node, and this node has a secret"
+    return "the secret differs or the other side uses none"
+
+
+def why_inbound(value: int, *, secret: bool) -> str:
+    if not secret:
+        return (
+            "rejected an incoming connection: the other side uses a secret or is not a node, and "
+            "this node has no secret"
+        )
+    if value == _MECHANISM_DIFFERS:
+        return (
+            "rejected an incoming connection: the other side uses no secret or is not a node, and "
+            "this node has a secret"
+        )
+    return "rejected an incoming connection: wrong secret"
+
+
+class EarlyDials:
+    """Quick redials of a new link whose peer is not listening yet. Reads no clock.
+
+    ZeroMQ redials after 100 to 200 ms. With half that interval it would also try a wrong secret
+    twice before the failure is reported.
+    """
+
+    def __init__(self) -> None:
+        self.due_at: deque[tuple[float, Link]] = deque()  # earliest first
+
+    def refused(self, link: Link, now_s: float) -> None:
+        """Schedule a redial of a refused link, if the link is still new."""
+        if now_s < link.eager_until_s:
+            self.due_at.append((now_s + WAIT_S, link))
+
+    def timeout_s(self, limit_s: float | None, now_s: float) -> float | None:
+        """Return the shorter of `limit_s` and the time to the next dial."""
+        if not self.due_at:
+            return limit_s
+        left_s = max(0.0, self.due_at[0][0] - now_s)
+        return left_s if limit_s is None else min(limit_s, left_s)
+
+    def dial(self, now_s: float) -> None:
+        while self.due_at and self.due_at[0][0] <= now_s:
+            due_s, link = self.due_at.popleft()
+            eager = link.eager_until_s > 0.0 and now_s - due_s < LATE_S
+            if eager and link.dialled and not link.connected:
+                link.dial_again()

@@ -13,12 +13,10 @@ from typing import Final
 
 import zmq
 
-from crdtpubsub.native import sleep
+from crdtpubsub.concurrency.native import sleep
 from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, Link, monitor_events
 from crdtpubsub.transport.options import check_room_to_start
-from crdtpubsub.transport.secret import CurveSecurity
-
-__all__ = ["choose_listening_key"]
+from crdtpubsub.transport.security import CurveSecurity
 
 WAIT_S: Final = 1.0
 """How long to wait for any node to answer. Without an answer, the earlier reading is used."""

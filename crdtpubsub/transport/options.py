@@ -12,8 +12,8 @@ from typing import Final
 
 import zmq
 
+from crdtpubsub.concurrency.native import Lock, Thread, sleep, socket, thread
 from crdtpubsub.errors import ConfigError
-from crdtpubsub.native import Lock, Thread, sleep, socket, thread
 from crdtpubsub.transport.base import FRAME_BYTES_MAX
 
 SEND_FRAMES_MAX: Final = 128

@@ -13,10 +13,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from crdtpubsub.native import socket
+from crdtpubsub.concurrency.native import socket
 from crdtpubsub.transport.base import Refused, TransportEvent
-
-__all__ = ["Address", "RefusalChecks", "address_of"]
 
 CHECKS_MAX: Final = 256
 """The most pending checks. Further checks are skipped and left to the failure detector."""
@@ -64,52 +62,47 @@ class RefusalChecks:
     def __init__(self, selector: selectors.BaseSelector, stats: dict[str, int]) -> None:
         self._selector = selector
         self._stats = stats
-        self._checks: dict[str, _Check] = {}
+        self.running: dict[str, _Check] = {}
 
     def start(self, endpoint: str, address: Address, out: list[TransportEvent]) -> None:
         """Start a check of `endpoint`. `Refused` may be appended to `out` at once."""
         self.cancel(endpoint)
-        if len(self._checks) >= CHECKS_MAX:
+        if len(self.running) >= CHECKS_MAX:
             self._stats["checks_skipped"] += 1
             return
         check = _Check(endpoint, address, deadline_s=monotonic() + CHECK_TIMEOUT_S)
-        self._checks[endpoint] = check
+        self.running[endpoint] = check
         self._dial(check, out)
 
     def is_stalled(self, endpoint: str) -> bool:
         """Return whether a check of `endpoint` has been pending for `STALLED_S`."""
-        check = self._checks.get(endpoint)
+        check = self.running.get(endpoint)
         return check is not None and check.deadline_s - monotonic() < CHECK_TIMEOUT_S - STALLED_S
 
     def cancel(self, endpoint: str) -> None:
         """Cancel the check of `endpoint`. Idempotent."""
-        if (check := self._checks.pop(endpoint, None)) is not None:
+        if (check := self.running.pop(endpoint, None)) is not None:
             self._hang_up(check)
 
     def close(self) -> None:
-        """Cancel all checks."""
-        for endpoint in list(self._checks):
+        for endpoint in list(self.running):
             self.cancel(endpoint)
-
-    def __bool__(self) -> bool:
-        """Return whether a check is pending."""
-        return bool(self._checks)
 
     def timeout_s(self, limit_s: float | None) -> float | None:
         """Return the shorter of `limit_s` and the time to the next deadline."""
-        if not self._checks:
+        if not self.running:
             return limit_s
         # All checks have the same timeout, so the oldest expires first.
-        first = next(iter(self._checks.values()))
+        first = next(iter(self.running.values()))
         left_s = max(0.0, first.deadline_s - monotonic())
         return left_s if limit_s is None else min(limit_s, left_s)
 
     def expire(self) -> None:
         """Silently cancel the checks that have timed out."""
-        if not self._checks:
+        if not self.running:
             return
         now_s = monotonic()
-        for check in list(self._checks.values()):
+        for check in list(self.running.values()):
             if check.deadline_s > now_s:
                 return
             self.cancel(check.endpoint)

@@ -12,15 +12,17 @@ reading EVENTS empty the socket's mailbox, which re-arms the descriptor.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import selectors
 from math import inf
 from time import monotonic
-from typing import Final, Protocol
+from typing import Final
 
 import zmq
 
+from crdtpubsub.concurrency.native import RLock, owner_check, selector, socketpair
 from crdtpubsub.errors import (
     BindError,
     ClosedError,
@@ -28,7 +30,6 @@ from crdtpubsub.errors import (
     ForkedError,
     PayloadTooLargeError,
 )
-from crdtpubsub.native import selector
 from crdtpubsub.transport.accept import Acceptor
 from crdtpubsub.transport.base import (
     FRAME_BYTES_MAX,
@@ -41,21 +42,27 @@ from crdtpubsub.transport.base import (
     Writable,
     is_endpoint,
 )
-from crdtpubsub.transport.early_dials import EarlyDials
-from crdtpubsub.transport.handshakes import NOT_ZMTP, SILENT, Retries, why_outbound
-from crdtpubsub.transport.inbound import Inbound
 from crdtpubsub.transport.ipc import PathLock, check_path, path_of
 from crdtpubsub.transport.link import (
     DISCONNECTED,
     HANDSHAKE_SUCCEEDED,
+    NOT_ZMTP,
     REFUSED,
+    SILENT,
+    EarlyDials,
     Link,
+    Retries,
     monitor_events,
+    why_outbound,
 )
 from crdtpubsub.transport.options import (
+    DRAIN_BYTES_MAX,
+    DRAIN_FRAMES_MAX,
+    DRAIN_MAX_S,
     FDS_PER_LINK,
     FDS_SPARED,
     FDS_STRANGERS,
+    INBOUND_OPTIONS,
     RESTORES_MAX,
     SOCKETS_MAX,
     THREADS_TO_START,
@@ -66,13 +73,6 @@ from crdtpubsub.transport.options import (
 )
 from crdtpubsub.transport.refusal import RefusalChecks
 from crdtpubsub.transport.security import NullSecurity, Security, ZapHandler
-from crdtpubsub.transport.sleep import Sleep
-
-__all__ = ["ZmqTransport"]
-
-
-class _Handler(Protocol):
-    def __call__(self, out: list[TransportEvent], /) -> object: ...
 
 
 class ZmqTransport:
@@ -176,7 +176,6 @@ class ZmqTransport:
         return bound
 
     def restore(self, endpoint: str) -> bool:
-        """See `Transport`."""
         self._check_usable()
         index = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
         if index is None or self._acceptor.paused or self.stats["paths_restored"] >= RESTORES_MAX:
@@ -190,7 +189,6 @@ class ZmqTransport:
         return True
 
     def connect(self, endpoint: str, at: str | None = None) -> None:
-        """See `Transport`."""
         self._check_usable()
         if endpoint in self._links:
             return
@@ -208,7 +206,6 @@ class ZmqTransport:
         self._dial_or_forget(link)
 
     def disconnect(self, endpoint: str) -> None:
-        """See `Transport`."""
         if self._closed or (link := self._links.get(endpoint)) is None:
             return
         self._check_usable()
@@ -220,7 +217,6 @@ class ZmqTransport:
         ]
 
     def redial(self, endpoint: str, at: str | None = None) -> None:
-        """See `Transport`."""
         self._check_usable()
         if (link := self._links.get(endpoint)) is None:
             return
@@ -270,7 +266,6 @@ class ZmqTransport:
     # ------------------------------------------------------------------ out
 
     def try_send(self, endpoint: str, frame: bytes) -> bool:
-        """See `Transport`."""
         self._check_usable()
         if len(frame) > FRAME_BYTES_MAX:
             # The peer would silently drop the connection.
@@ -337,7 +332,6 @@ class ZmqTransport:
     # ------------------------------------------------------------------ in
 
     def poll(self, timeout_s: float | None) -> list[TransportEvent]:
-        """See `Transport`."""
         self._check_usable()
         out, self._pending = self._pending, []
         try:
@@ -354,12 +348,12 @@ class ZmqTransport:
                 self._on_monitor(link, out)
         now = monotonic()
         self._acceptor.poll(now)
-        if self._checks or self._retries or self._eager:
+        if self._checks.running or self._retries.due_at or self._eager.due_at:
             timeout_s = self._retries.timeout_s(self._checks.timeout_s(timeout_s), now)
             timeout_s = self._eager.timeout_s(timeout_s, now)
         had_more = self._inbound.due
         for key, _events in self._wait(0.0 if out or had_more else timeout_s, now):
-            handler: _Handler = key.data
+            handler = key.data
             try:
                 handler(out)
             except Exception as error:  # noqa: BLE001 - the other handlers must still run
@@ -368,7 +362,7 @@ class ZmqTransport:
                 had_more = False
         if had_more:
             self._inbound.take(out)
-        if self._failed or self._checks or self._retries or self._eager:  # else all links are well
+        if self._failed or self._checks.running or self._retries.due_at or self._eager.due_at:
             self._checks.expire()
             self._eager.dial(monotonic())
             self._retry(out)
@@ -403,20 +397,16 @@ class ZmqTransport:
                 self._retries.failed(endpoint, monotonic())
 
     def lend(self) -> int:
-        """See `Transport`."""
         return self._inbound.lend()
 
     def take_back(self) -> None:
-        """See `Transport`."""
         self._inbound.take_back()
 
     def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
-        """See `Transport`."""
         self._check_usable()
         return self._inbound.receive(out, bytes_max)
 
     def has_frames(self) -> bool:
-        """See `Transport`."""
         return self._inbound.has_frames()
 
     def _on_monitor(self, link: Link, out: list[TransportEvent]) -> None:
@@ -478,12 +468,10 @@ class ZmqTransport:
     # ------------------------------------------------------------------ wake, close
 
     def wake(self) -> None:
-        """See `Transport`."""
         if not self._closed and os.getpid() == self._pid:
             self._sleep.wake()
 
     def close(self, linger_s: float = 0.0) -> None:
-        """See `Transport`."""
         if self._closed or os.getpid() != self._pid:
             return
         self._closed = True
@@ -509,3 +497,136 @@ class ZmqTransport:
             )
         if self._closed:
             raise ClosedError("this transport is closed")
+
+
+class Inbound:
+    """The inbound socket. The owner's selector watches it unless it is lent to another thread."""
+
+    def __init__(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        security: Security,
+        selector: selectors.BaseSelector,
+        stats: dict[str, int],
+    ) -> None:
+        self.socket = context.socket(zmq.DEALER)
+        for option, value in INBOUND_OPTIONS:
+            self.socket.setsockopt(option, value)
+        security.prepare_inbound(self.socket)
+        self._selector = selector
+        self._stats = stats
+        self._fd = int(self.socket.FD)
+        self._readable = [(self.socket, int(zmq.POLLIN))]
+        self._lent = self._more = True
+        self.take_back()
+
+    @property
+    def due(self) -> bool:
+        """Whether the owner must read without waiting for the descriptor. False while lent."""
+        return self._more and not self._lent
+
+    def force_read(self) -> None:
+        """Force a read in the next poll: a socket call may have consumed the readiness signal."""
+        self._more = True
+
+    def lend(self) -> int:
+        self._selector.unregister(self._fd)
+        self._lent = True
+        return self._fd
+
+    def take_back(self) -> None:
+        if self._lent:
+            self._selector.register(self._fd, selectors.EVENT_READ, self.take)
+            self._lent, self._more = False, True
+
+    def has_frames(self) -> bool:
+        return bool(zmq.zmq_poll(self._readable, 0))  # a third of the cost of a failing `recv`
+
+    def receive(self, out: list[TransportEvent], bytes_max: int) -> bool:
+        return self.take(out) <= bytes_max and not self._more
+
+    def take(self, out: list[TransportEvent], /) -> int:
+        """Append waiting frames to `out`, up to the drain limits, and return their total size.
+
+        Each part of a multipart message counts as a frame, and is left to the decoder to reject.
+        """
+        recv = self.socket.recv
+        frames, size, until = 0, 0, monotonic() + DRAIN_MAX_S
+        self._more = True
+        try:
+            while frames < DRAIN_FRAMES_MAX and size < DRAIN_BYTES_MAX:
+                data = recv(zmq.NOBLOCK)
+                frames += 1
+                size += len(data)
+                out.append(FrameIn(data))
+                if frames == 1 and not self.has_frames():  # lower latency for a single frame
+                    self._more = False
+                    break
+                if monotonic() >= until:
+                    break
+        except zmq.Again:
+            self._more = False
+        self._stats["frames_in"] += frames
+        self._stats["bytes_in"] += size
+        return size
+
+    def close(self) -> None:
+        """Close the socket, discarding unread frames."""
+        if not self._lent:
+            self._selector.unregister(self._fd)
+        self.socket.close(linger=0)
+
+
+class Sleep:
+    """Waits in a selector, woken through a socket pair. Several wake-ups coalesce into one.
+
+    The polling thread takes `gate` before and after it waits. Another thread that holds `gate` and
+    finds `asleep` true knows that the polling thread touches only the selector.
+    """
+
+    def __init__(self, selector: selectors.BaseSelector) -> None:
+        self.asleep = False
+        # Both locks are reentrant, because a finalizer or signal handler may take them again.
+        self.gate = RLock()
+        self._selector = selector
+        self._closing = RLock()  # only against a close() in the middle of a wake()
+        self.waking_here = owner_check(self._closing)
+        self._awake = False
+        self._out, self._in = socketpair()
+        self._out.setblocking(False)
+        self._in.setblocking(False)
+        selector.register(self._out, selectors.EVENT_READ, self._on_wake)
+
+    def until(self, timeout_s: float | None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait until a descriptor is ready, `wake` is called, or the timeout expires."""
+        with self.gate:
+            self.asleep = True
+        try:
+            return self._selector.select(timeout_s)
+        finally:
+            with self.gate:
+                self.asleep = False
+
+    def wake(self) -> None:
+        """End the current or next wait. Safe from any thread, at any time."""
+        # No wake-up is lost here: the flag is cleared before `poll` returns to its caller.
+        if self._awake:
+            return
+        try:
+            with self._closing, contextlib.suppress(OSError):
+                self._awake = True
+                self._in.send(b"!")
+        except BaseException:  # an interrupt: a set flag without a byte would block all wake-ups
+            self._awake = False
+            raise
+
+    def _on_wake(self, _out: list[TransportEvent], /) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._out.recv(64)
+        self._awake = False
+
+    def close(self) -> None:
+        """Close the socket pair, after the selector. Later calls of `wake` do nothing."""
+        with self._closing:
+            self._in.close()
+            self._out.close()

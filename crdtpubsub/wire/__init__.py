@@ -1,1 +1,20 @@
-"""The protocol messages (`messages`) and their encoding as bytes (`codec`)."""
+"""Frames as bytes: a fixed header, then a msgpack array of records.
+
+Encoding trusts the caller. Decoding is strict: every byte string gives a `Frame` or a `FrameError`,
+and one bad record rejects its whole frame. The cost of decoding is bounded by the input size: see
+`limits.CHUNK` and the budget in `decode`.
+
+A record is `[kind, ...fields]`, of fixed arity. Fields have these types:
+
+    node id       16 bytes, not all zero
+    u64s          one bin of big-endian 8-byte numbers: ranges, sequence numbers, hashes
+    list          an array of arrays of at most `CHUNK` items each
+    node info     [node id, name, endpoint, incarnation, [scope, ...]]
+    delta         [node id, u64s ranges, entries, extras]
+    entries       a flat list: channel, client count, client, seq, client, seq, ..., channel, ...
+    extras        a flat list: seq, version, group, meta, seq, ...
+    digest entry  [node id, u64s ranges, count, sum]
+
+A record of an unknown kind is counted and skipped, because a newer release may send it. A frame
+with another wire version in its header is rejected with the reason "version".
+"""

@@ -10,8 +10,6 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.messages import Chunk, Frame, Header, Message
 
-__all__ = ["Assemblies"]
-
 _ONE_RECORD: Final = b"\x91"
 """The msgpack header of a one-item array. With this prefix a record decodes without a copy."""
 

@@ -1,14 +1,15 @@
-"""Strict decoding of untrusted frames at bounded cost. `codec` describes the format."""
+"""Strict decoding of untrusted frames at bounded cost. The package describes the format."""
 
 from __future__ import annotations
 
 from itertools import islice
+from struct import Struct
 from typing import Any, Final, NoReturn
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
+from crdtpubsub.support import speedups
 from crdtpubsub.wire.errors import FrameError, opaque, refuse
-from crdtpubsub.wire.fast import PrefixCache
 from crdtpubsub.wire.header import HEADER_BYTES, unpack_header
 from crdtpubsub.wire.limits import (
     CHUNK,
@@ -17,10 +18,16 @@ from crdtpubsub.wire.limits import (
     PAYLOAD_BYTES_MAX,
     RECORDS_MAX,
 )
-from crdtpubsub.wire.messages import Chunk, Frame, Hello, Message, Welcome
-from crdtpubsub.wire.reader import reader
-
-__all__ = ["Bodies", "Decoder", "advertised_by_stranger", "decode"]
+from crdtpubsub.wire.messages import (
+    Chunk,
+    Frame,
+    Header,
+    Hello,
+    Message,
+    Publications,
+    Welcome,
+)
+from crdtpubsub.wire.records import read_record
 
 _GUARDED_BYTES: Final = 256 * 1024
 """Longer frames are decoded with a `_Budget`; shorter ones cannot do harm (18 MB at most)."""
@@ -130,12 +137,15 @@ class Decoder:
 def _decode_body(body: bytes | memoryview) -> tuple[tuple[Message, ...], int]:
     size = len(body)
     if size <= _GUARDED_BYTES and _is_short_array(body):
-        read = reader()
         # A streaming `Unpacker` costs ten times as much as `unpackb`, and copies the data twice.
-        decoded = [read(record) for record in msgpack.unpackb(body, **_LIMITS)]
+        decoded = [read_record(record) for record in msgpack.unpackb(body, **_LIMITS)]
     else:
         decoded = _decode_guarded(body, size)
     messages = tuple([message for message in decoded if message is not None])
+    if len(messages) > 1:
+        payloads = sum([len(m.payloads) for m in messages if type(m) is Publications])
+        if payloads > RECORDS_MAX:
+            refuse(f"more than {RECORDS_MAX} payloads")
     return messages, len(decoded) - len(messages)
 
 
@@ -163,8 +173,7 @@ def _decode_guarded(body: bytes | memoryview, size: int) -> list[Message | None]
         refuse(f"{claimed} records; at most {RECORDS_MAX} are allowed")
     if budget:
         budget.left = 2 * claimed + size // 5
-    read = reader()
-    decoded = [read(record) for record in islice(unpacker, claimed)]  # stops at a bad record
+    decoded = [read_record(record) for record in islice(unpacker, claimed)]  # stops at a bad record
     if len(decoded) != claimed:
         refuse(f"{claimed} records claimed, {len(decoded)} found")
     if unpacker.tell() != size:
@@ -206,3 +215,59 @@ _LIMITS: Final[dict[str, Any]] = {
     "max_ext_len": 0,
     "ext_hook": _reject_extension,
 }
+
+
+_POSITION: Final = Struct(">QQ")
+"""`seq` and `published`, the last header fields. The others are constant on a link."""
+_POSITION_OFFSET: Final = HEADER_BYTES - _POSITION.size
+
+
+class PrefixCache:
+    """Caches the prefix of the last single-publication frame on each link.
+
+    A frame with the same prefix needs no second validation. It decodes to the same result as on the
+    normal path of `Decoder`, at a quarter of the cost.
+    """
+
+    LINKS_MAX: Final = 1024
+
+    __slots__ = ("_prefixes",)
+
+    def __init__(self) -> None:
+        self._prefixes: dict[bytes, tuple[Header, bytes, Publications]] = {}
+
+    def read(self, data: bytes) -> Frame | None:
+        """Decode `data` if only its position and payload differ from the cached frame."""
+        if (cached := self._prefixes.get(data[:_POSITION_OFFSET])) is None:
+            return None
+        header, prefix, message = cached
+        if not data.startswith(prefix, HEADER_BYTES):
+            return None
+        payload = _trailing_bin(data, HEADER_BYTES + len(prefix))
+        if payload is None:
+            return None
+        seq, published = _POSITION.unpack_from(data, _POSITION_OFFSET)
+        header = Header(header.cluster, header.sender, header.to, header.link, seq, published)
+        return Frame(header, (Publications(message.scope, message.channel, (payload,)),))
+
+    def learn(self, data: bytes, frame: Frame) -> None:
+        """Cache the prefix of `data` if `frame`, its decoded form, is a single publication."""
+        message = frame.messages[0] if len(frame.messages) == 1 else None
+        if type(message) is not Publications or len(message.payloads) != 1 or not speedups.enabled:
+            return
+        at = len(data) - len(message.payloads[0]) - (2 if len(message.payloads[0]) < 256 else 3)
+        if _trailing_bin(data, at) is None:
+            return  # the payload is long, or its length is not in the shortest encoding
+        if len(self._prefixes) >= self.LINKS_MAX:
+            self._prefixes.clear()
+        self._prefixes[data[:_POSITION_OFFSET]] = frame.header, data[HEADER_BYTES:at], message
+
+
+def _trailing_bin(data: bytes, at: int) -> bytes | None:
+    """Return the bin 8 or bin 16 at offset `at`, if it ends exactly where `data` ends."""
+    size = len(data) - at
+    if size > 1 and data[at] == 0xC4 and data[at + 1] == size - 2:
+        return data[at + 2 :]
+    if size > 2 and data[at] == 0xC5 and data[at + 1] << 8 | data[at + 2] == size - 3:
+        return data[at + 3 :]
+    return None

@@ -6,8 +6,6 @@ from typing import Final, Literal, NoReturn
 
 from crdtpubsub.errors import WireError
 
-__all__ = ["FrameError", "Reason", "bad", "opaque", "refuse"]
-
 Reason = Literal["header", "version", "cluster", "body", "record"]
 
 

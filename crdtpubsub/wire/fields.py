@@ -1,40 +1,46 @@
-"""Validators for the fields of records. An invalid field raises `FrameError`."""
+"""Readers and writers of the fields of records. An invalid field raises `FrameError`."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
-from itertools import chain
-from struct import unpack
-from typing import Any
+from itertools import chain, pairwise
+from operator import lt
+from struct import pack, unpack
+from typing import Any, Final
 
-from crdtpubsub.crdt.intervals import Ranges, is_ranges, pairs
-from crdtpubsub.names import NodeId, is_name
+from crdtpubsub.crdt.delta import PLAIN, Delta, Extra
+from crdtpubsub.crdt.intervals import Ranges, count, is_ranges, pairs
+from crdtpubsub.crdt.token import Writes
+from crdtpubsub.names import NAME_BYTES_MAX, NodeId, is_name
 from crdtpubsub.wire.errors import bad, refuse
 from crdtpubsub.wire.header import NOBODY, node_id_of
-from crdtpubsub.wire.limits import HEADERS_MAX, PAIR, RELAYS_MAX, SEQ_MAX, U64_MAX
-
-__all__ = [
-    "check_headers",
-    "check_inside",
-    "check_types",
-    "flag",
-    "known_name",
-    "node_id",
-    "node_ids",
-    "nonce",
-    "number",
-    "ranges",
-    "u64s",
-    "unchunked",
-]
+from crdtpubsub.wire.limits import (
+    CHUNK,
+    ENDPOINT_BYTES_MAX,
+    HEADERS_MAX,
+    META_BYTES_MAX,
+    PAIR,
+    RELAYS_MAX,
+    SCOPES_MAX,
+    SEQ_MAX,
+    U32_MAX,
+    U64_MAX,
+)
+from crdtpubsub.wire.messages import DigestEntry, NodeInfo
 
 
 @lru_cache(maxsize=1024)
 def known_name(text: str) -> str | None:
     """Return a shared `str` equal to `text`, or None if `text` is not a valid name."""
     return text if is_name(text) else None
+
+
+def name(what: str, value: object) -> str:
+    if type(value) is not str or (known := known_name(value)) is None:
+        bad(what, value)
+    return known
 
 
 def node_id(value: object) -> NodeId:
@@ -58,13 +64,7 @@ def number(what: str, value: object, maximum: int) -> int:
     return value
 
 
-def nonce(value: object) -> int:
-    """Read a nonce, which is a u64."""
-    return number("nonce", value, U64_MAX)
-
-
 def flag(value: object) -> bool:
-    """Read a bool."""
     if type(value) is not bool:
         bad("bool", value)
     return value
@@ -100,7 +100,7 @@ def ranges(packed: object) -> Ranges:
 def check_types(what: str, values: Collection[object], expected: type) -> None:
     """Check that all `values` have exactly the type `expected`: a bool is not an int."""
     if list(map(type, values)).count(expected) != len(values):
-        refuse(f"something among others is no {what}")
+        refuse(f"a list of {what} values has an item of another type")
 
 
 def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
@@ -116,9 +116,243 @@ def check_inside(seqs: Sequence[int], ranges: Ranges) -> None:
         refuse("a sequence number outside of the ranges")
 
 
-def check_headers(headers: object) -> None:
+def check_headers(headers: object) -> dict[str, str]:
     """Check that `headers` is a dict of at most `HEADERS_MAX` pairs of str."""
     if type(headers) is not dict or len(headers) > HEADERS_MAX:
         bad("map of headers", headers)
     check_types("header", headers, str)  # their lengths are limited by the unpacker
     check_types("header", headers.values(), str)
+    return headers
+
+
+# Encoding of the entries of a delta, as a flat list instead of a map.
+#
+# msgpack interns map keys. Each client id would stay in Python's intern table while it is
+# referenced (forever in early releases of 3.12), which costs a fifth of the memory of a membership.
+
+Entries = dict[str, dict[str, int]]
+"""Channel -> client -> sequence number."""
+
+CHANNELS_MAX: Final = 65_536
+CLIENTS_MAX: Final = 4096
+"""Sizes of the caches that let many memberships share one `str` per name: a client joins its
+channels one after another, and a channel is joined repeatedly. A full cache is cleared."""
+
+_PRINTABLE_ASCII: Final = bytes(range(0x20, 0x7F))
+"""Bytes that are valid in any name. Deleting them with `translate` is the fastest scan."""
+
+_channels: Final[dict[str, str]] = {}
+_clients: Final[dict[str, str]] = {}
+
+
+def flat_entries(entries: Mapping[str, Mapping[str, int]]) -> list[object]:
+    """Flatten `entries` to: channel, client count, client, seq, client, seq, ..., channel, ..."""
+    flat: list[object] = []
+    for channel, clients in entries.items():
+        flat += (channel, len(clients))
+        flat += chain.from_iterable(clients.items())
+    return flat
+
+
+def read_entries(flat: list[Any]) -> tuple[Entries, list[int]]:
+    """Return the entries and all their sequence numbers. The caller validates the numbers."""
+    names, numbers = flat[0::2], flat[1::2]
+    if len(names) != len(numbers):
+        refuse("entries do not come in twos")
+    check_types("name", names, str)
+    check_types("number of clients, or sequence number", numbers, int)
+    if (
+        "".join(names).encode().translate(None, _PRINTABLE_ASCII)
+        or max(map(len, names)) > NAME_BYTES_MAX
+    ):
+        _check_names(names)
+    if len(_clients) > CLIENTS_MAX:
+        _clients.clear()
+    if len(_channels) > CHANNELS_MAX:
+        _channels.clear()
+    entries: Entries = {}
+    seqs: list[int] = []
+    at = 0
+    while at < len(names):
+        channel, first, end = names[at], at + 1, at + 1 + numbers[at]
+        if end <= first or end > len(names) or channel in entries or not channel:
+            refuse("a channel without a name, or twice, or with fewer clients than it says")
+        clients, client_seqs = names[first:end], numbers[first:end]
+        shared = map(_clients.setdefault, clients, clients)
+        entries[_channels.setdefault(channel, channel)] = dict(
+            zip(shared, client_seqs, strict=True)
+        )
+        seqs += client_seqs
+        at = end
+    if sum(map(len, entries.values())) != len(seqs):
+        refuse("a client that comes twice in a channel")
+    return entries, seqs
+
+
+def _check_names(names: list[str]) -> None:
+    """Validate names one by one (the slow path). The client id '' marks a declared channel."""
+    for name in names:
+        if name and not is_name(name):
+            bad("name", name)
+
+
+def read_writes(part: object) -> Writes:
+    """Read one owner's writes from an ASK record."""
+    if type(part) is not tuple or len(part) != 5:
+        bad("part of a question", part)
+    owner, top, written, removed, updates = part
+    flat = u64s(updates)
+    seqs = flat[0::2]
+    if len(flat) % 2 or not all(map(lt, seqs, seqs[1:])) or (seqs and seqs[0] < 1):
+        refuse("updates are not rising sequence numbers with one version each")
+    if max(seqs, default=1) > SEQ_MAX or max(flat[1::2], default=0) > U32_MAX:
+        refuse("an update is out of range")
+    return Writes(
+        node_id(owner),
+        max(1, number("top", top, SEQ_MAX)),
+        ranges(written),
+        ranges(removed),
+        tuple(zip(seqs, flat[1::2], strict=True)),
+    )
+
+
+def read_digest_entry(entry: object) -> DigestEntry:
+    """Read one owner's digest entry."""
+    if type(entry) is not tuple or len(entry) != 4:
+        bad("row", entry)
+    owner, packed_ranges, live, sum_ = entry
+    seen = ranges(packed_ranges)
+    return DigestEntry(
+        node_id(owner),
+        seen,
+        number("count of live sequence numbers", live, count(seen)),
+        number("sum", sum_, U64_MAX),
+    )
+
+
+def payloads(value: object) -> tuple[bytes, ...]:
+    if type(value) is not tuple or not value:  # the unpacker limits both lengths
+        bad("list of payloads", value)
+    check_types("payload", value, bytes)
+    return value
+
+
+def read_exclude(value: object) -> tuple[NodeId, str]:
+    if type(value) is not tuple or len(value) != 2:
+        bad("member to exclude", value)
+    return node_id(value[0]), name("client id", value[1])
+
+
+_CACHED_SCOPES_MAX: Final = 4
+"""Node info with more scopes is not cached: 1024 entries could take 16 MB."""
+
+
+def read_info(info: object) -> NodeInfo:
+    if type(info) is not tuple or len(info) != 5:
+        bad("node info", info)
+    node, label, endpoint, incarnation, scopes = info
+    if type(scopes) is not tuple or len(scopes) > SCOPES_MAX:
+        bad("tuple of scopes", scopes)
+    if len(scopes) <= _CACHED_SCOPES_MAX:  # gossip repeats the same node info often
+        return _known_info(node, label, endpoint, incarnation, scopes)
+    return _read_info(node, label, endpoint, incarnation, scopes)
+
+
+def _read_info(
+    node: object, label: object, endpoint: object, incarnation: object, scopes: Any
+) -> NodeInfo:
+    if type(endpoint) is not str or not endpoint.isprintable():
+        bad("endpoint", endpoint)
+    if not 0 < len(endpoint.encode()) <= ENDPOINT_BYTES_MAX:
+        bad("endpoint", endpoint)
+    named = tuple([name("scope", scope) for scope in scopes])
+    if any(a >= b for a, b in pairwise(named)):
+        refuse("scopes are not sorted, or not unique")
+    return NodeInfo(
+        node_id(node),
+        name("name of a node", label),
+        endpoint,
+        number("incarnation", incarnation, U32_MAX),
+        named,
+    )
+
+
+# typed: True and 1.0 equal 1, but are invalid incarnations
+_known_info: Final = lru_cache(maxsize=1024, typed=True)(_read_info)
+
+
+def read_delta(delta: object) -> Delta:
+    if type(delta) is not tuple or len(delta) != 4:
+        bad("delta", delta)
+    owner, packed_ranges, packed_entries, packed_extras = delta
+    seen = ranges(packed_ranges)
+    entries, seqs = read_entries(unchunked(packed_entries)) if packed_entries != () else ({}, [])
+    live = set(seqs)
+    if len(live) != len(seqs):
+        refuse("a sequence number is listed twice")
+    seqs.sort()  # they come sorted within a channel: cheaper than `min` and `max`
+    check_inside(seqs, seen)
+    extras = unchunked(packed_extras)
+    return Delta(node_id(owner), seen, entries, _extras(extras, live) if extras else {})
+
+
+def _extras(flat: list[Any], live: set[int]) -> dict[int, Extra]:
+    if len(flat) % 4:
+        refuse("extras do not come in fours")
+    seqs, versions, groups, metas = (flat[i::4] for i in range(4))
+    check_types("seq", seqs, int)
+    check_types("version", versions, int)
+    check_types("queue group", groups, str)
+    check_types("metadata", metas, bytes)
+    if not live.issuperset(seqs):
+        refuse("an extra of a sequence number that is not listed")
+    if min(versions) < 0 or max(versions) > U32_MAX:
+        refuse("a version is out of range")
+    if max(map(len, metas)) > META_BYTES_MAX:
+        refuse(f"metadata beyond {META_BYTES_MAX} bytes")
+    known = {group: group and name("queue group", group) for group in set(groups)}
+    values = zip(versions, map(known.__getitem__, groups), metas, strict=True)
+    extras: dict[int, Extra] = dict(zip(seqs, values, strict=True))
+    if len(extras) != len(seqs):
+        refuse("two extras of one sequence number")
+    if PLAIN in extras.values():
+        refuse("an extra that says nothing")
+    return extras
+
+
+def write_exclude(exclude: tuple[NodeId, str]) -> tuple[bytes, str]:
+    return bytes.fromhex(exclude[0]), exclude[1]
+
+
+def write_info(info: NodeInfo) -> tuple[object, ...]:
+    return bytes.fromhex(info.node), info.name, info.endpoint, info.incarnation, info.scopes
+
+
+def write_delta(delta: Delta) -> tuple[object, ...]:
+    flat: list[object] = []
+    for seq, extra in delta.extras.items():
+        flat += (seq, *extra)
+    entries = flat_entries(delta.entries)
+    return bytes.fromhex(delta.owner), write_u64s(delta.ranges), chunked(entries), chunked(flat)
+
+
+def write_writes(part: Writes) -> tuple[object, ...]:
+    updates = tuple(chain.from_iterable(part.updates))
+    owner = bytes.fromhex(part.owner)
+    return owner, part.top, write_u64s(part.written), write_u64s(part.removed), write_u64s(updates)
+
+
+def write_digest_entry(entry: DigestEntry) -> tuple[object, ...]:
+    return bytes.fromhex(entry.owner), write_u64s(entry.ranges), entry.count, entry.sum
+
+
+def write_u64s(numbers: tuple[int, ...]) -> bytes:
+    if len(numbers) == 2:  # fast path: a single range
+        return PAIR.pack(*numbers)
+    return pack(f">{len(numbers)}Q", *numbers)
+
+
+def chunked(items: Sequence[object]) -> list[Sequence[object]]:
+    if len(items) <= CHUNK:
+        return [items] if items else []
+    return [items[at : at + CHUNK] for at in range(0, len(items), CHUNK)]

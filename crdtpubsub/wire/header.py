@@ -12,17 +12,6 @@ from crdtpubsub.wire.errors import FrameError, opaque, refuse
 from crdtpubsub.wire.limits import FRAME_BYTES_MAX
 from crdtpubsub.wire.messages import Header
 
-__all__ = [
-    "HEADER_BYTES",
-    "NOBODY",
-    "WIRE_VERSION",
-    "cluster_tag",
-    "node_id_of",
-    "pack_header",
-    "peek",
-    "unpack_header",
-]
-
 WIRE_VERSION: Final = 1
 
 _MAGIC: Final = b"\xc5p"

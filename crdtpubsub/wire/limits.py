@@ -5,25 +5,6 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-__all__ = [
-    "ANSWERS_MAX",
-    "CHUNK",
-    "ENDPOINT_BYTES_MAX",
-    "FRAME_BYTES_MAX",
-    "HEADERS_MAX",
-    "HEADER_TEXT_BYTES_MAX",
-    "META_BYTES_MAX",
-    "PAIR",
-    "PAYLOAD_BYTES_MAX",
-    "RECORDS_MAX",
-    "RECORD_BYTES_MAX",
-    "RELAYS_MAX",
-    "SCOPES_MAX",
-    "SEQ_MAX",
-    "U32_MAX",
-    "U64_MAX",
-]
-
 U32_MAX: Final = 2**32 - 1
 U64_MAX: Final = 2**64 - 1
 SEQ_MAX: Final = 2**62

@@ -13,63 +13,119 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Writes
-from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.confirmed import (
-    REFUSALS,
-    Addressed,
-    Answers,
-    Counted,
-    Invite,
-    Reply,
-    Request,
-    Terms,
-)
+from crdtpubsub.support.dataclass import fast_dataclass
 
-__all__ = [
-    "ANYBODY",
-    "CAPABILITIES",
-    "KNOWS_AGE",
-    "REFUSALS",
-    "Accuse",
-    "Ack",
-    "Addressed",
-    "Age",
-    "Answers",
-    "Ask",
-    "Chunk",
-    "Counted",
-    "Deltas",
-    "Departed",
-    "DigestEntry",
-    "Echo",
-    "Facts",
-    "Follow",
-    "Frame",
-    "Goodbye",
-    "Header",
-    "Hello",
-    "Invite",
-    "Live",
-    "Marks",
-    "Members",
-    "Message",
-    "NodeInfo",
-    "Opinion",
-    "Probe",
-    "ProbeFor",
-    "Publication",
-    "Pull",
-    "RelayedAck",
-    "Reply",
-    "Request",
-    "Rows",
-    "Seen",
-    "Sums",
-    "Taken",
-    "Terms",
-    "Welcome",
-]
+# Confirmed messages: each has a counter, is processed at most once, and is answered.
+#
+# Frames with confirmed messages begin with `Terms`; the receiver reports the outcomes in `Answers`.
+# See docs/dev/protocol.md, *Confirmed publications*.
+
+
+@fast_dataclass
+class Addressed:
+    """A publication that is confirmed, or addressed to a single client, or both.
+
+    Only in a frame with `Terms` may `counter` be other than 0.
+
+    With a `group`, one member of that queue group gets the publication: `client`, which the
+    publisher picked, or another member on the receiving node if `client` is gone.
+    """
+
+    counter: int  # unique among the sender's confirmed messages; 0: unconfirmed
+    scope: str
+    channel: str  # '' to reach `client` regardless of its channels
+    client: str  # '' for every member of the channel
+    payload: bytes
+    headers: dict[str, str] = field(default_factory=dict)
+    exclude: tuple[NodeId, str] | None = None
+    group: str = ""
+    after: tuple[Delta, ...] = ()  # as in a publication; only with a group
+    since: float = 0.0  # not on the wire: when it was published here, by the driver's clock
+    max_age_ms: int = 0  # not on the wire: see `Age`
+
+
+@fast_dataclass
+class Request(Addressed):
+    """A message to one client, which responds with a `Reply` of the same `id`.
+
+    The counter is never 0: `Answers` confirms the delivery before the reply arrives.
+    """
+
+    id: int = 0  # unique among the sender's requests; never 0
+    within_ms: int = 0  # how long the requester waits for the reply, from the time of sending
+
+
+@fast_dataclass
+class Reply:
+    """A client's response to the `Request` with this `id`. Accepted only from the node asked."""
+
+    counter: int
+    id: int
+    payload: bytes
+    headers: dict[str, str] = field(default_factory=dict)
+
+
+@fast_dataclass
+class Invite:
+    """Asks the receiver to join one of its clients to a channel, as if the client called `join`.
+
+    The answer is "1 client" if the client is now a member. For an existing member, only the
+    metadata and the group change, and only if they are given.
+    """
+
+    counter: int
+    scope: str
+    channel: str
+    client: str
+    meta: bytes | None = None  # packed; None keeps the current metadata
+    group: str = ""  # the queue group to join; '' keeps the current group
+
+    @property
+    def payload(self) -> bytes:
+        """The bytes that count towards the limit on unanswered messages."""
+        return self.meta or b""
+
+
+@fast_dataclass
+class Terms:
+    """The deduplication state that applies to the confirmed messages in this frame.
+
+    Attributes:
+        table: the id of the receiver's answer table. With a wrong id nothing is delivered.
+        lowest: the lowest counter still unanswered. The receiver may forget answers below it.
+        stamp: if not 0, the receiver processes the earlier messages and then repeats all its
+            answers with this stamp.
+    """
+
+    table: int
+    lowest: int
+    stamp: int = 0
+
+
+REFUSALS: Final = 1 << 32
+"""An answer below this value is a count of clients that took the message; others are refusals."""
+
+
+@fast_dataclass
+class Answers:
+    """The outcomes of confirmed messages, returned to their publisher.
+
+    Attributes:
+        table: the id of the answer table for that publisher. A new id means that the old table was
+            forgotten.
+        stamp: the stamp of the `Terms` replied to, or 0. A reply lists all remembered answers.
+        ranges: `(first, count, answer)`: `count` counters from `first` on have that answer.
+    """
+
+    table: int
+    stamp: int
+    ranges: tuple[tuple[int, int, int], ...]
+
+
+Counted = Addressed | Request | Reply | Invite
+"""The messages that carry a counter."""
+
 
 KNOWS_AGE: Final = 1
 """A bit of `Hello.capabilities`: the sender understands `Age`."""
@@ -81,7 +137,7 @@ ANYBODY: Final = NodeId("0" * 32)
 """The destination of a HELLO: any node that listens at the endpoint."""
 
 
-@light
+@fast_dataclass
 class Header:
     """The first bytes of every frame."""
 
@@ -93,7 +149,7 @@ class Header:
     published: int = 0  # unconfirmed publications sent to `to` before this frame, on all links
 
 
-@light
+@fast_dataclass
 class NodeInfo:
     """A node's description of itself. The higher incarnation wins."""
 
@@ -112,10 +168,10 @@ class Opinion(IntEnum):
     DOWN = 2
 
 
-# ---------------------------------------------------------------- introduction
+# ---------------------------------------------------------------- handshake
 
 
-@light
+@fast_dataclass
 class Hello:
     """The first message on every connection. The receiver answers to `info.endpoint`."""
 
@@ -124,7 +180,7 @@ class Hello:
     capabilities: int = 0  # bit set: features that the sender supports beyond the first release
 
 
-@light
+@fast_dataclass
 class Welcome:
     """Answers a HELLO with its nonce, the sender's own nonce for this link, and known nodes."""
 
@@ -134,14 +190,14 @@ class Welcome:
     known: tuple[NodeInfo, ...] = ()
 
 
-@light
+@fast_dataclass
 class Echo:
-    """Third step of the introduction: returns the receiver's nonce to prove that its link works."""
+    """Third step of the handshake: returns the receiver's nonce to prove that its link works."""
 
     echo: int
 
 
-@light
+@fast_dataclass
 class Goodbye:
     """The sender shuts down. Final; no node can send this on behalf of another."""
 
@@ -149,7 +205,7 @@ class Goodbye:
 # ---------------------------------------------------------------- failure detection
 
 
-@light
+@fast_dataclass
 class Probe:
     """SWIM's ping, with piggybacked node info."""
 
@@ -157,7 +213,11 @@ class Probe:
     infos: tuple[NodeInfo, ...] = ()
 
 
-@light
+ACK_REQUEST: Final = Probe(0)
+"""Asks for a `FrameAck` at once. The failure detector draws odd nonces, and ignores the `Ack`."""
+
+
+@fast_dataclass
 class Ack:
     """Answers a `Probe` with its nonce and the sender's node info."""
 
@@ -165,7 +225,7 @@ class Ack:
     info: NodeInfo
 
 
-@light
+@fast_dataclass
 class ProbeFor:
     """SWIM's ping-req: asks the receiver to probe `target`, or to relay the request further.
 
@@ -178,7 +238,7 @@ class ProbeFor:
     through: tuple[NodeId, ...] = ()
 
 
-@light
+@fast_dataclass
 class RelayedAck:
     """The result of a `ProbeFor`.
 
@@ -192,21 +252,21 @@ class RelayedAck:
     refused: bool = False
 
 
-@light
-class Facts:
+@fast_dataclass
+class NodeInfos:
     """Info on nodes that the sender considers alive. The receiver verifies unknown nodes itself."""
 
     infos: tuple[NodeInfo, ...]
 
 
-@light
+@fast_dataclass
 class Departed:
     """Up to `RELAYS_MAX` nodes that sent GOODBYE, for a peer that may have missed it."""
 
     nodes: tuple[NodeId, ...]
 
 
-@light
+@fast_dataclass
 class Accuse:
     """The sender considers `target` suspect or down. Only the target can refute this."""
 
@@ -215,8 +275,8 @@ class Accuse:
     opinion: Opinion
 
 
-@light
-class Taken:
+@fast_dataclass
+class FrameAck:
     """Flow control: the sender has processed the frames of the receiver's `link` up to `seq`.
 
     Sent after a number of bytes and not after each frame, so idle nodes exchange none.
@@ -229,7 +289,7 @@ class Taken:
 # ---------------------------------------------------------------- anti-entropy, per scope
 
 
-@light
+@fast_dataclass
 class Deltas:
     """Membership changes: pushed to every live peer of the scope, or the answer to a `Pull`."""
 
@@ -239,7 +299,7 @@ class Deltas:
     more: bool = False  # further frames of that answer follow this one
 
 
-@light
+@fast_dataclass
 class DigestEntry:
     """A summary of one owner: sequence numbers seen, and count and hash of live memberships."""
 
@@ -249,8 +309,8 @@ class DigestEntry:
     sum: int
 
 
-@light
-class Rows:
+@fast_dataclass
+class Digest:
     """A gossip round: the root hash over alive and suspect nodes, and digest entries if needed.
 
     If `rows` is None, a receiver with a different root hash answers with its digest entries. The
@@ -264,7 +324,7 @@ class Rows:
     stamp: int = 0  # not 0: reply with digest entries even if the root hashes are equal
 
 
-@light
+@fast_dataclass
 class Pull:
     """Requests sequence numbers that the receiver has and the sender lacks. Always answered."""
 
@@ -274,8 +334,8 @@ class Pull:
     id: int
 
 
-@light
-class Sums:
+@fast_dataclass
+class SegmentHashes:
     """Hashes per segment of 4096 sequence numbers, to locate a difference in a large set."""
 
     scope: str
@@ -284,7 +344,7 @@ class Sums:
     sums: tuple[int, ...]  # one hash for each segment that `ranges` touch, in ascending order
 
 
-@light
+@fast_dataclass
 class Live:
     """A delta without entries: within `ranges`, exactly `seqs` (seq -> version) are live."""
 
@@ -294,7 +354,7 @@ class Live:
     seqs: dict[int, int]
 
 
-@light
+@fast_dataclass
 class Ask:
     """Asks whether the receiver has seen all of `writes`."""
 
@@ -303,7 +363,7 @@ class Ask:
     writes: tuple[Writes, ...]
 
 
-@light
+@fast_dataclass
 class Seen:
     """Answers the `Ask` with this `id`: yes, or not yet."""
 
@@ -315,7 +375,7 @@ class Seen:
 # ---------------------------------------------------------------- sharded scopes
 
 
-@light
+@fast_dataclass
 class Marks:
     """The sender's interest marks that changed after version `since`.
 
@@ -329,7 +389,7 @@ class Marks:
     absent: bytes = b""
 
 
-@light
+@fast_dataclass
 class Follow:
     """Subscribes to the receiver's members of a channel. Always answered; renewed periodically."""
 
@@ -339,7 +399,7 @@ class Follow:
     groups_only: bool = False
 
 
-@light
+@fast_dataclass
 class Members:
     """The sender's live memberships in one channel, complete within the ranges of `delta`."""
 
@@ -352,7 +412,7 @@ class Members:
 # ---------------------------------------------------------------- application messages
 
 
-@light
+@fast_dataclass
 class Publication:
     """A message to every member of a channel that the receiving node owns."""
 
@@ -365,7 +425,7 @@ class Publication:
     after: tuple[Delta, ...] = ()  # membership changes that the receiver must merge first
 
 
-@light
+@fast_dataclass
 class Publications:
     """Consecutive publications to one channel that have only a payload each."""
 
@@ -374,7 +434,7 @@ class Publications:
     payloads: tuple[bytes, ...]  # 1 to `CHUNK` items
 
 
-@light
+@fast_dataclass
 class Age:
     """The age and the age limit of the publications that follow in this frame.
 
@@ -388,7 +448,7 @@ class Age:
 # ---------------------------------------------------------------- chunking
 
 
-@light
+@fast_dataclass
 class Chunk:
     """A part of a record that is too long for one frame.
 
@@ -411,14 +471,14 @@ Message = (
     | Ack
     | ProbeFor
     | RelayedAck
-    | Facts
+    | NodeInfos
     | Accuse
     | Departed
-    | Taken
+    | FrameAck
     | Deltas
-    | Rows
+    | Digest
     | Pull
-    | Sums
+    | SegmentHashes
     | Live
     | Ask
     | Seen
@@ -438,10 +498,49 @@ Message = (
 )
 
 
-@light
+@fast_dataclass
 class Frame:
     """A received header and its messages, all validated."""
 
     header: Header
     messages: tuple[Message, ...]
     part: int = 0  # not on the wire: which slice of a frame the driver cut up (links/slicing.py)
+
+
+class Kind(IntEnum):
+    """The first item of a record. A new kind takes the number after the highest."""
+
+    HELLO = 1
+    WELCOME = 2
+    ECHO = 3
+    GOODBYE = 4
+    PROBE = 5
+    ACK = 6
+    PROBE_FOR = 7
+    RELAYED_ACK = 8
+    NODE_INFOS = 9
+    ACCUSE = 10
+    DELTAS = 11
+    DIGEST = 12
+    PULL = 13
+    SEGMENT_HASHES = 14
+    LIVE = 15
+    PUBLICATION = 16
+    FRAME_ACK = 17
+    CHUNK = 18
+    ADDRESSED = 19
+    TERMS = 20
+    ANSWERS = 21
+    ASK = 24
+    SEEN = 25
+    PUBLICATION_AFTER = 26
+    PICKED = 27
+    PUBLICATIONS = 28
+    REQUEST = 29
+    REPLY = 30
+    INVITE = 31
+    DEPARTED = 32
+    AGE = 33
+    MARKS = 34
+    FOLLOW = 35
+    MEMBERS = 36

@@ -1,4 +1,4 @@
-"""The whole API after `close`: each public name does what this table says, and nothing else."""
+"""The whole API after `close`: each public name behaves as listed here."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from crdtpubsub import (
     SyncScope,
     SyncSubscription,
 )
-from tests.coroutines import async_test
+from tests.support.coroutines import async_test
 
 CLOSED: Final = "raises ClosedError"
 Call = Callable[[Any, Any], object]
 
-OVERLAY: Final[dict[str, tuple[Call, object]]] = {
+SCOPE: Final[dict[str, tuple[Call, object]]] = {
     "add_channel": (lambda o, _: o.add_channel("room"), CLOSED),
     "channels": (lambda o, _: o.channels(), CLOSED),
     "client": (lambda o, _: o.client("new"), CLOSED),
@@ -56,7 +56,7 @@ OVERLAY: Final[dict[str, tuple[Call, object]]] = {
     "name": (lambda o, _: bool(o.name), True),
 }
 NODE: Final = {
-    **OVERLAY,
+    **SCOPE,
     "drain": (lambda o, _: o.drain(), CLOSED),
     "endpoint": (lambda o, _: bool(o.endpoint), True),
     "flush": (lambda o, _: o.flush(), CLOSED),
@@ -100,12 +100,13 @@ async def outcome(call: Call, of: object, client: object) -> object:
         result = call(of, client)
         return await result if inspect.isawaitable(result) else result
     except (ClosedError, ConfigError) as error:
+        assert isinstance(error, ConfigError) or "closed" in str(error)  # noqa: PT017
         return f"raises {type(error).__name__}"
 
 
 async def outcomes(table: dict[str, tuple[Call, object]], of: object, client: object) -> None:
-    said = {name: await outcome(call, of, client) for name, (call, _) in table.items()}
-    assert said == {name: expected for name, (_, expected) in table.items()}
+    actual = {name: await outcome(call, of, client) for name, (call, _) in table.items()}
+    assert actual == {name: expected for name, (_, expected) in table.items()}
 
 
 @async_test
@@ -116,7 +117,7 @@ async def test_asyncio() -> None:
         ben = other.client("ben")
         messages = await node.subscribe("room")
     await outcomes(NODE, node, ann)
-    await outcomes(OVERLAY, other, ben)
+    await outcomes(SCOPE, other, ben)
     await outcomes(CLIENT, ann, ann)
     await outcomes(SUBSCRIPTION, messages, ann)
     assert [notice async for notice in node.events()] == []
@@ -131,7 +132,7 @@ async def test_blocking() -> None:
         ben = other.client("ben")
         messages = node.subscribe("room")
     await outcomes(NODE, node, ann)
-    await outcomes(OVERLAY, other, ben)
+    await outcomes(SCOPE, other, ben)
     await outcomes(CLIENT, ann, ann)
     await outcomes(SUBSCRIPTION, messages, ann)
     assert (list(node.events()), list(ann), list(messages)) == ([], [], [])
@@ -141,12 +142,12 @@ async def test_blocking() -> None:
     ("kinds", "table"),
     [
         ((Node, SyncNode), NODE),
-        ((Scope, SyncScope), OVERLAY),
+        ((Scope, SyncScope), SCOPE),
         ((Client, SyncClient), CLIENT),
         ((Subscription, SyncSubscription), SUBSCRIPTION),
     ],
 )
-def test_the_tables_name_every_public_method(
+def test_tables_name_every_public_method(
     kinds: tuple[type, ...], table: dict[str, tuple[Call, object]]
 ) -> None:
     for kind in kinds:

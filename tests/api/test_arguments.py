@@ -29,12 +29,10 @@ from crdtpubsub import (
     PayloadTooLargeError,
     SyncNode,
 )
-from crdtpubsub.api.validation import check_headers
 from crdtpubsub.names import check_channel, check_client, check_group, check_label, is_name
-from crdtpubsub.wire.headers import read_headers
-from tests import strategies
-from tests.api.helpers import WAIT_S, at_once, nodes
-from tests.coroutines import async_test
+from tests.support import strategies
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, at_once, nodes
 
 CHECKS = [check_channel, check_client, check_group, check_label]
 
@@ -76,14 +74,14 @@ def test_names_follow_one_rule(text: str) -> None:
 
 
 @pytest.mark.parametrize("no_text", [None, 5, b"room", ["room"]])
-def test_a_name_is_a_str(no_text: Any) -> None:
+def test_name_is_a_str(no_text: Any) -> None:
     for check in CHECKS:
         with pytest.raises(InvalidNameError, match=f"not {type(no_text).__name__}"):
             check(no_text)
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "expected"),
     [
         ({"bind": "nonsense"}, "tcp://host:port"),
         ({"bind": "udp://127.0.0.1:7400"}, "tcp://host:port"),
@@ -111,14 +109,14 @@ def test_a_name_is_a_str(no_text: Any) -> None:
         ({"seeds": ["tcp://127.0.0.1:7400", 5]}, "each seed must be"),
     ],
 )
-def test_nonsense_is_refused_by_the_constructor(options: dict[str, Any], says: str) -> None:
+def test_constructor_rejects_invalid_options(options: dict[str, Any], expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         Node(**options)
-    assert says in str(caught.value)
+    assert expected in str(caught.value)
 
 
 @pytest.mark.parametrize("options", [{"name": ""}, {"name": "a\nb"}, {"cluster": ""}])
-def test_a_label_that_is_no_name(options: dict[str, Any]) -> None:
+def test_invalid_label_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidNameError):
         Node(**options)
 
@@ -134,12 +132,12 @@ def test_a_label_that_is_no_name(options: dict[str, Any]) -> None:
         {"frame_bytes": 2**30},
     ],
 )
-def test_knobs_that_contradict_each_other(knobs: dict[str, Any]) -> None:
+def test_contradictory_settings_are_rejected(knobs: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(knobs))):
         Config(**knobs)
 
 
-def test_a_node_that_was_not_started_says_so() -> None:
+def test_calls_on_an_unstarted_node_raise() -> None:
     node = Node(name="asleep")
     assert (node.name, node.endpoint) == ("asleep", "")
     assert len(node.id) == 32
@@ -170,7 +168,7 @@ def test_a_node_that_was_not_started_says_so() -> None:
     at_once(node.close())
 
 
-def test_unstarted_and_closed_sync_nodes_say_what_to_do() -> None:
+def test_errors_of_unstarted_and_closed_sync_nodes_give_advice() -> None:
     node = SyncNode()
     with pytest.raises(ClosedError, match=r"not started; use .* `with SyncNode\(\.\.\.\)`"):
         node.members("room")
@@ -183,54 +181,7 @@ def test_two_nodes_of_one_name_have_different_ids() -> None:
     assert Node(name="same").id != Node(name="same").id
 
 
-def test_headers_travel_or_are_refused() -> None:
-    assert check_headers({"traceparent": "00-1", "größe": "1"}) == {
-        "traceparent": "00-1",
-        "größe": "1",
-    }
-    bad: list[Any] = [
-        {"a": 1},
-        {1: "a"},
-        {"a": None},
-        {"a": "x" * 4097},
-        {f"h{n}": "" for n in range(65)},
-        {"a": "\ud800"},
-    ]
-    for headers in bad:
-        with pytest.raises(ConfigError, match="headers"):
-            check_headers(headers)
-
-
-@pytest.mark.parametrize("more", [{}, {"traceparent": "00-1"}])
-@pytest.mark.parametrize(
-    "baggage",
-    [
-        ",".join(f"key{n}=value {n}" for n in range(480)),  # 8 kB, which W3C asks for at least
-        ",".join(f"key{n}={'größe' * 40}" for n in range(100)),
-        f"a=1,{'x' * 9000}",
-        "x" * 4097,
-        "x" * 4096,
-        "," * 9000,
-        "",
-    ],
-    ids=lambda text: f"{text[:9]} {len(text)}",
-)
-@pytest.mark.parametrize("name", ["baggage", "Baggage"])
-def test_baggage_may_be_longer_than_a_header(name: str, baggage: str, more: dict[str, str]) -> None:
-    headers = {name: baggage, **more}
-    sent = check_headers(headers)
-    assert max(len(text.encode()) for text in sent.values()) <= 4096
-    assert baggage.startswith(sent[name])
-    assert read_headers(sent) == headers
-    assert check_headers(read_headers(sent)) == sent
-
-
-def test_header_that_is_only_named_like_a_part_of_baggage_stays() -> None:
-    headers = {"baggage": "a=1", "baggage 2": "b=2"}
-    assert read_headers(check_headers(headers)) == headers
-
-
-def test_every_error_is_one_of_ours_and_one_of_pythons() -> None:
+def test_errors_also_inherit_from_builtin_errors() -> None:
     assert issubclass(ConfigError, CrdtPubSubError)
     assert issubclass(ConfigError, ValueError)
     assert issubclass(ClosedError, RuntimeError)
@@ -247,7 +198,7 @@ RAISED: tuple[CrdtPubSubError, ...] = (
 
 
 @pytest.mark.parametrize("error", RAISED, ids=lambda error: type(error).__name__)
-def test_an_error_goes_from_one_process_to_another(error: CrdtPubSubError) -> None:
+def test_errors_can_be_pickled(error: CrdtPubSubError) -> None:
     """An error that can be pickled but not unpickled makes `multiprocessing.Pool` hang."""
     error.add_note("in the worker")
     for there in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
@@ -318,13 +269,13 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any], str]] = [
 async def test_arguments_of_the_wrong_type_are_refused() -> None:
     """Reads refuse them too, instead of returning no members."""
     async with nodes(1) as [node]:
-        for what, call, says in WRONG_TYPES:
+        for what, call, expected in WRONG_TYPES:
 
             async def made(call: Callable[[Any], Any] = call) -> None:
                 if asyncio.iscoroutine(result := call(node)):
                     await result
 
-            with pytest.raises((ConfigError, InvalidNameError), match=says) as caught:
+            with pytest.raises((ConfigError, InvalidNameError), match=expected) as caught:
                 await made()
             assert len(str(caught.value)) < 300, what
         assert not node.channels()

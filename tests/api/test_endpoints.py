@@ -1,4 +1,4 @@
-"""Endpoint parsing: common spellings are accepted, and errors name the broken rule."""
+"""Nodes connect by shorthand endpoints, and warn of one that other hosts cannot reach."""
 
 from __future__ import annotations
 
@@ -8,183 +8,15 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
-from crdtpubsub import ConfigError, Node
-from crdtpubsub.api.validation import read_seeds, split_seeds
-from crdtpubsub.transport.endpoints import (
-    PortError,
-    each_port,
-    is_everywhere,
-    is_for_this_host,
-    only_this_host,
-    read_endpoint,
-    with_port_of,
-)
-from tests.api.helpers import until
-from tests.coroutines import async_test
+from crdtpubsub import Node
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-
-
-@pytest.mark.parametrize(
-    ("typed", "meant"),
-    [
-        ("tcp://web-1:7400", "tcp://web-1:7400"),
-        ("tcp://WEB-1:7400", "tcp://WEB-1:7400"),
-        ("web-1:7400", "tcp://web-1:7400"),
-        (" tcp://web-1:7400\n", "tcp://web-1:7400"),
-        ('"tcp://web-1:7400"', "tcp://web-1:7400"),
-        ("TCP://web-1:7400/", "tcp://web-1:7400"),
-        ("tcp:/web-1:7400", "tcp://web-1:7400"),
-        ("tcp:web-1:7400", "tcp://web-1:7400"),
-        ("tcp://web-1：７４００", "tcp://web-1:7400"),
-        ("tcp://web-1:07400", "tcp://web-1:7400"),
-        ("tcp://localhost.:7400", "tcp://localhost:7400"),
-        ("tcp://::1:7400", "tcp://[::1]:7400"),
-        ("2001:db8::5:7400", "tcp://[2001:db8::5]:7400"),
-        ("[2001:db8::5]:7400", "tcp://[2001:db8::5]:7400"),
-        ("tcp://[fe80::1%eth0]:7400", "tcp://[fe80::1%eth0]:7400"),
-        ("ipc:///run/a b,c;d ", "ipc:///run/a b,c;d "),  # any character may be one of a path
-        ("IPC:///run/node.sock", "ipc:///run/node.sock"),
-        ("ipc:/run/node.sock\n", "ipc:///run/node.sock"),
-        ("ipc://@name", "ipc://@name"),
-    ],
-)
-def test_shorthand_endpoints_are_completed(typed: str, meant: str) -> None:
-    assert read_endpoint(typed, "x") == meant
-    assert read_endpoint(meant, "x") == meant
-
-
-@pytest.mark.parametrize(
-    ("typed", "why"),
-    [
-        ("", "the host is missing"),
-        ("7400", "the host is missing"),
-        (":7400", "the host is missing"),
-        ("tcp://:7400", "the host is missing"),
-        ("web-1", "the port is missing, as in web-1:7400"),
-        ("tcp://web-1:", "the port is missing"),
-        ("tcp://[::1]", "the port is missing, as in [::1]:7400"),
-        ("tcp://web-1:*", "the port must be a number"),
-        ("tcp://web-1:http", "the port must be a number"),
-        ("tcp://web-1:-1", "the port must be a number"),
-        ("tcp://web-1:0", "1 to 65535"),
-        ("tcp://web-1:80000", "1 to 65535"),
-        ("http://web-1:7400", "http:// is not allowed"),
-        ("dns://web-1:7400", "dns:// is not allowed"),
-        ("tcp://user@web-1:7400", "not a valid host name"),
-        ("tcp://web-0..svc:7400", "not a valid host name"),
-        ("tcp://web 1:7400", "not a valid host name"),
-        ("tcp://*:7400", "not a valid host name"),
-        ("tcp://2001:db8::5", "needs brackets"),
-        ("tcp://[::1]7400", "bracket must be followed"),
-        ("ipc://", "the path must be"),
-        (b"tcp://web-1:7400", "must be a str"),
-        (None, "must be a str"),
-    ],
-)
-def test_invalid_endpoints_are_refused_with_the_rule(typed: Any, why: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        read_endpoint(typed, "advertise")
-    said = str(caught.value)
-    assert said.startswith(f"advertise must be tcp://host:port or ipc://path, got {typed!r}: ")
-    assert why in said
-
-
-@pytest.mark.parametrize(
-    ("typed", "meant"),
-    [
-        ("tcp://0.0.0.0:7400-7431", "tcp://0.0.0.0:7400-7431"),
-        ("*:07400-7431", "tcp://*:7400-7431"),
-        ("tcp://::1:7400-7400", "tcp://[::1]:7400-7400"),
-        ("tcp://::1:*", "tcp://[::1]:*"),
-        ("tcp://127.0.0.1:0", "tcp://127.0.0.1:0"),
-    ],
-)
-def test_a_node_may_choose_among_ports(typed: str, meant: str) -> None:
-    assert read_endpoint(typed, "bind", listen=True) == meant
-    assert read_endpoint(meant, "bind", listen=True) == meant
-
-
-@pytest.mark.parametrize("ports", ["7431-7400", "0-7400", "7400-70000", "7400-", "-7400", "1-2-3"])
-def test_a_range_of_ports_goes_up(ports: str) -> None:
-    with pytest.raises(PortError, match=r"^bind must be "):
-        read_endpoint(f"tcp://127.0.0.1:{ports}", "bind", listen=True)
-    with pytest.raises(ConfigError, match=r"^each seed must be "):
-        Node(seeds=[f"tcp://127.0.0.1:{ports}"])
-
-
-def test_port_ranges_and_stars_are_resolved() -> None:
-    assert [*each_port("tcp://[::1]:7400-7402")] == [f"tcp://[::1]:{n}" for n in (7400, 7401, 7402)]
-    for one in ("tcp://h:7400", "tcp://h:*", "ipc:///a:1-2"):
-        assert [*each_port(one)] == [one]
-    assert with_port_of("tcp://10.0.0.5:*", "tcp://[::]:7401") == "tcp://10.0.0.5:7401"
-    assert with_port_of("tcp://10.0.0.5:80", "tcp://[::]:7401") == "tcp://10.0.0.5:80"
-    assert with_port_of("ipc:///a:*", "tcp://[::]:7401") == "ipc:///a:*"
-
-
-@pytest.mark.parametrize(
-    ("endpoint", "local"),
-    [
-        ("ipc:///run/node.sock", True),
-        ("tcp://127.0.0.1:1", True),
-        ("tcp://127.1:1", True),
-        ("tcp://[::1]:1", True),
-        ("tcp://[::ffff:127.0.0.1]:1", True),
-        ("tcp://LOCALHOST:*", True),
-        ("tcp://localhost.localdomain:1", True),
-        ("tcp://localhost-lan:1", False),
-        ("tcp://localhost.example:1", False),
-        ("tcp://127.example:1", False),
-        ("tcp://10.0.0.5:1", False),
-        ("tcp://0.0.0.0:1", False),
-        ("tcp://lo:1", False),
-    ],
-)
-def test_node_is_open_unless_its_whole_host_is_loopback(endpoint: str, local: bool) -> None:
-    assert is_for_this_host(endpoint) is local
-    if local:
-        Node(endpoint)
-    else:
-        with pytest.raises(ConfigError, match="opens this node to the network"):
-            Node(endpoint)
-
-
-@pytest.mark.parametrize("host", ["0.0.0.0", "0", "*", "[::]", "[::0]"])
-def test_all_addresses_of_a_host_are_no_address_to_dial(host: str) -> None:
-    assert is_everywhere(f"tcp://{host}:7400")
-    with pytest.raises(ConfigError, match=r"add advertise="):
-        Node(f"tcp://{host}:7400", insecure=True)
-    with pytest.raises(ConfigError, match=r"^advertise must be"):
-        Node("tcp://127.0.0.1:*", advertise=f"tcp://{host}:7400")
-    assert not is_everywhere("tcp://10.0.0.5:7400")
-
-
-@pytest.mark.parametrize(
-    ("text", "seeds"),
-    [
-        ("tcp://a:1", ["tcp://a:1"]),
-        ("tcp://a:1, dns://b:2,", ["tcp://a:1", "dns://b:2"]),
-        ("tcp://a:1 b:2\nc:3;\td:4", ["tcp://a:1", "b:2", "c:3", "d:4"]),
-        ('["tcp://a:1", "tcp://b:2"]', ["tcp://a:1", "tcp://b:2"]),
-        ("'tcp://a:1','tcp://b:2'", ["tcp://a:1", "tcp://b:2"]),
-        ("- tcp://a:1  # the first\n- tcp://b:2\n", ["tcp://a:1", "tcp://b:2"]),
-        ("[::1]:1,[::1]:2", ["[::1]:1", "[::1]:2"]),
-        ("ipc:///run/a b", ["ipc:///run/a b"]),
-        (" \n", []),
-    ],
-)
-def test_several_seeds_in_one_text(text: str, seeds: list[str]) -> None:
-    assert split_seeds(text) == seeds
-
-
-def test_seeds_of_a_node() -> None:
-    assert read_seeds(["a:1,b:2", "dns:c:3"]) == ("tcp://a:1", "tcp://b:2", "dns://c:3")
-    with pytest.raises(ConfigError, match=r"^each seed must be .*got 'dns://c': the port is miss"):
-        read_seeds(["dns://c"])
 
 
 @pytest.mark.net
@@ -199,19 +31,6 @@ async def test_nodes_connect_by_shorthand_endpoints() -> None:
 # ---------------------------------------------------------------- a name that leads to this host
 
 
-def test_address_that_leads_to_this_host_only_is_reported() -> None:
-    said = only_this_host("tcp://fleet1:7400", "tcp://127.0.1.1:7400")
-    assert "tcp://fleet1:7400 leads to tcp://127.0.1.1:7400" in said
-    assert "bind to tcp://0.0.0.0:7400" in said
-    assert only_this_host("tcp://fleet1:7400", "tcp://10.0.0.5:7400") == ""
-    assert only_this_host("tcp://localhost:7400", "tcp://127.0.0.1:7400") == ""
-    assert only_this_host("ipc://node.sock", "ipc:///run/node.sock") == ""
-    everywhere = ("tcp://0.0.0.0:7400", "tcp://0.0.0.0:7400")
-    assert only_this_host(*everywhere, "tcp://10.0.0.5:7400") == ""
-    said = only_this_host(*everywhere, "tcp://127.0.1.1:7400")  # `hostname -i` on Debian
-    assert "tcp://127.0.1.1:7400 leads every host to itself" in said
-
-
 NAMED: Final = """
 import logging
 from crdtpubsub import SyncNode
@@ -222,7 +41,7 @@ with SyncNode("tcp://fleet1:7400", secret="not a secret, but long enough") as no
 
 
 @pytest.mark.net
-def test_a_node_at_the_name_of_its_host_on_debian_warns(
+def test_node_at_the_name_of_its_host_on_debian_warns(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     if os.geteuid() != 0 or shutil.which("unshare") is None:
@@ -244,7 +63,7 @@ def test_a_node_at_the_name_of_its_host_on_debian_warns(
 
 
 @pytest.mark.net
-def test_an_interface_that_is_the_loopback_warns_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_interface_that_is_the_loopback_warns_too(caplog: pytest.LogCaptureFixture) -> None:
     @async_test
     async def listen() -> None:
         async with Node("tcp://lo:*", insecure=True) as node:

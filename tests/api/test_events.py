@@ -1,40 +1,23 @@
-"""`Node.events`: the content, order and frequency of events, and the cost of unread ones."""
+"""`Node.events`: the content, order and frequency of events."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import time
-from collections.abc import AsyncIterator
-from typing import Final
 
 import pytest
 
 from crdtpubsub import (
     BindError,
-    Change,
-    Claimed,
-    Gap,
-    Lost,
-    Missed,
+    Events,
     Node,
-    NodeId,
     Notice,
-    Outcome,
     PeerLeft,
     PeerUp,
-    Refused,
     SlowConsumer,
 )
-from crdtpubsub.api.watch import Events
-from crdtpubsub.engine import effects as ef
-from crdtpubsub.engine import events as ev
-from crdtpubsub.runtime.notices import FEED_MAX, NoticeBoard, Tallies, claimed, slow_consumer
-from tests.api.helpers import WAIT_S, nodes, until
-from tests.coroutines import async_test
-from tests.internals import cluster_of, core_of, feed_of, runtime_of
-
-NOBODY: Final = NodeId("0" * 32)
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, nodes
 
 
 async def next_notice(events: Events) -> Notice:
@@ -43,7 +26,7 @@ async def next_notice(events: Events) -> Notice:
 
 
 @async_test
-async def test_a_node_that_comes_and_leaves_is_told() -> None:
+async def test_peer_up_and_peer_left_are_reported() -> None:
     here = Node(name="here")
     events = here.events()
     async with here:
@@ -54,7 +37,7 @@ async def test_a_node_that_comes_and_leaves_is_told() -> None:
 
 
 @async_test
-async def test_an_iterator_of_a_node_that_cannot_start_ends() -> None:
+async def test_iterator_of_a_node_that_cannot_start_ends() -> None:
     async with Node() as node:
         second = Node(node.endpoint)
         events = second.events()
@@ -62,46 +45,6 @@ async def test_an_iterator_of_a_node_that_cannot_start_ends() -> None:
             await second.start()
         assert [notice async for notice in events] == []
         assert [notice async for notice in second.events()] == []
-
-
-@async_test
-async def test_task_without_a_reference_keeps_receiving_events() -> None:
-    """An event loop holds its tasks weakly, so the node must hold those that wait."""
-    told: list[object] = []
-
-    async def listen(items: AsyncIterator[object]) -> None:
-        async for item in items:
-            told.append(item)  # noqa: PERF401  (each as it comes)
-
-    async with Node(name="here") as here:
-        for items in (here.events(), here.watch("room")):
-            asyncio.create_task(listen(items))  # noqa: RUF006  (that is what it is about)
-        del items
-        await until(lambda: told)  # the snapshot
-        await asyncio.sleep(0)
-        gc.collect()
-        async with Node(name="there", seeds=[here.endpoint]) as there:
-            await there.client("ann").join("room")
-            await until(lambda: {PeerUp, Change} <= set(map(type, told)))
-        await until(lambda: PeerLeft in map(type, told))
-    await until(lambda: not runtime_of(here).waited_for)
-
-
-@async_test
-async def test_reader_in_a_closed_loop_is_forgotten_at_the_next_event() -> None:
-    async with Node(name="here") as here:
-        loop = asyncio.new_event_loop()
-
-        def listen_once() -> None:
-            task = loop.create_task(next_notice(here.events()))
-            loop.run_until_complete(until(lambda: bool(runtime_of(here).waited_for)))
-            loop.close()
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
-
-        await asyncio.to_thread(listen_once)
-        assert runtime_of(here).waited_for
-        async with Node(name="there", seeds=[here.endpoint]):
-            await until(lambda: not runtime_of(here).waited_for)
 
 
 @async_test
@@ -121,126 +64,14 @@ async def test_slow_consumer_is_reported_once_a_second_with_its_count() -> None:
         slow, other = node.client("slow", max_pending=2), node.client("other")
         for client in (slow, other):
             await client.join("room")
-        began_s, told = time.monotonic(), list[SlowConsumer]()
+        began_s, reported = time.monotonic(), list[SlowConsumer]()
         for expected in (48, 98):
             for n in range(50):
                 await node.publish("room", n)
-            while sum(notice.dropped for notice in told) < expected:
+            while sum(notice.dropped for notice in reported) < expected:
                 notice = await next_notice(events)
                 assert isinstance(notice, SlowConsumer)
-                told.append(notice)
-            assert sum(notice.dropped for notice in told) == expected == slow.dropped
-        assert {notice.client for notice in told} == {"slow"}
-        assert len(told) <= 2 + time.monotonic() - began_s
-
-
-def test_frequent_events_are_summed_up_once_a_second() -> None:
-    tallies = Tallies()
-    told: list[Notice] = []
-    for tenth in range(100):
-        for _ in range(tenth):
-            tallies.add(slow_consumer, "ann")
-            tallies.add(claimed, NOBODY, 1, f"word {tenth}")
-        told += tallies.due(tenth / 10)
-    told += tallies.due(float("inf"))
-    assert not tallies
-    drops = [notice.dropped for notice in told if isinstance(notice, SlowConsumer)]
-    assert sum(drops) == sum(range(100))
-    assert len(drops) <= 11
-    claims = [notice for notice in told if isinstance(notice, Claimed)]
-    assert sum(claim.times for claim in claims) == sum(range(100))
-    assert (claims[-1].node, claims[-1].about) == (NOBODY, "word 99")
-
-
-def test_events_about_too_many_clients_are_summed_up() -> None:
-    tallies = Tallies()
-    for n in range(10_000):
-        tallies.add(slow_consumer, f"c{n}", 2)
-    told = [notice for notice in tallies.due(1.0) if isinstance(notice, SlowConsumer)]
-    assert len(told) == 4097
-    assert sum(notice.dropped for notice in told) == 20_000
-
-
-def test_slow_reader_of_events_learns_how_many_it_missed() -> None:
-    board = NoticeBoard()
-    feed = board.feed()
-    for n in range(FEED_MAX + 7):
-        board.post(SlowConsumer("ann", n))
-    assert feed.take() == Missed(7)
-    assert [feed.take() for _ in range(FEED_MAX)] == [
-        SlowConsumer("ann", n) for n in range(7, FEED_MAX + 7)
-    ]
-    assert feed.take() is None
-
-
-def test_collected_events_iterator_costs_nothing() -> None:
-    board = NoticeBoard()
-    kept = board.feed()
-    for _ in range(10):
-        board.feed()
-        gc.collect()
-    board.post(SlowConsumer("ann", 1))
-    assert len(board._feeds) <= 2
-    assert kept.take() == SlowConsumer("ann", 1)
-
-
-@async_test
-async def test_cancelled_reader_of_events_loses_nothing() -> None:
-    async with nodes(1) as [node]:
-        events = node.events()
-        waiting = asyncio.create_task(anext(events))
-        await until(lambda: len(feed_of(events).bell))
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        runtime_of(node).board.post(SlowConsumer("ann", 1))
-        assert await next_notice(events) == SlowConsumer("ann", 1)
-        events.close()
-        events.close()
-        runtime_of(node).board.post(SlowConsumer("ann", 2))
-        assert [notice async for notice in events] == []
-
-
-@async_test
-async def test_losses_are_reported_with_their_numbers() -> None:
-    """The effects of the engine and of the outboxes, as they come in the I/O thread."""
-    async with nodes(2) as [here, there]:
-        events = here.events()
-        core = core_of(here)
-        with core.lock:
-            for _ in range(3):
-                cluster_of(core.engine).out.append(ef.Gap(there.id, 2))
-                core.perform()
-            core.sender.sent.lose(there.id, unsent=4, unknown=5)
-        told: set[Notice] = set()
-        while len(told) < 3:
-            notice = await next_notice(events)
-            if not isinstance(notice, PeerUp):  # it may come late
-                told.add(notice)
-        assert told == {
-            Gap(there.id, 6),
-            Lost(there.id, 4, "unsent"),
-            Lost(there.id, 5, "unknown"),
-        }
-
-
-@async_test
-async def test_refused_publications_are_reported_with_their_number() -> None:
-    """The events count as many refusals as the receipts."""
-    async with nodes(2) as [here, there]:
-        await there.client("ann").join("room", wait="all", timeout=WAIT_S)
-        events, core, refused = here.events(), core_of(here), 0
-        async with asyncio.timeout(WAIT_S):
-            while refused < 3:
-                with core.lock:  # it comes back by itself
-                    core.engine.handle(ev.LinkDown(there.endpoint), time.monotonic())
-                    core.perform()
-                receipt = await here.publish("room", 1)
-                refused += receipt.owners.get(there.id) is Outcome.REFUSED_NO_LINK
-        told = list[Refused]()
-        while sum(notice.publications for notice in told) < refused:
-            notice = await next_notice(events)
-            if isinstance(notice, Refused):
-                told.append(notice)
-        assert sum(notice.publications for notice in told) == refused
-        assert {(notice.node, notice.reason) for notice in told} == {(there.id, "no link")}
+                reported.append(notice)
+            assert sum(notice.dropped for notice in reported) == expected == slow.dropped
+        assert {notice.client for notice in reported} == {"slow"}
+        assert len(reported) <= 2 + time.monotonic() - began_s

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 import sys
 import threading
 
 import pytest
 
-from crdtpubsub import DrainError, Node, SyncNode
-from tests.api.helpers import WAIT_S, nodes, until
-from tests.coroutines import async_test
-from tests.internals import core_of
-from tests.net.cluster import ROOT
+from crdtpubsub import SyncNode
+from tests.cluster.cluster import ROOT
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -35,7 +33,7 @@ async def test_flush_returns_when_messages_are_in_the_queues_of_peers() -> None:
 
 
 @async_test
-async def test_a_flush_is_not_held_up_by_what_is_published_after_it() -> None:
+async def test_flush_ignores_later_publications() -> None:
     async with nodes(2) as (here, there):
         reader = await there.subscribe("room", max_pending=10_000_000)
         await here.wait_for("room", 1, timeout=WAIT_S)
@@ -55,35 +53,6 @@ async def test_a_flush_is_not_held_up_by_what_is_published_after_it() -> None:
         finally:
             over.set()
             thread.join()
-
-
-@async_test
-async def test_flush_timeout_names_peers_and_missing_messages() -> None:
-    async with nodes(2) as (here, there):
-        await there.client().join("room")
-        await here.wait_for("room", 1, timeout=WAIT_S)
-        with core_of(there).lock:  # it takes nothing meanwhile
-            for _ in range(7):
-                await here.publish("room", "hello")
-            with pytest.raises(DrainError, match="still running") as caught:
-                await here.flush(timeout=0.05)
-        assert caught.value.publications == {there.id: ("n1", 7)}
-        await here.flush(timeout=WAIT_S)
-        assert here.healthy
-
-
-@async_test
-async def test_flush_timeout_counts_unanswered_confirmed_messages() -> None:
-    async with nodes(2) as (here, there):
-        await there.client().join("room")
-        await here.wait_for("room", 1, timeout=WAIT_S)
-        with core_of(there).lock:
-            publishing = asyncio.create_task(here.publish("room", "hello", confirm=WAIT_S))
-            await until(lambda: bool(core_of(here).tickets))
-            with pytest.raises(DrainError) as caught:
-                await here.flush(timeout=0.05)
-        assert caught.value.publications == {there.id: ("n1", 1)}
-        assert (await publishing).complete
 
 
 def test_interpreter_exit_waits_for_a_stopped_node() -> None:
@@ -109,20 +78,3 @@ def test_interpreter_exit_waits_for_a_stopped_node() -> None:
         while len(got) < 1000:
             got += [message.data for message in messages.get_many(timeout=WAIT_S)]
         assert got == list(range(1000))
-
-
-@async_test
-async def test_a_node_is_healthy_while_its_own_thread_keeps_up(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    made = Node("tcp://127.0.0.1:*")
-    assert not made.healthy
-    async with made as node:
-        assert node.healthy
-        core = core_of(node)
-        monkeypatch.setattr("crdtpubsub.runtime.runtime.LATE_MAX_S", -1e9)
-        assert not node.healthy
-        monkeypatch.undo()
-        await until(lambda: core.sleeping)
-        assert node.healthy
-    assert not node.healthy

@@ -15,12 +15,9 @@ from crdtpubsub import (
     Node,
     NodeId,
     Outcome,
-    QueueFullError,
-    SyncNode,
 )
-from tests.api.helpers import WAIT_S, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import core_of, mailbox_of, runtime_of
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, at_once, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -41,7 +38,7 @@ def jobs_of(clients: list[Client]) -> dict[tuple[NodeId, str], list[object]]:
     for client in clients:
         mine = found[client.node.id, client.id] = []
         while client.pending:
-            item = mailbox_of(client).take()
+            item = at_once(client.get())
             assert isinstance(item, Message)
             mine.append(item.data)
     return found
@@ -134,7 +131,7 @@ async def test_receipts_of_confirmed_jobs_count_the_workers() -> None:
 
 
 @async_test
-async def test_refused_confirmed_job_goes_to_another_worker() -> None:
+async def test_refused_confirmed_job_is_retried_on_another_worker() -> None:
     async with nodes(3) as (a, b, c):
         full, free = b.client("full", max_pending=1), c.client("free", max_pending=1000)
         for client in (full, free):
@@ -157,7 +154,7 @@ async def test_refused_confirmed_job_goes_to_another_worker() -> None:
 
 
 @async_test
-async def test_a_full_worker_of_my_own_is_passed_over() -> None:
+async def test_full_local_worker_is_skipped() -> None:
     async with nodes(2) as (a, b):
         mine, theirs = a.client("mine", max_pending=2), b.client("theirs", max_pending=1000)
         for client in (mine, theirs):
@@ -204,7 +201,7 @@ async def test_queue_groups_work_in_scopes_and_after_a_token() -> None:
 
 
 @async_test
-async def test_a_worker_that_comes_or_goes_takes_part_or_not() -> None:
+async def test_round_robin_follows_joins_and_leaves() -> None:
     async with nodes(2) as (a, b):
         first = a.client("first")
         await first.join("jobs", queue="workers")
@@ -250,53 +247,3 @@ async def test_job_without_a_free_worker_is_refused() -> None:
         assert a.publish_nowait("jobs", 2) == 1  # its full queue closes it, as it has chosen
         await until(lambda: a.count("jobs") == 0)
         assert a.publish_nowait("jobs", 3) == 0
-
-
-@async_test
-async def test_a_cancelled_publisher_leaves_no_ticket_behind() -> None:
-    async with nodes(2) as (a, b):
-        worker = b.client("worker", max_pending=1000)
-        await worker.join("jobs", queue="workers")
-        await a.wait_for("jobs", 1, timeout=WAIT_S)
-        for n in range(40):
-            task = asyncio.create_task(a.publish("jobs", n, confirm=WAIT_S))
-            for _ in range(n % 4):
-                await asyncio.sleep(0)
-            task.cancel()
-            await asyncio.wait([task])
-        runtime = runtime_of(a)
-        await until(lambda: not runtime.core.tickets)
-        jobs = jobs_of([worker])[b.id, "worker"]
-        assert len(jobs) == len(set(jobs))
-
-
-@async_test
-async def test_too_many_open_are_refused_before_anything_is_sent() -> None:
-    async with nodes(2) as (a, b):
-        await workers(b)
-        await a.wait_for("jobs", 1, timeout=WAIT_S)
-        big = b"x" * (15 * 1024 * 1024)
-        tasks = [asyncio.create_task(a.publish("jobs", big, confirm=WAIT_S)) for _ in range(8)]
-        done = await asyncio.gather(*tasks, return_exceptions=True)
-        assert any(isinstance(result, QueueFullError) for result in done)
-        assert not core_of(a).tickets
-
-
-def test_queue_groups_work_in_blocking_code() -> None:
-    with (
-        SyncNode(name="one", seeds=["tcp://127.0.0.1:1"]) as one,
-        SyncNode(name="two", seeds=[one.endpoint]) as two,
-        one.subscribe("jobs", queue="workers") as mine,
-        two.subscribe("jobs", queue="workers") as theirs,
-    ):
-        one.wait_for("jobs", 2, timeout=WAIT_S)
-        assert one.converged(timeout=WAIT_S) == ()
-        for n in range(10):
-            assert one.publish("jobs", n, confirm=WAIT_S).members == 1
-        assert mine.client.pending + theirs.client.pending == 10
-        assert min(mine.client.pending, theirs.client.pending) > 0
-        client = two.client("third")
-        client.join("jobs", queue="audit")
-        assert [m.group for m in two.local_members("jobs")].count("audit") == 1
-        two.join("jobs", client, queue="workers")
-        assert {m.group for m in two.local_members("jobs")} == {"workers"}

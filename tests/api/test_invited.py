@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from time import monotonic
 
 import pytest
 
@@ -16,14 +15,10 @@ from crdtpubsub import (
     Member,
     Node,
     NodeId,
-    QueueFullError,
-    SyncNode,
     UnreachableError,
 )
-from tests.api.helpers import WAIT_S, exits, message, nodes, until
-from tests.cancelling import cancelled_everywhere
-from tests.coroutines import async_test
-from tests.internals import engine_of, runtime_of
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -60,7 +55,7 @@ async def test_client_of_another_node_has_joined_when_the_call_returns() -> None
 
 
 @async_test
-async def test_an_address_names_the_client_too() -> None:
+async def test_address_names_the_client_too() -> None:
     async with nodes(2) as (here, there):
         ann, bob = here.client("ann"), there.client("bob")
         both = [Address.parse(str(client.address)) for client in (ann, bob)]
@@ -142,65 +137,10 @@ async def test_inviting_an_absent_client_is_refused() -> None:
 
 
 @async_test
-async def test_owner_with_its_maximum_of_members_refuses_invitations() -> None:
-    async with nodes(2) as (here, there):
-        _ann, member = await ann_of(there, here)
-        object.__setattr__(runtime_of(there).config, "owner_members_max", 1)
-        with pytest.raises(
-            QueueFullError, match="accepts no more members now; nothing was changed"
-        ):
-            await here.join("room", member)
-        assert there.stats().counters["invites_full"] == 1
-        object.__setattr__(runtime_of(there).config, "owner_members_max", 2)
-        await here.join("room", member)
-
-
-@async_test
-async def test_too_many_invitations_are_refused() -> None:
-    async with nodes(2) as (here, there):
-        _ann, member = await ann_of(there, here)
-        allowance = engine_of(there).peers()[0].allowance
-        allowance._at, allowance._left = monotonic(), -1e9  # it may never have been asked before
-        with pytest.raises(QueueFullError, match="accepts no more"):
-            await here.join("room", member)
-        allowance._left = 1e5
-        await here.join("room", member)
-        assert there.count("room") == 1
-
-
-@async_test
-async def test_cancelled_invitation_can_be_repeated() -> None:
-    async with nodes(2) as (here, there):
-        _ann, member = await ann_of(there, here)
-        tried = 0
-
-        async def attempt(cancelling: object) -> None:
-            nonlocal tried
-            tried += 1
-            await cancelling(here.join(f"room-{tried}", member, wait="all"))  # type: ignore[operator]
-            assert not runtime_of(here).confirmations.requests._by_counter
-            await here.join(f"room-{tried}", member)
-            assert here.count(f"room-{tried}") == 1
-
-        assert await cancelled_everywhere(attempt) >= 2
-        assert len(runtime_of(here).bell) == 0
-
-
-@async_test
-async def test_of_many_at_once_each_joins_once() -> None:
+async def test_concurrent_invitations_join_once_each() -> None:
     async with nodes(2) as (here, there):
         ann, member = await ann_of(there, here)
         rooms = [f"room-{n}" for n in range(100)]
         await asyncio.gather(*(here.join(room, member) for room in rooms for _ in range(2)))
         assert [here.count(room) for room in rooms] == [1] * 100
         assert len(ann.channels) == 101
-
-
-def test_blocking_code_has_another_nodes_client_join() -> None:
-    with SyncNode(name="a") as here, SyncNode(name="b", seeds=[here.endpoint]) as there:
-        ann = there.client("ann")
-        ann.join("lobby")
-        (member,) = here.wait_for("lobby", 1, timeout=WAIT_S)
-        here.join("room", member, meta=1, wait="all", timeout=WAIT_S)
-        assert ann.channels == ("lobby", "room")
-        assert here.leave("room", here.members("room")[0])

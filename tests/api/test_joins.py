@@ -7,44 +7,9 @@ import threading
 
 import pytest
 
-from crdtpubsub import Client, ClosedError, ConfigError, Exit, Node, SyncNode
-from tests.api.helpers import WAIT_S, at_once, joined, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import mailbox_of, runtime_of
-
-
-# A02 of Phoenix.PubSub
-@async_test
-async def test_count_follows_join_and_leave() -> None:
-    async with Node() as node:
-        assert node.count("room") == 0
-        ann = await joined(node, "ann", "room")
-        assert node.count("room") == 1
-        assert await ann.leave("room")
-        assert node.count("room") == 0
-
-
-@async_test
-async def test_client_closes_at_the_end_of_its_block() -> None:
-    async with Node() as node:
-        async with node.client("ann") as ann:
-            await ann.join("room")
-            assert node.count("room") == 1
-        assert ann.closed
-        assert node.count("room") == 0
-
-
-def test_blocking_client_closes_at_the_end_of_its_block() -> None:
-    with SyncNode() as node, node.client("ann") as ann:
-        ann.join("room")
-    assert ann.closed
-
-
-# A06 of Phoenix.PubSub
-@async_test
-async def test_leaving_a_channel_not_joined_returns_false() -> None:
-    async with Node() as node:
-        assert not await node.client("ann").leave("room")
+from crdtpubsub import ConfigError, Exit, Node
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, nodes, until
 
 
 # T12 and T13 of Phoenix.Tracker
@@ -93,37 +58,3 @@ def test_update_concurrent_with_a_removal_adds_no_member() -> None:
 
 async def _remove(node: Node) -> None:
     await node.del_channel("room")
-
-
-@async_test
-async def test_join_overtaken_by_a_close_leaves_no_member() -> None:
-    """Another thread closes the client between the check and the write."""
-    async with Node() as node:
-        client = node.client("alice")
-        await client.join("room")
-        runtime = runtime_of(node)
-        mailbox = mailbox_of(client)
-        await client.close()
-        with pytest.raises(ClosedError):
-            runtime.membership_writer.join("hall", mailbox)
-        assert node.members("hall") == ()
-
-
-@async_test
-async def test_client_that_reuses_a_closing_id_stays_a_member() -> None:
-    """Two threads close the old client; the slower one must not remove the new client."""
-    async with nodes(1) as [node]:
-        client = node.client("ann")
-        await client.join("room")
-        runtime, found = runtime_of(node), list[Client]()
-
-        def and_then_the_other_was_quicker(client_id: str) -> tuple[str, ...]:
-            at_once(client.close())
-            found.append(node.client(client_id))
-            at_once(found[0].join("room"))
-            return ("room",)
-
-        runtime.close_mailbox("ann", mailbox_of(client), and_then_the_other_was_quicker)
-        assert [member.id for member in node.members("room")] == ["ann"]
-        await node.publish("room", "hello")
-        assert (await message(found[0])).data == "hello"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import logging
 import os
 import socket
 import subprocess
@@ -16,20 +15,17 @@ from pathlib import Path
 
 import pytest
 
-import crdtpubsub.runtime.runtime as runtime_module
 from crdtpubsub import (
     BindError,
     ClosedError,
-    Config,
     ConfigError,
     ForkedError,
-    Lost,
     Node,
     PayloadError,
     SyncNode,
 )
-from crdtpubsub.runtime import Runtime
-from tests.api.helpers import (
+from tests.support.coroutines import async_test
+from tests.support.nodes import (
     WAIT_S,
     at_once,
     forked,
@@ -38,11 +34,7 @@ from tests.api.helpers import (
     message,
     nodes,
     until,
-    wait_until,
 )
-from tests.api.test_cancellation import stalled
-from tests.coroutines import async_test
-from tests.internals import core_of, mailbox_of, runtime_of
 
 pytestmark = pytest.mark.net
 
@@ -60,7 +52,7 @@ async def test_start_and_close_are_shown_in_the_repr() -> None:
 
 
 @async_test
-async def test_a_node_starts_once() -> None:
+async def test_node_starts_once() -> None:
     async with Node() as node:
         with pytest.raises(ConfigError, match="create a new Node"):
             await node.start()
@@ -70,49 +62,7 @@ async def test_a_node_starts_once() -> None:
 
 
 @async_test
-async def test_every_call_on_a_closed_node_says_so() -> None:
-    async with Node(name="gone") as node:
-        client = node.client("c")
-        await client.join("room")
-    calls: list[Callable[[], object]] = [
-        lambda: node.members("room"),
-        lambda: node.local_members("room"),
-        lambda: node.count("room"),
-        node.channels,
-        node.local_channels,
-        node.peers,
-        node.stats,
-        node.client,
-        lambda: node.publish_nowait("room", 1),
-        lambda: at_once(node.publish("room", 1)),
-        lambda: at_once(node.add_channel("room")),
-        lambda: at_once(node.del_channel("room")),
-        lambda: at_once(node.wait_for("room")),
-        lambda: at_once(node.converged()),
-        lambda: at_once(client.join("other")),
-        lambda: at_once(client.get()),
-    ]
-    for call in calls:
-        with pytest.raises(ClosedError, match="closed"):
-            call()
-    assert client.channels == ()
-    assert client.closed
-    await client.close()
-
-
-@async_test
-async def test_queued_messages_can_be_read_after_close() -> None:
-    async with Node() as node:
-        client = node.client()
-        await client.join("room")
-        await node.publish("room", "last words")
-    assert (await message(client)).data == "last words"
-    with pytest.raises(ClosedError):
-        await client.get()
-
-
-@async_test
-async def test_close_ends_what_waits() -> None:
+async def test_close_ends_waiting_calls() -> None:
     node = await Node().start()
     client = node.client()
     await client.join("room")
@@ -135,7 +85,7 @@ async def test_close_ends_what_waits() -> None:
 
 
 @async_test
-async def test_a_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
+async def test_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
     async with Node("tcp://127.0.0.1:*") as first:
         before = held()
         second = Node(bind=first.endpoint)
@@ -161,7 +111,7 @@ async def test_a_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
     ],
 )
 @async_test
-async def test_a_bind_that_cannot_be(bind: str, why: str) -> None:
+async def test_invalid_bind_raises_at_start(bind: str, why: str) -> None:
     node = Node(bind=bind)
     with pytest.raises(BindError, match=f"cannot listen on .*{why}"):
         await node.start()
@@ -187,7 +137,7 @@ async def test_ipc_works_as_well() -> None:
 
 
 @async_test
-async def test_a_start_that_was_cancelled_leaves_nothing_behind() -> None:
+async def test_start_that_was_cancelled_leaves_nothing_behind() -> None:
     """Cancelling the runtime's own future too would end its thread with the sockets open."""
     await asyncio.to_thread(lambda: None)
     before = held()
@@ -208,7 +158,7 @@ async def test_a_start_that_was_cancelled_leaves_nothing_behind() -> None:
 
 
 @async_test
-async def test_a_close_that_was_cancelled_closes() -> None:
+async def test_close_that_was_cancelled_closes() -> None:
     node = await Node().start()
     closing = asyncio.create_task(node.close())
     await asyncio.sleep(0)
@@ -245,94 +195,8 @@ async def test_close_during_start_ends_the_start(after: int) -> None:
     await until(lambda: held()[0] == [])  # a thread ends a moment after its node
 
 
-def test_close_just_before_the_thread_runs_returns(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The start gives up and must wake the waiting `close`."""
-    node = SyncNode()
-    closer = threading.Thread(target=node.close, daemon=True)
-
-    def close_meanwhile(runtime: Runtime) -> None:
-        closer.start()
-        wait_until(lambda: runtime.closed and runtime.bell)
-
-    monkeypatch.setattr(runtime_module, "register_started", close_meanwhile)
-    with pytest.raises(ClosedError):
-        node.start()
-    closer.join(WAIT_S)
-    assert not closer.is_alive()
-
-
 @async_test
-async def test_close_waits_for_a_slow_peer_after_telling_the_others() -> None:
-    patient = Config(suspicion_mult=100, forget_after_s=1e6)  # for longer than `CLOSE_MAX_S`
-    async with nodes(3, config=patient) as (node, slow, reads):
-        clients = [other.client("c", max_pending_bytes=2**30) for other in (slow, reads)]
-        for client in clients:
-            await client.join("room")
-        await node.wait_for("room", 2, timeout=WAIT_S)
-        async with stalled(slow):
-            for number in range(100):
-                node.publish_nowait("room", [number, b"x" * 5000])
-            closing = asyncio.create_task(node.close())
-            await until(lambda: [peer.name for peer in reads.peers()] == ["n1"])
-            assert not closing.done()
-        await closing
-        await until(lambda: [peer.name for peer in slow.peers()] == ["n2"])
-        for client in clients:
-            got = [(await message(client)).data[0] for _ in range(100)]  # type: ignore[index]
-            assert got == list(range(100))
-
-
-@async_test
-async def test_changes_made_before_close_reach_a_slow_peer() -> None:
-    patient = Config(suspicion_mult=100, forget_after_s=1e6)
-    async with nodes(2, config=patient) as (node, slow):
-        clients = [slow.client(f"c{number}") for number in range(10_000)]
-        for client in clients:  # two channels, so the removed sequence numbers are not one range
-            await client.join("stays")
-            await client.join("ends")
-        await node.wait_for("ends", len(clients), timeout=WAIT_S)
-        async with stalled(slow):
-            await node.del_channel("ends")
-            assert core_of(node).sender.queued_bytes() > 0
-            closing = asyncio.create_task(node.close())
-            await until(lambda: runtime_of(node).closed)
-        await closing
-        await until(lambda: not slow.count("ends"))
-        assert slow.count("stays") == len(clients)
-
-
-@pytest.mark.parametrize("state", ["alive", "suspect", "down"])
-def test_messages_that_a_hung_peer_did_not_take_are_reported(
-    caplog: pytest.LogCaptureFixture, state: str
-) -> None:
-    @async_test
-    async def node_id() -> None:
-        async with nodes(2) as (node, hangs):
-            await hangs.client("c").join("room")
-            await node.wait_for("room", timeout=WAIT_S)
-            notices = node.events()
-            async with stalled(hangs):
-                for number in range(100):
-                    node.publish_nowait("room", [number, b"x" * 5000])
-                await until(lambda: state == "alive" or node.peers()[0].state in (state, "down"))
-                await asyncio.wait_for(node.close(), WAIT_S)
-            lost = [notice async for notice in notices if isinstance(notice, Lost)]
-            assert sum(notice.publications for notice in lost) == 100
-            counters = runtime_of(node).snapshot()
-            unsure = counters["publications_unacknowledged"]
-            assert counters["publications_unsent"] + unsure == 100
-            await until(lambda: not hangs.peers())  # it hears the goodbye when it goes on
-
-    node_id()
-    (told,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
-    assert told.startswith("n0: closed, and dropped")
-    assert told.endswith(": 100 for n1")
-
-
-@async_test
-async def test_a_node_that_nobody_closed_is_closed_with_a_warning() -> None:
+async def test_unclosed_node_is_closed_with_a_warning() -> None:
     async with Node() as witness:
         before = held()[0]
         node = await Node(seeds=[witness.endpoint]).start()
@@ -347,7 +211,7 @@ async def test_a_node_that_nobody_closed_is_closed_with_a_warning() -> None:
 
 
 @async_test
-async def test_a_subscription_that_could_not_join_leaves_its_name_free() -> None:
+async def test_subscription_that_could_not_join_leaves_its_name_free() -> None:
     async with Node() as node:
         with pytest.raises(PayloadError):
             await node.subscribe("room", id="s", meta=object())
@@ -360,7 +224,7 @@ async def test_a_subscription_that_could_not_join_leaves_its_name_free() -> None
 
 
 @async_test
-async def test_fifty_lives_leave_no_thread_and_no_file() -> None:
+async def test_repeated_starts_leak_no_thread_and_no_file() -> None:
     async def live() -> None:
         async with Node() as a, Node(seeds=[a.endpoint]) as b:
             client = a.client()
@@ -401,7 +265,7 @@ async def test_two_clusters_on_one_host_never_see_each_other() -> None:
 
 
 @async_test
-async def test_forked_child_gets_forked_error_and_its_parent_goes_on() -> None:
+async def test_forked_child_raises_and_its_parent_keeps_running() -> None:
     async with nodes(2) as (node, other):
         client = node.client("c")
         await client.join("room")
@@ -431,12 +295,12 @@ async def test_forked_child_gets_forked_error_and_its_parent_goes_on() -> None:
 
 
 @async_test
-async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
+async def test_child_of_a_fork_may_have_a_node_of_its_own() -> None:
     async with Node() as node:
         await node.client("c").join("room")
         seed = node.endpoint
 
-        def node_ids() -> None:
+        def start_node() -> None:
             async def joins() -> None:
                 async with Node(seeds=[seed]) as mine:
                     await mine.wait_for("room", timeout=WAIT_S)
@@ -445,31 +309,7 @@ async def test_a_child_of_a_fork_may_have_a_node_of_its_own() -> None:
             thread.start()
             thread.join()
 
-        assert await asyncio.to_thread(in_a_child, [node_ids]) == ["None"]
-
-
-@async_test
-async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
-    """The child must not take the event loop of its parent for its own."""
-
-    def node_ids() -> None:
-        async def starts() -> None:
-            async with Node():
-                pass
-
-        asyncio.run(starts())
-
-    async with Node() as node:
-        jobs = await node.subscribe("jobs")
-
-        async def work() -> list[str]:
-            await jobs.get()
-            return in_a_child([node_ids])
-
-        working = asyncio.create_task(work())
-        await until(lambda: len(mailbox_of(jobs.client).bell))
-        await node.publish("jobs", 1)
-        assert await working == ["None"]
+        assert await asyncio.to_thread(in_a_child, [start_node]) == ["None"]
 
 
 def _connections() -> set[tuple[object, object]]:
@@ -510,7 +350,7 @@ async def test_forked_child_keeps_only_connections_that_are_not_ours() -> None:
 OPEN = "import os; print([n for n in range(4096) if os.path.lexists(f'/proc/self/fd/{n}')])"
 
 
-def test_a_program_that_is_started_inherits_nothing() -> None:
+def test_program_that_is_started_inherits_nothing() -> None:
     """Without `close_fds`, too: a server that restarts itself by `exec`, say."""
     command = [sys.executable, "-c", OPEN]
     before = subprocess.run(command, capture_output=True, check=True, close_fds=False)
@@ -520,7 +360,7 @@ def test_a_program_that_is_started_inherits_nothing() -> None:
     assert after.stdout == before.stdout
 
 
-def test_a_port_can_be_bound_again_while_a_forked_child_lives() -> None:
+def test_port_can_be_bound_again_while_a_forked_child_lives() -> None:
     here, there = socket.socketpair()
 
     def waits() -> None:
@@ -535,3 +375,20 @@ def test_a_port_can_be_bound_again_while_a_forked_child_lives() -> None:
             assert again.endpoint == node.endpoint
         here.send(b"!")
         assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_node_created_before_a_fork_runs_in_each_child_with_its_own_id() -> None:
+    with SyncNode("tcp://127.0.0.1:*") as seed, seed.subscribe("room") as messages:
+        node = SyncNode(seeds=[seed.endpoint])
+        watch = node.watch("room")
+
+        def work() -> None:
+            with node:
+                node.wait_for("room", timeout=WAIT_S)
+                assert next(watch).members == node.members("room")
+                node.publish("room", node.id, confirm=WAIT_S).check()
+
+        assert in_a_child([work]) + in_a_child([work]) == ["None", "None"]
+        got = [messages.get(timeout=WAIT_S) for _ in range(2)]
+        assert [item.sender for item in got] == [item.data for item in got]
+        assert len({node.id, *(item.sender for item in got)}) == 3

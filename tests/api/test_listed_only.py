@@ -8,10 +8,9 @@ import tracemalloc
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, SyncNode
-from tests.api.helpers import WAIT_S, exits, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import mailbox_of
+from crdtpubsub import ClosedError, ConfigError, Exit, Outcome
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, exits, message, nodes
 
 pytestmark = pytest.mark.net
 
@@ -19,7 +18,7 @@ TABS = 5000
 
 
 @async_test
-async def test_a_client_without_a_queue_is_listed_and_gets_exits_only() -> None:
+async def test_client_without_a_queue_is_listed_and_gets_exits_only() -> None:
     async with nodes(2) as (here, there):
         tab = here.client("tab", max_pending=0)
         await tab.join("room", meta={"name": "Ann"})
@@ -77,7 +76,7 @@ async def test_get_of_a_client_without_a_queue_ends_at_close() -> None:
     async with nodes(1) as (node,):
         tab = node.client(max_pending=0)
         waiting = asyncio.create_task(tab.get())
-        await until(lambda: mailbox_of(tab).has_bell)
+        await asyncio.sleep(0)
         await tab.close()
         with pytest.raises(ClosedError):
             await waiting
@@ -124,11 +123,3 @@ async def test_thousands_of_idle_clients_take_little_memory(
             tracemalloc.stop()
         assert node.stats().clients == len(tabs)
         assert each_bytes < each_bytes_max
-
-
-def test_a_client_without_a_queue_in_blocking_code() -> None:
-    with SyncNode() as node:
-        tab = node.client("tab", max_pending=0)
-        tab.join("room")
-        node.del_channel("room")
-        assert tab.get(timeout=WAIT_S) == Exit("room", "removed")

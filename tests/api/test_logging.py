@@ -4,20 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from threading import RLock
 
 import pytest
 import zmq
 
-from crdtpubsub import Node, NodeId
-from crdtpubsub.engine import effects as ef
-from crdtpubsub.engine.membership.peers import PeerState
-from crdtpubsub.runtime.reports import FLAPS_LOGGED_MAX, Reporter
-from tests.api.helpers import WAIT_S, message, nodes, until
-from tests.coroutines import async_test
-
-PEER = NodeId("7" * 32)
+from crdtpubsub import Node
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 
 def ours(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
@@ -33,9 +26,9 @@ def test_nothing_is_logged_without_logging_configuration() -> None:
     assert any(isinstance(handler, logging.NullHandler) for handler in handlers)
 
 
-def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> None:
+def test_healthy_cluster_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     @async_test
-    async def node_id() -> None:
+    async def scenario() -> None:
         async with nodes(3) as (a, b, _):
             ann = a.client("ann")
             await ann.join("room", wait="all", timeout=WAIT_S)
@@ -46,7 +39,7 @@ def test_a_cluster_that_is_well_is_silent(caplog: pytest.LogCaptureFixture) -> N
             await b.del_channel("room")
 
     with caplog.at_level(logging.DEBUG, "crdtpubsub"):
-        node_id()
+        scenario()
     assert any("is alive" in line for line in ours(caplog, logging.DEBUG))
     # On a machine so crowded that a probe comes late a node may be suspect for a moment.
     lines = [line for line in ours(caplog, logging.INFO) if "suspect" not in line]
@@ -67,12 +60,12 @@ class _ToAClosedLoop(logging.Handler):
         self.loop.call_soon_threadsafe(record.getMessage)
 
 
-def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) -> None:
+def test_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) -> None:
     """The I/O thread must not treat a handler's exception as an internal error."""
     handler, logger = _ToAClosedLoop(), logging.getLogger("crdtpubsub")
 
     @async_test
-    async def node_id() -> None:
+    async def scenario() -> None:
         async with nodes(2) as (a, b):
             await a.client("ann").join("room", wait="all", timeout=WAIT_S)
             assert [member.id for member in b.members("room")] == ["ann"]
@@ -81,7 +74,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG)
     try:
-        node_id()
+        scenario()
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)
@@ -89,7 +82,7 @@ def test_a_handler_that_raises_ends_no_node(capsys: pytest.CaptureFixture[str]) 
     assert "Event loop is closed" in capsys.readouterr().err, "as `logging` shows it"
 
 
-def test_a_flood_of_garbage_is_a_few_lines(caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_frame_logs_are_throttled(caplog: pytest.LogCaptureFixture) -> None:
     frames = 2_000
 
     @async_test
@@ -112,19 +105,7 @@ def test_a_flood_of_garbage_is_a_few_lines(caplog: pytest.LogCaptureFixture) -> 
     assert len(lines) < 20
 
 
-def test_a_node_that_flaps_for_ever_is_told_ever_more_rarely(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    lock = RLock()
-    reporter = Reporter("n", Counter(), lock)  # type: ignore[arg-type]  # a lock as any
-    with caplog.at_level(logging.INFO, "crdtpubsub"):
-        for n in range(10 * FLAPS_LOGGED_MAX):
-            state = PeerState.DOWN if n % 2 else PeerState.ALIVE
-            reporter.report(ef.PeerChanged(PEER, "flappy", state, "tcp://127.0.0.1:1"))
-    assert FLAPS_LOGGED_MAX <= len(ours(caplog, logging.INFO)) <= FLAPS_LOGGED_MAX + 5
-
-
-def test_the_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     @async_test
     async def burst() -> None:
         async with nodes(1) as [node]:
@@ -139,9 +120,9 @@ def test_the_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFix
 
     with caplog.at_level(logging.WARNING, "crdtpubsub"):
         burst()
-    told = ours(caplog, logging.WARNING)
-    assert sorted(name for line in told for name in ("ann", "bob") if name in line) == [
+    lines = ours(caplog, logging.WARNING)
+    assert sorted(name for line in lines for name in ("ann", "bob") if name in line) == [
         "ann",
         "bob",
     ]
-    assert all("raise max_pending" in line for line in told)
+    assert all("raise max_pending" in line for line in lines)

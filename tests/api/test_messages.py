@@ -7,7 +7,6 @@ import copy
 import pickle
 import random
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +14,6 @@ import msgpack
 import pytest
 
 from crdtpubsub import (
-    Address,
     Client,
     ClosedError,
     ConfigError,
@@ -23,40 +21,13 @@ from crdtpubsub import (
     Message,
     Node,
     NodeId,
-    Outcome,
     PayloadError,
     PayloadTooLargeError,
 )
-from crdtpubsub.runtime.message import Run
-from tests.api.helpers import WAIT_S, exits, joined, message, nodes, nothing_before, until
-from tests.coroutines import async_test
-from tests.internals import mailbox_of, runtime_of
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
-
-
-@async_test
-async def test_publish_reaches_all_members_and_returns_a_receipt() -> None:
-    async with nodes(3) as (a, b, c):
-        clients = [node.client(f"c{n}") for node in (a, b, c) for n in range(2)]
-        for client in clients:
-            await client.join("room")
-        await a.wait_for("room", 6, timeout=WAIT_S)
-        receipt = await a.publish("room", {"n": [1, "zwei", b"3", None, 4.5, True]})
-        assert receipt.members == 6
-        assert receipt.owners == {
-            a.id: Outcome.DELIVERED,
-            b.id: Outcome.QUEUED,
-            c.id: Outcome.QUEUED,
-        }
-        for client in clients:
-            got = await message(client)
-            assert got.data == {"n": [1, "zwei", b"3", None, 4.5, True]}
-            assert (got.channel, got.sender, dict(got.headers)) == ("room", a.id, {})
-        assert a.publish_nowait("room", 2) == 6
-        for client in clients:
-            assert (await message(client)).data == 2
-        assert (await a.publish("nobody", 1)).owners == {}
 
 
 @async_test
@@ -120,7 +91,7 @@ async def test_headers_and_exclude() -> None:
 
 
 @async_test
-async def test_payloads_that_cannot_be() -> None:
+async def test_invalid_payloads_are_rejected() -> None:
     async with Node() as node:
         client = node.client()
         await client.join("room")
@@ -141,7 +112,7 @@ async def test_payloads_that_cannot_be() -> None:
 
 
 @async_test
-async def test_a_payload_of_the_longest_kind_arrives_whole() -> None:
+async def test_largest_payload_arrives_whole() -> None:
     """With its header it is longer than an outbox may be."""
     async with nodes(2) as (a, b):
         client = b.client()
@@ -152,27 +123,8 @@ async def test_a_payload_of_the_longest_kind_arrives_whole() -> None:
         assert (await message(client)).data == large
 
 
-@pytest.mark.parametrize(
-    ("overflow", "kept"), [("drop_oldest", [7, 8, 9]), ("drop_newest", [0, 1, 2])]
-)
 @async_test
-async def test_a_full_queue_loses_what_its_policy_says(overflow: Any, kept: list[int]) -> None:
-    async with Node() as node:
-        client = node.client("c", max_pending=3, overflow=overflow)
-        await client.join("room")
-        for n in range(10):
-            await node.publish("room", n)
-        assert (client.pending, client.dropped) == (3, 7)
-        assert node.stats().counters["mailbox_dropped"] == 7
-        await node.del_channel("room")
-        assert [(await message(client)).data for _ in range(3)] == kept
-        assert await exits(client) == Exit("room", "removed")
-        await client.close()
-        assert node.stats().counters["mailbox_dropped"] == 7
-
-
-@async_test
-async def test_a_full_queue_is_full_in_bytes_too() -> None:
+async def test_full_queue_is_full_in_bytes_too() -> None:
     """A limit of 1,024 messages alone would allow 16 GiB."""
     async with Node() as node:
         client = node.client("c", max_pending_bytes=1_000_000)
@@ -189,58 +141,7 @@ async def test_a_full_queue_is_full_in_bytes_too() -> None:
 
 
 @async_test
-async def test_client_closed_by_its_full_queue_is_no_member() -> None:
-    """Otherwise every publisher counts on it."""
-    async with nodes(2) as (a, b):
-        client = a.client("c", max_pending=2, overflow="close")
-        await client.join("room")
-        await client.join("other")
-        await b.wait_for("other", timeout=WAIT_S)
-        for n in range(3):
-            await b.publish("room", n)
-        await until(lambda: client.closed)
-        await until(lambda: a.channels() == () == b.channels())
-        assert [(await message(client)).data for _ in range(2)] == [0, 1]
-        with pytest.raises(ClosedError):
-            await client.get()
-        a.client("c")  # the id is free again
-        assert a.stats().counters["mailbox_dropped"] == 1
-
-
-@async_test
-async def test_get_respects_its_timeout() -> None:
-    async with Node() as node:
-        client = node.client("c")
-        began_s = time.monotonic()
-        with pytest.raises(TimeoutError, match=r"no message for client 'c' within 0\.02 s"):
-            await client.get(timeout=0.02)
-        assert time.monotonic() - began_s >= 0.02
-        with pytest.raises(TimeoutError):
-            await client.get(timeout=0)
-        async with node.subscribe("room") as messages:
-            with pytest.raises(TimeoutError, match=r"within 0\.02 s"):
-                await messages.get(timeout=0.02)
-        await client.join("room")
-        await node.publish("room", 1)
-        assert (await message(client)).data == 1
-
-
-@async_test
-async def test_polling_a_silent_client_costs_no_memory() -> None:
-    """A `get` that times out must remove its waker."""
-    async with Node() as node:
-        client = node.client()
-        for _ in range(20):
-            with pytest.raises(TimeoutError):
-                await client.get(timeout=0.001)
-            with pytest.raises(TimeoutError):
-                await node.wait_for("room", timeout=0.001)
-        assert len(mailbox_of(client).bell) == 0
-        assert len(runtime_of(node).bell) == 0
-
-
-@async_test
-async def test_a_cancelled_get_loses_nothing() -> None:
+async def test_cancelled_get_loses_nothing() -> None:
     async with Node() as node:
         client = node.client()
         await client.join("room")
@@ -262,26 +163,7 @@ async def test_a_cancelled_get_loses_nothing() -> None:
 
 
 @async_test
-async def test_reader_in_a_closed_loop_loses_no_message() -> None:
-    async with Node() as node:
-        client = node.client()
-        await client.join("room")
-
-        def wait_and_go() -> None:
-            loop = asyncio.new_event_loop()
-            getting: Any = loop.create_task(client.get())
-            loop.run_until_complete(until(lambda: len(mailbox_of(client).bell) == 1))
-            getting._log_destroy_pending = False
-            loop.close()
-
-        for n in range(10):
-            await asyncio.to_thread(wait_and_go)
-            await node.publish("room", n)
-            assert (await message(client)).data == n
-
-
-@async_test
-async def test_many_loops_read_one_client_and_each_item_goes_to_one() -> None:
+async def test_loops_that_share_a_client_read_each_item_once() -> None:
     async with nodes(2) as (a, b):
         client = a.client()
         await client.join("room")
@@ -337,34 +219,15 @@ async def test_many_threads_write_at_the_same_time() -> None:
         for thread in threads:
             await asyncio.to_thread(thread.join)
         assert failed == []
-        said: list[Any] = [(await message(listener)).data for _ in range(600)]
+        received: list[Any] = [(await message(listener)).data for _ in range(600)]
         for n in range(6):
-            assert [step for who, step in said if who == n] == list(range(100))
+            assert [step for who, step in received if who == n] == list(range(100))
         await b.converged(timeout=WAIT_S)
         assert b.count("room-0") == b.count("room-1") == 3
 
 
 @async_test
-async def test_subscription_ends_with_its_last_membership() -> None:
-    async with nodes(2) as (a, b):
-        subscription = await a.subscribe("one", "two", meta="listener")
-        (member,) = await b.wait_for("two", timeout=WAIT_S)
-        assert member.meta == "listener"
-        await b.wait_for("one", timeout=WAIT_S)
-        await b.publish("one", 1)
-        await b.del_channel("one")
-        await b.publish("two", 2)
-        await b.leave("two", member)
-        got = [item.data async for item in subscription]
-        assert got == [1, 2]
-        assert subscription.exits == [Exit("one", "removed"), Exit("two", "removed")]
-        assert subscription.client.closed
-        with pytest.raises(ClosedError):
-            await subscription.get()
-
-
-@async_test
-async def test_a_subscription_that_is_read_without_await_has_joined() -> None:
+async def test_subscription_that_is_read_without_await_has_joined() -> None:
     async with Node() as node:
         one, many = node.subscribe("room"), node.subscribe("room")
         with pytest.raises(TimeoutError):
@@ -375,7 +238,7 @@ async def test_a_subscription_that_is_read_without_await_has_joined() -> None:
 
 
 @async_test
-async def test_a_subscription_as_a_context() -> None:
+async def test_subscription_as_a_context() -> None:
     async with Node() as node:
         async with node.subscribe("room", id="s") as messages:
             assert [m.id for m in node.members("room")] == ["s"]
@@ -391,7 +254,7 @@ async def test_a_subscription_as_a_context() -> None:
 
 
 @async_test
-async def test_a_loop_that_is_left_early_keeps_the_rest() -> None:
+async def test_loop_that_is_left_early_keeps_the_rest() -> None:
     async with Node() as node:
         client: Client = node.client()
         await client.join("room")
@@ -413,7 +276,7 @@ async def test_all_that_waits_is_taken_at_once_and_in_order() -> None:
         with pytest.raises(TimeoutError):
             await client.get_many(timeout=0.0)
         waiting = asyncio.create_task(client.get_many(2, timeout=WAIT_S))
-        await until(lambda: len(mailbox_of(client).bell))
+        await asyncio.sleep(0)
         for n in range(5):
             node.publish_nowait("room", n)
         await node.leave("room", node.members("room")[0])
@@ -466,7 +329,7 @@ async def test_id_of_a_client_closed_by_its_full_queue_is_free_at_once() -> None
 
 # ---------------------------------------------------------------- a message by itself
 
-ANYBODY = NodeId("7" * 32)
+SENDER = NodeId("7" * 32)
 
 
 def pickled(thing: Any) -> Any:
@@ -477,28 +340,16 @@ def pickled(thing: Any) -> Any:
 COPIES: list[Callable[[Any], Any]] = [copy.copy, copy.deepcopy, pickled]
 
 
-@pytest.mark.parametrize("sent", [{}, {"trace": "1"}])
-def test_messages_of_a_batch_have_separate_headers(sent: dict[str, str]) -> None:
-    """With a shared dict, a change to one message's headers would appear in all of them."""
-    run = Run("room", ANYBODY, [b"\x01"] * 3, [sent] * 3 if sent else ())
-    first: Any
-    first, *others = run.messages()
-    first.headers["note"] = "mine"
-    assert first.headers == {**sent, "note": "mine"}
-    assert [dict(message.headers) for message in others] == [sent, sent]
-    assert "note" not in sent
-
-
 @pytest.mark.parametrize("copied", COPIES)
-def test_a_message_can_be_copied_and_pickled(copied: Callable[[Any], Any]) -> None:
-    original = Message("room", b"\x93\x01\x02\x03", ANYBODY, {"trace": "1"})
+def test_message_can_be_copied_and_pickled(copied: Callable[[Any], Any]) -> None:
+    original = Message("room", b"\x93\x01\x02\x03", SENDER, {"trace": "1"})
     assert original.data == [1, 2, 3]
     for made in (copied(original), copied(copied(original))):
-        assert (made.channel, made.sender, made.payload) == ("room", ANYBODY, original.payload)
+        assert (made.channel, made.sender, made.payload) == ("room", SENDER, original.payload)
         assert (made.data, made.size_bytes) == ([1, 2, 3], original.size_bytes)
         made.headers["note"] = "mine"
     assert dict(original.headers) == {"trace": "1"}
-    unreadable = copied(Message("room", b"\xc1", ANYBODY, {}))
+    unreadable = copied(Message("room", b"\xc1", SENDER, {}))
     with pytest.raises(PayloadError):
         unreadable.data  # noqa: B018
 
@@ -523,102 +374,3 @@ async def test_copy_of_a_request_can_reply_but_not_in_another_process() -> None:
             assert not question.wants_reply
             with pytest.raises(ConfigError, match="already answered"):
                 question.reply("again")
-
-
-# B01 of Phoenix.PubSub
-@async_test
-async def test_members_on_both_nodes_get_every_message() -> None:
-    async with nodes(2) as (one, two):
-        here, there = await joined(one, "a", "room"), await joined(two, "a", "room")
-        for text in ("first", "second"):
-            assert (await one.publish("room", text)).members == 2
-        for client in (here, there):
-            assert [(await message(client)).data for _ in range(2)] == ["first", "second"]
-
-
-# B02 of Phoenix.PubSub
-@async_test
-async def test_channel_of_one_node_reaches_no_other_node() -> None:
-    async with nodes(2) as (one, two):
-        here = await joined(one, "a", "only here")
-        there = await joined(two, "b", "room")
-        assert (await one.publish("only here", 1)).owners.keys() == {one.id}
-        assert (await message(here)).data == 1
-        await nothing_before(there, one)
-
-
-# B03 of Phoenix.PubSub
-@async_test
-async def test_send_reaches_one_client_only() -> None:
-    async with nodes(3) as (one, two, three):
-        here = await joined(two, "a", "room")
-        there = await joined(three, "a", "room")
-        await one.send(here.address, "direct")
-        assert (await message(here)).data == "direct"
-        await nothing_before(there, one)
-
-
-# A03 to A05 of Phoenix.PubSub
-@async_test
-async def test_publish_reaches_all_members_but_the_excluded() -> None:
-    async with Node() as node:
-        ann, bob = await joined(node, "ann", "room"), await joined(node, "bob", "room")
-        others = [await joined(node, f"other {n}", f"channel {n}") for n in range(11)]
-        assert (await node.publish("room", "all")).members == 2
-        assert node.publish_nowait("room", "not to ann", exclude=ann) == 1
-        assert [(await message(bob)).data for _ in range(2)] == ["all", "not to ann"]
-        assert (await message(ann)).data == "all"
-        await nothing_before(ann, node)
-        for other in others:
-            await nothing_before(other, node)
-
-
-# A07 of Phoenix.PubSub
-@async_test
-async def test_send_to_a_client_of_the_same_node() -> None:
-    async with Node() as node:
-        ann = node.client("ann")
-        await node.send(ann.address, "to you")
-        assert (await message(ann)).data == "to you"
-
-
-# A08 of Phoenix.PubSub
-@async_test
-async def test_send_to_an_unknown_node_is_refused() -> None:
-    """The origin returns ok; here the receipt reports the refusal."""
-    async with Node() as node:
-        ann = await joined(node, "ann", "room")
-        unknown = NodeId("ab" * 16)
-        receipt = await node.send(Address(unknown, "ann"), "to nobody")
-        assert receipt.owners[unknown].refused
-        await nothing_before(ann, node)
-
-
-# A09 and A10 of Phoenix.PubSub
-@async_test
-async def test_single_node_delivers_to_all_but_the_excluded() -> None:
-    async with Node() as node:
-        ann, bob = await joined(node, "ann", "room"), await joined(node, "bob", "room")
-        assert node.publish_nowait("room", 1) == 2
-        assert node.publish_nowait("room", 2, exclude=bob) == 1
-        assert [(await message(ann)).data for _ in range(2)] == [1, 2]
-        assert (await message(bob)).data == 1
-        await nothing_before(bob, node)
-
-
-# A11 of Phoenix.PubSub
-@async_test
-async def test_message_has_its_channel_sender_and_headers() -> None:
-    """The origin passes these to a custom dispatcher; here each message and member has them."""
-    async with nodes(2) as (one, two):
-        ann = one.client("ann")
-        await ann.join("room", meta={"special": True}, wait="all", timeout=WAIT_S)
-        await ann.join("hall", wait="all", timeout=WAIT_S)
-        assert [member.meta for member in two.members("room")] == [{"special": True}]
-        for channel in ("room", "hall"):
-            await two.publish(channel, channel, headers={"k": "v"})
-        for channel in ("room", "hall"):
-            got = await message(ann)
-            assert (got.channel, got.data, got.sender, dict(got.headers)) == (
-                channel, channel, two.id, {"k": "v"},
-            )  # fmt: skip

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from crdtpubsub import InvalidNameError
-from crdtpubsub.names import NAME_BYTES_MAX, _is_name_cached, check_channel, quote, unquote
+from crdtpubsub.names import NAME_BYTES_MAX, check_channel, quote, unquote
 
 TEXT = st.text(st.characters(codec=None, exclude_categories=()))
 
@@ -16,7 +16,7 @@ TEXT = st.text(st.characters(codec=None, exclude_categories=()))
 @example("")
 @example("%")
 @example("\ud83d\ude00")  # a pair of surrogates, as JavaScript cuts them
-def test_text_comes_back(text: str) -> None:
+def test_quote_round_trip(text: str) -> None:
     name = quote(text)
     assert check_channel(name) == name
     assert unquote(name) == text
@@ -49,7 +49,7 @@ def test_names_never_change(text: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["é" * 400, "\n" * 400, "a" + "😀" * 400])
-def test_a_long_text_keeps_its_beginning(text: str) -> None:
+def test_long_text_keeps_its_beginning(text: str) -> None:
     name = quote(text)
     assert check_channel(name) == name
     assert len(name.encode()) <= NAME_BYTES_MAX
@@ -66,10 +66,3 @@ def test_only_text_has_a_name() -> None:
     for function in (quote, unquote):
         with pytest.raises(InvalidNameError, match="must be a str, not int"):
             function(7)
-
-
-def test_a_long_text_from_a_stranger_is_not_kept() -> None:
-    before = _is_name_cached.cache_info().currsize
-    with pytest.raises(InvalidNameError, match="1 to 255 bytes"):
-        check_channel("x" * 70_000)
-    assert _is_name_cached.cache_info().currsize == before

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Node
-from tests.api.helpers import until
-from tests.coroutines import async_test
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
 
 pytestmark = pytest.mark.net
 
@@ -52,7 +52,7 @@ async def run(shell: Any, cell: str) -> None:
         "node = SyncNode(name='notebook', cluster='{0}')\nnode.start()",
     ],
 )
-def test_a_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) -> None:
+def test_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) -> None:
     """IPython keeps displayed values, so each run could leak a node and its members."""
     cluster = f"notebook-{id(shell)}"
 
@@ -71,7 +71,7 @@ def test_a_cell_that_is_run_again_leaves_no_node_behind(shell: Any, start: str) 
     notebook()
 
 
-def test_a_node_that_still_has_a_name_goes_on(shell: Any) -> None:
+def test_referenced_node_keeps_running(shell: Any) -> None:
     @async_test
     async def notebook() -> None:
         await run(shell, "from crdtpubsub import Node\nnode = Node()\nawait node.start()")

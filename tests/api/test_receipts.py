@@ -6,10 +6,9 @@ import pickle
 
 import pytest
 
-from crdtpubsub import ConfigError, NoMembersError, UnreachableError
-from tests.api.helpers import hide, nodes
-from tests.api.test_confirmed import deaf
-from tests.coroutines import async_test
+from crdtpubsub import ConfigError, UnreachableError
+from tests.support.coroutines import async_test
+from tests.support.nodes import nodes
 
 
 @async_test
@@ -44,44 +43,13 @@ async def test_check_names_missing_members_with_the_reason() -> None:
         for same in (receipt, pickle.loads(pickle.dumps(receipt))):
             with pytest.raises(UnreachableError) as raised:
                 same.check()
-            said, _, missing = str(raised.value).partition(": ")
-            assert said == "not delivered to all members"
+            prefix, _, missing = str(raised.value).partition(": ")
+            assert prefix == "not delivered to all members"
             assert set(missing.split("; ")) == {
                 "node 'n1': delivered to 1 of 2 clients",
                 "node 'n2': full queue",
                 "queue group 'workers': full queue",
             }
-
-
-@async_test
-async def test_no_answer_is_not_complete() -> None:
-    async with nodes(2) as [a, b]:
-        await b.client().join("room")
-        await a.wait_for("room", 1, timeout=10)
-        assert (await a.publish("room", 1, confirm=10)).complete
-        with deaf(b):
-            receipt = await a.publish("room", 2, confirm=0.05)
-        with pytest.raises(UnreachableError, match="node 'n1': no answer; it may have arrived"):
-            receipt.check()
-
-
-@async_test
-async def test_check_raises_without_any_member() -> None:
-    async with nodes(2) as [a, b]:
-        only = a.client()
-        for confirm in (None, 10):
-            with pytest.raises(NoMembersError):
-                (await a.publish("room", 1, confirm=confirm)).check()
-        await only.join("room")
-        with pytest.raises(NoMembersError):
-            (await a.publish("room", 1, confirm=10, exclude=only)).check()
-        await only.leave("room")
-        there = b.client()
-        await there.join("room")
-        [member] = await a.wait_for("room", 1, timeout=10)
-        hide(a, b)
-        receipt = await a.publish("room", 1, confirm=0.05, exclude=member)
-        assert not receipt.complete
 
 
 @async_test

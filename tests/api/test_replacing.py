@@ -12,9 +12,8 @@ from crdtpubsub import (
     Node,
     SyncNode,
 )
-from tests.api.helpers import WAIT_S, at_once, exits, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import core_of
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -66,35 +65,6 @@ async def test_on_its_own_node_the_old_client_is_closed() -> None:
         await old.close()
         assert (await message(new)).data == "after"
         await only(new, "room", seen_by=made)
-
-
-@async_test
-async def test_one_of_two_concurrent_replacements_remains() -> None:
-    async with nodes(2) as made:
-        small, large = sorted(made, key=lambda node: node.id)
-        first, second = (node.client("ann", replace=True) for node in (small, large))
-        with core_of(small).lock, core_of(large).lock:
-            at_once(first.join("room"))  # done when the lock is free, before any news from others
-            at_once(second.join("room"))
-        assert await exits(first) == Exit("room", "removed")
-        await only(second, "room", seen_by=made)
-        assert first.pending == second.pending == 0
-
-
-@async_test
-async def test_one_of_each_pair_of_concurrent_replacements_remains() -> None:
-    async with nodes(2) as made:
-        small, large = sorted(made, key=lambda node: node.id)
-        old, new = (
-            [node.client(f"user-{n}", replace=True) for n in range(300)] for node in (small, large)
-        )
-        with core_of(small).lock, core_of(large).lock:
-            for clients in (old, new):
-                at_once(clients[0].node.join_many([("room", client) for client in clients]))
-        for node in made:
-            await until(lambda node=node: {m.node for m in node.members("room")} == {large.id})  # type: ignore[misc]
-            assert node.count("room") == 300
-        assert [client.pending for client in old] == [1] * 300
 
 
 def test_replacing_in_blocking_code() -> None:

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import re
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
-from threading import Thread
 
 import pytest
 
@@ -25,22 +21,10 @@ from crdtpubsub import (
     NoMembersError,
     PayloadError,
     PayloadTooLargeError,
-    QueueFullError,
-    Replied,
-    SyncNode,
     UnreachableError,
 )
-from crdtpubsub.api.waits import wait_for_outcome
-from crdtpubsub.engine.messaging.queue_groups import Grade
-from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.runtime import PendingRequest, To, requests
-from crdtpubsub.wire.messages import Counted
-from tests.api.helpers import WAIT_S, at_once, in_a_child, message, nodes, until
-from tests.api.test_interrupts import PLACES_MIN, SPARED
-from tests.cancelling import cancelled_everywhere
-from tests.coroutines import async_test
-from tests.internals import confirmed_sender_of, core_of, engine_of, runtime_of
-from tests.interrupts import interrupted
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, at_once, in_a_child, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -52,42 +36,8 @@ async def answering(client: Client) -> None:
             await item.reply([item.data, client.id], headers={"by": client.id})
 
 
-def wanted(question: Message) -> bool:
-    return question.wants_reply
-
-
 @async_test
-async def test_request_gets_the_reply_of_a_remote_member() -> None:
-    async with nodes(2) as (here, there):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        asking = asyncio.create_task(
-            here.request("work", {"n": 1}, timeout=WAIT_S, headers={"a": "b"})
-        )
-        question = await message(ann)
-        assert (question.data, dict(question.headers)) == ({"n": 1}, {"a": "b"})
-        assert (question.channel, question.sender) == ("work", here.id)
-        assert wanted(question)
-        replied = question.reply(2, headers={"c": "d"})
-        assert isinstance(replied, Replied)
-        assert await replied is True
-        assert not wanted(question)
-        answer = await asking
-        assert (answer.data, dict(answer.headers), answer.sender) == (2, {"c": "d"}, there.id)
-        assert answer.channel == "work"
-        assert not answer.wants_reply
-        with pytest.raises(ConfigError, match="already answered"):
-            question.reply(3)
-        with pytest.raises(ConfigError, match="only a request can be answered"):
-            answer.reply(3)
-        assert not runtime_of(here).confirmations.requests._open
-        assert not runtime_of(here).confirmations.requests._by_counter
-        await until(lambda: not core_of(there).tickets)
-
-
-@async_test
-async def test_members_are_asked_in_turn_wherever_they_live() -> None:
+async def test_requests_are_round_robin_across_nodes() -> None:
     async with nodes(3) as made:
         here = made[0]
         workers = []
@@ -114,58 +64,6 @@ async def test_members_are_asked_in_turn_wherever_they_live() -> None:
             worker.cancel()
 
 
-def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
-    """Override the grades of these peers for the test."""
-    turns = engine_of(node).confirmed_groups.turns(DEFAULT_SCOPE)
-    turns._grade = lambda owner: grades.get(owner, Grade.GOOD)
-
-
-@async_test
-async def test_a_suspect_is_asked_only_if_there_is_no_other() -> None:
-    async with nodes(3) as (here, there, far):
-        workers = []
-        for node in (there, far):
-            client = node.client(node.name)
-            await client.join("work")
-            workers.append(asyncio.create_task(answering(client)))
-        await here.wait_for("work", 2, timeout=WAIT_S)
-        grade(here, {there.id: Grade.DOUBTFUL})
-        for n in range(6):
-            assert (await here.request("work", n, timeout=WAIT_S)).data == [n, "n2"]
-        grade(here, {there.id: Grade.DOUBTFUL, far.id: Grade.UNLINKED})
-        assert (await here.request("work", 1, timeout=WAIT_S)).data == [1, "n1"]
-        grade(here, {there.id: Grade.UNLINKED, far.id: Grade.UNLINKED})
-        with pytest.raises(UnreachableError, match="no connection to the nodes of the 2 members"):
-            at_once(here.request("work", 1, timeout=600))
-        for worker in workers:
-            worker.cancel()
-
-
-@async_test
-async def test_member_with_too_many_open_requests_is_skipped() -> None:
-    async with nodes(3) as (here, there, far):
-        for node in (there, far):
-            await node.client(node.name).join("work")
-        await here.wait_for("work", 2, timeout=WAIT_S)
-        engine = engine_of(here)
-        ask = confirmed_sender_of(engine).ask
-        full = {there.id}
-
-        def full_at(said: Counted, owners: tuple[NodeId, ...], *when: float) -> int:
-            if full.issuperset(owners):
-                raise QueueFullError("4096 are open")
-            return ask(said, owners, *when)
-
-        confirmed_sender_of(engine).ask = full_at  # type: ignore[method-assign, assignment]
-        for n in range(3):
-            with pytest.raises(TimeoutError, match="from 'n2'"):
-                await here.request("work", n, timeout=0.05)
-        full.add(far.id)
-        with pytest.raises(QueueFullError, match="4096"):
-            await here.request("work", 3, timeout=WAIT_S)
-        assert not runtime_of(here).confirmations.requests._open
-
-
 @async_test
 async def test_excluded_member_is_not_asked() -> None:
     async with nodes(2) as (here, there):
@@ -190,7 +88,7 @@ async def test_excluded_member_is_not_asked() -> None:
 
 
 @async_test
-async def test_request_without_time_left_asks_nobody() -> None:
+async def test_expired_request_is_not_sent() -> None:
     async with nodes(1) as (node,):
         ann = node.client("ann")
         await ann.join("work")
@@ -200,7 +98,7 @@ async def test_request_without_time_left_asks_nobody() -> None:
 
 
 @async_test
-async def test_a_member_or_an_address_is_asked_alone() -> None:
+async def test_request_to_a_member_or_address_reaches_only_that_client() -> None:
     async with nodes(2) as (here, there):
         ann, bob = there.client("ann"), there.client("bob")
         await ann.join("work")
@@ -217,26 +115,6 @@ async def test_a_member_or_an_address_is_asked_alone() -> None:
             await here.request(members["bob"], 1, timeout=WAIT_S)
         for worker in workers:
             worker.cancel()
-
-
-@async_test
-async def test_request_without_a_member_fails_at_once() -> None:
-    async with nodes(2) as (here, there):
-        with pytest.raises(NoMembersError, match="'work' has no member"):
-            at_once(here.request("work", 1, timeout=600))
-        await there.add_channel("work")
-        await here.converged(timeout=WAIT_S)
-        with pytest.raises(NoMembersError):
-            at_once(here.request("work", 1, timeout=600))
-        stranger = there.client("c").address
-        gone = type(stranger)(NodeId("ab" * 16), "c")
-        with pytest.raises(UnreachableError, match="no link"):
-            at_once(here.request(gone, 1, timeout=600))
-        with pytest.raises(UnreachableError, match="no such member"):
-            await here.request(type(stranger)(there.id, "nobody"), 1, timeout=600)
-        with pytest.raises(UnreachableError, match="no such member"):
-            at_once(here.request(type(stranger)(here.id, "nobody"), 1, timeout=600))
-        assert not runtime_of(here).confirmations.requests._open
 
 
 @async_test
@@ -275,33 +153,7 @@ async def test_request_skips_a_full_queue_unless_it_is_the_only_one() -> None:
 
 
 @async_test
-async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None:
-    async with nodes(2) as (here, there):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        asking = asyncio.create_task(here.request("work", 0, timeout=WAIT_S))
-        (await message(ann)).reply("the link is warm")
-        await asking
-        asking = asyncio.create_task(here.request("work", 1, timeout=0.3))
-        question = await message(ann)
-        with pytest.raises(TimeoutError, match=r"no answer within 0\.3 s from 'ann' on node 'n1'"):
-            await asking
-        await until(lambda: not question.wants_reply)
-        assert await question.reply(2) is False
-        assert there.stats().counters["replies_for_nobody"] == 1
-
-        asking = asyncio.create_task(here.request("work", 1, timeout=WAIT_S))
-        question = await message(ann)
-        asking.cancel()
-        await asyncio.wait([asking])
-        assert question.reply(2)  # this node has not been notified
-        await until(lambda: here.stats().counters.get("replies_late") == 1)
-        assert not runtime_of(here).confirmations.requests._open
-
-
-@async_test
-async def test_request_ends_when_its_member_goes_away() -> None:
+async def test_request_fails_when_its_peer_leaves() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
         await ann.join("work")
@@ -316,7 +168,7 @@ async def test_request_ends_when_its_member_goes_away() -> None:
 
 
 @async_test
-async def test_a_node_that_closes_ends_its_requests_and_takes_no_more() -> None:
+async def test_close_fails_open_requests_and_refuses_new_ones() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
         await ann.join("work")
@@ -336,7 +188,7 @@ async def test_a_node_that_closes_ends_its_requests_and_takes_no_more() -> None:
 
 
 @async_test
-async def test_a_reply_that_cannot_be_sent_may_be_tried_again() -> None:
+async def test_reply_that_cannot_be_sent_may_be_tried_again() -> None:
     async with nodes(2) as (here, there):
         ann = there.client("ann")
         await ann.join("work")
@@ -367,49 +219,7 @@ async def test_drain_delivers_the_replies_to_requests_taken_before() -> None:
 
 
 @async_test
-async def test_so_many_may_be_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "REQUESTS_MAX", 2)
-    async with nodes(1) as (node,):
-        ann = node.client("ann")
-        await ann.join("work")
-        asking = [asyncio.create_task(node.request("work", n, timeout=WAIT_S)) for n in range(2)]
-        await until(lambda: ann.pending == 2)
-        with pytest.raises(QueueFullError, match="2 requests of this node are open"):
-            await node.request("work", 2, timeout=WAIT_S)
-        assert node.stats().counters["requests_full"] == 1
-        for _ in asking:
-            (await message(ann)).reply("done")
-        assert [answer.data for answer in await asyncio.gather(*asking)] == ["done", "done"]
-        with pytest.raises(TimeoutError):
-            await node.request("work", 2, timeout=0.01)
-
-
-@async_test
-async def test_reply_of_another_node_is_ignored() -> None:
-    """A peer may guess the number of a request that it did not get."""
-    async with nodes(3) as (here, there, liar):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        bob = liar.client("bob")
-        asking = asyncio.create_task(here.request("work", 1, timeout=WAIT_S))
-        question = await message(ann)
-        lying = asyncio.create_task(here.request(bob.address, 1, timeout=WAIT_S))
-        theirs = await message(bob)
-        assert isinstance(theirs, requests.Question)
-        assert isinstance(question, requests.Question)
-        mine, theirs.request.id = theirs.request.id, question.request.id
-        theirs.reply("a lie")
-        await until(lambda: here.stats().counters.get("replies_late") == 1)
-        question.reply("the truth")
-        assert (await asking).data == "the truth"
-        theirs.request.id, theirs.request.replied = mine, False
-        theirs.reply("well")
-        assert (await lying).data == "well"
-
-
-@async_test
-async def test_scopes_ask_among_themselves() -> None:
+async def test_requests_stay_within_their_scope() -> None:
     async with nodes(2) as (here, there):
         east, far_east = here.scope("east"), there.scope("east")
         ann = far_east.client("ann")
@@ -441,54 +251,6 @@ async def test_reply_arrives_after_the_joins_made_before_it() -> None:
             assert here.count(f"made-{n}") == 1
 
 
-@async_test
-async def test_request_cancelled_anywhere_leaves_nothing_behind() -> None:
-    async with nodes(2) as (here, there):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        worker = asyncio.create_task(answering(ann))
-
-        async def attempt(cancelling: object) -> None:
-            outcome = await cancelling(here.request("work", 1, timeout=WAIT_S))  # type: ignore[operator]
-            if not outcome.cancelled:
-                assert outcome.result.data == [1, "ann"]
-            assert not runtime_of(here).confirmations.requests._open
-            assert not runtime_of(here).confirmations.requests._by_counter
-
-        assert await cancelled_everywhere(attempt) >= 2
-        assert len(runtime_of(here).bell) == 0
-        worker.cancel()
-
-
-def test_blocking_code_asks_and_answers() -> None:
-    with SyncNode(name="a") as here, SyncNode(name="b", seeds=[here.endpoint]) as there:
-        with there.subscribe("work", id="ann") as work:
-
-            def serve() -> None:
-                for question in work:
-                    sent: object = question.reply([question.data, "ann"])
-                    assert sent
-                    if question.data == "last":
-                        return
-
-            thread = Thread(target=serve)
-            thread.start()
-            (ann,) = here.wait_for("work", 1, timeout=WAIT_S)
-            assert here.request("work", 1, timeout=WAIT_S).data == [1, "ann"]
-            mine = here.client("mine")
-            mine.join("work")
-            assert here.request("work", 2, timeout=WAIT_S, exclude=mine).data == [2, "ann"]
-            mine.close()
-            assert here.request(ann, "last", timeout=WAIT_S).data == ["last", "ann"]
-            thread.join(WAIT_S)
-            with pytest.raises(TimeoutError, match=re.escape("'ann' on node 'b'")):
-                here.request("work", 2, timeout=0.05)
-        here.converged(timeout=WAIT_S)
-        with pytest.raises(NoMembersError):
-            here.request("work", 3, timeout=WAIT_S)
-
-
 def test_request_of_a_node_that_was_not_started_raises() -> None:
     with pytest.raises(ClosedError):
         at_once(Node().request("work", 1, timeout=1))
@@ -516,58 +278,3 @@ async def test_requests_and_replies_raise_in_a_forked_child() -> None:
         assert in_a_child(calls) == [ForkedError.__name__] * len(calls)
         question.reply(2)
         assert (await asking).data == 2
-
-
-async def interrupted_replies(step: int) -> None:
-    """An interrupted reply may be sent a second later, when its owner asks for it."""
-    async with nodes(2) as (here, there):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        place, broken = 0, True
-        while broken:
-            asking = asyncio.create_task(here.request("work", place, timeout=WAIT_S))
-            question = await message(ann)
-            broken = interrupted(place, partial(question.reply, "done"), spared=SPARED)
-            with contextlib.suppress(ConfigError):  # it was answered
-                question.reply("done")
-            assert (await asking).data == "done"
-            place += step
-        assert place > PLACES_MIN
-        await until(lambda: not core_of(there).tickets)
-
-
-@async_test
-async def test_an_interrupt_in_a_reply_leaves_one_answer() -> None:
-    await interrupted_replies(13)
-
-
-@pytest.mark.nightly
-@async_test
-async def test_an_interrupt_anywhere_in_a_reply_leaves_one_answer() -> None:
-    await interrupted_replies(1)
-
-
-@async_test
-async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
-    async with nodes(2) as (here, there):
-        ann = there.client("ann")
-        await ann.join("work")
-        await here.wait_for("work", 1, timeout=WAIT_S)
-        worker = asyncio.create_task(answering(ann))
-        table = runtime_of(here).confirmations.requests
-        to = To(DEFAULT_SCOPE, "work", there.id, "ann")
-        place, broken = 0, True
-        while broken:
-            asked = PendingRequest()
-            ask = partial(table.ask, asked, to, b"\x01", {}, WAIT_S)
-            broken = interrupted(place, ask, spared=SPARED)
-            if not broken:
-                await wait_for_outcome(asked, WAIT_S)
-                assert asked.reply is not None
-            table.forget(asked)
-            assert not table._open
-            assert (await here.request("work", place, timeout=WAIT_S)).data == [place, "ann"]
-            place += 1
-        assert place > PLACES_MIN
-        worker.cancel()

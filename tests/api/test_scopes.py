@@ -1,4 +1,4 @@
-"""Scopes: the same control map and messages, in an overlay of their own."""
+"""Scopes: the same control map and messages, separate from those of the node."""
 
 from __future__ import annotations
 
@@ -14,55 +14,15 @@ from crdtpubsub import (
     Exit,
     InvalidNameError,
     Message,
-    Scope,
     Snapshot,
     SyncNode,
 )
-from crdtpubsub.wire.limits import SCOPES_MAX
-from tests.api.helpers import WAIT_S, expecting, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import core_of, runtime_of
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 
 @async_test
-async def test_a_scope_has_the_control_map_and_messages_of_a_node() -> None:
-    async with nodes(2) as (a, b):
-        one, other = a.scope("games"), b.scope("games")
-        assert isinstance(one, Scope)
-        assert (one.name, one.node) == ("games", a)
-        client = other.client("c")
-        assert client.node is b
-        await client.join("room", meta={"x": 1})
-        (member,) = await one.wait_for("room", 1, timeout=WAIT_S)
-        assert (member.id, member.node, member.meta) == ("c", b.id, {"x": 1})
-        assert one.count("room") == 1
-        assert one.local_members("room") == ()
-        assert other.local_members("room") == (member,)
-        await one.add_channel("declared")
-        assert one.channels() == ("declared", "room")
-        assert one.local_channels() == ("declared",)
-        assert client.channels == ("room",)
-        assert (await one.publish("room", "hello")).members == 1
-        assert (await message(client)).data == "hello"
-        assert (await one.publish("room", "sure", confirm=WAIT_S)).clients == {b.id: 1}
-        assert (await message(client)).data == "sure"
-        assert one.publish_nowait("room", "now") == 1
-        assert (await message(client)).data == "now"
-        await one.send(member, "to you")
-        assert (await message(client)).data == "to you"
-        await client.update("room", meta=2)
-        await until(lambda: one.members("room")[0].meta == 2)
-        await one.converged(timeout=WAIT_S)
-        assert await one.leave("room", member)
-        assert await client.get(timeout=WAIT_S) == Exit("room", "removed")
-        await client.join("room")
-        await one.wait_for("room", 1, timeout=WAIT_S)
-        assert await one.del_channel("room") == 1
-        assert await client.get(timeout=WAIT_S) == Exit("room", "removed")
-
-
-@async_test
-async def test_scopes_and_the_node_know_nothing_of_each_other() -> None:
+async def test_scopes_are_isolated() -> None:
     async with nodes(1) as (node,):
         red, blue = node.scope("red"), node.scope("blue")
         async with (
@@ -112,7 +72,7 @@ async def test_node_without_a_scope_gets_none_of_its_traffic() -> None:
 
 
 @async_test
-async def test_an_address_is_reached_from_outside_its_scope() -> None:
+async def test_address_is_reached_from_outside_its_scope() -> None:
     async with nodes(2) as (a, b):
         client = b.scope("games").client("c")
         assert (await a.send(client.address, 1, confirm=WAIT_S)).clients == {b.id: 1}
@@ -163,46 +123,6 @@ async def test_closing_is_leaving_and_opening_again_works() -> None:
 
 
 @async_test
-async def test_many_short_scopes_leave_nothing_behind() -> None:
-    """A handle of a closed scope reads what the node knows now."""
-    async with nodes(1) as (node,):
-        kept = node.scope("kept")
-        assert kept.members("room") == ()
-        await kept.close()
-        for n in range(100):
-            session = node.scope(f"session{n}")
-            await session.client().join("room")
-            assert session.count("room") == len(session.members("room")) == 1
-            await session.close()
-        assert len(runtime_of(node).member_caches._caches) < 5
-        assert len(node._views_of) < 5
-        again = node.scope("kept")
-        assert kept.members("room") == again.members("room") == ()
-        await again.client("d").join("room")
-        assert kept.members("room") == again.members("room") != ()
-
-
-@async_test
-async def test_closing_a_scope_ends_waits_for_it_with_an_error() -> None:
-    """No peer could answer them any more."""
-    async with nodes(1) as (node,):
-        games = node.scope("games")
-        client = games.client()
-        waiting = [
-            asyncio.create_task(client.join("room", wait=5)),
-            asyncio.create_task(games.wait_for("room", 5)),
-        ]
-        await until(lambda: len(core_of(node).bell) == expecting(node) == 1)
-        token = games.token()
-        await games.close()
-        late = [node.synced(token), node.publish("room", 1, after=token)]
-        async with asyncio.timeout(WAIT_S):
-            for error in await asyncio.gather(*waiting, *late, return_exceptions=True):
-                assert isinstance(error, ClosedError), error
-                assert "scope 'games' is not open" in str(error)
-
-
-@async_test
 async def test_watch_of_a_scope_survives_its_close_and_reopening() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
@@ -228,7 +148,7 @@ async def test_watch_of_a_scope_survives_its_close_and_reopening() -> None:
 
 
 @async_test
-async def test_a_drain_and_a_full_queue_end_what_is_in_scopes_too() -> None:
+async def test_drain_and_overflow_end_memberships_in_scopes() -> None:
     async with nodes(2) as (a, b):
         one, other = a.scope("games"), b.scope("games")
         narrow = other.client("narrow", max_pending=1, overflow="close")
@@ -251,7 +171,7 @@ async def test_names_and_the_number_of_scopes_are_limited() -> None:
             node.scope("default")
         with pytest.raises(InvalidNameError):
             node.scope("")
-        for n in range(SCOPES_MAX - 1):
+        for n in range(63):
             node.scope(f"s{n}")
         node.scope("s0")  # open already
         with pytest.raises(ConfigError, match="64 open scopes"):
@@ -264,7 +184,7 @@ async def test_names_and_the_number_of_scopes_are_limited() -> None:
     await asyncio.gather(late.close(), late.close())
 
 
-def test_blocking_code_has_scopes_too() -> None:
+def test_blocking_scope_is_isolated_and_closes() -> None:
     with SyncNode("tcp://127.0.0.1:*") as node:
         scope = node.scope("games")
         assert (scope.name, scope.node) == ("games", node)

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from crdtpubsub import BindError, Node, SyncNode
-from tests.api.helpers import WAIT_S, forked
-from tests.coroutines import async_test
-from tests.net.cluster import ROOT
+from tests.cluster.cluster import ROOT
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, forked
 
 pytestmark = pytest.mark.net
 
@@ -85,8 +85,8 @@ def test_forked_workers_get_shared_nodes_of_their_own() -> None:
     for child in children:
         assert os.waitpid(child, 0)[1] == 0
     os.close(here)
-    with os.fdopen(there) as said:
-        ids = said.read()
+    with os.fdopen(there) as pipe:
+        ids = pipe.read()
     assert len({ids[at : at + 32] for at in range(0, len(ids), 32)}) == 4
     node.close()
 

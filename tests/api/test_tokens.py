@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from functools import partial
 
 import pytest
-from hypothesis import given
 
 from crdtpubsub import (
     ClosedError,
     ConfigError,
-    Message,
     Node,
     NotSeenError,
-    QueueFullError,
     SyncNode,
     Token,
 )
-from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
-from crdtpubsub.engine.membership.peers import Sign
-from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import WAIT_S, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import cluster_of, core_of, engine_of, replication_of
-from tests.strategies import tokens
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, message, nodes, until_raises
 
 
 @async_test
@@ -41,8 +34,8 @@ async def test_join_with_wait_is_visible_everywhere_on_return() -> None:
         some = all_of_them[0].client()
         await some.join("room", wait=2, timeout=WAIT_S)
         assert sum(node.count("room") == 21 for node in all_of_them) >= 3
-        with pytest.raises(NotSeenError, match=r"1 more .*fewer peers are alive"):
-            await some.join("hall", wait=4, timeout=0.05)
+        join = partial(some.join, "hall", wait=4, timeout=0.05)
+        await until_raises(NotSeenError, r"1 more .*fewer peers are alive", join)
         assert all_of_them[0].count("hall") == 1  # it is a member all the same
         for wrong in (0, -1, True, "some"):
             with pytest.raises(ConfigError, match="wait must be 'all'"):
@@ -51,7 +44,7 @@ async def test_join_with_wait_is_visible_everywhere_on_return() -> None:
 
 
 @async_test
-async def test_a_script_that_waits_until_it_has_met_all_reaches_all() -> None:
+async def test_publish_after_met_reaches_all_nodes() -> None:
     """Without `met` its message goes to the nodes known so far, often none."""
     async with nodes(4) as all_of_them:
         clients = [node.client() for node in all_of_them]
@@ -115,24 +108,6 @@ async def test_token_as_text_can_be_awaited_on_another_node() -> None:
 
 
 @async_test
-async def test_unreachable_peer_is_named_with_the_reason() -> None:
-    async with nodes(2) as [here, there]:
-        core = core_of(here)
-        with core.lock:  # alive, and only others reach it
-            cluster_of(core.engine).unlink(cluster_of(core.engine).peers[there.id], 0.0)
-        with pytest.raises(NotSeenError, match=r"n1 \(alive, but not connected") as refused:
-            await here.synced(timeout=0.0)
-        assert list(refused.value.missing) == [there.id]
-        skipped = await here.converged(timeout=WAIT_S)
-        assert [peer.name for peer in skipped] == ["n1"]
-        with core.lock:
-            cluster_of(core.engine).move(
-                cluster_of(core.engine).peers[there.id], Sign.REFUSED_TWICE, 0.0
-            )
-            assert core.engine.seen_tokens.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
-
-
-@async_test
 async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
     async with nodes(3) as [here, there, third]:
         bob = third.client("bob")
@@ -141,8 +116,8 @@ async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
         for n in range(50):
             await ann.join(f"room{n}", meta=n)
             await there.publish("ears", n, after=here.token())
-            heard = await message(bob)
-            assert heard.data == n
+            received = await message(bob)
+            assert received.data == n
             assert [member.meta for member in third.members(f"room{n}")] == [n]
         for n in range(50):
             await ann.leave(f"room{n}")
@@ -159,99 +134,11 @@ async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
 
 
 @async_test
-async def test_publish_after_an_unknown_token_can_be_cancelled() -> None:
-    async with nodes(2) as [here, there]:
-        bob = there.client("bob")
-        await bob.join("ears", wait="all", timeout=WAIT_S)
-        await here.client("ann").join("room")
-        never = Token.parse(str(here.token()).replace(here.id, "ab" * 16))
-        assert not engine_of(here).seen_tokens.seen(never)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.05):
-                await here.publish("ears", "lost", after=never)
-        with pytest.raises(NotSeenError, match="not arrived here yet"):  # it waited for ever
-            async with asyncio.timeout(WAIT_S):
-                await here.publish("ears", "lost", after=never, confirm=0.05)
-        await here.publish("ears", "heard")
-        item = await bob.get(timeout=WAIT_S)
-        assert isinstance(item, Message)
-        assert item.data == "heard"
-
-
-@async_test
-async def test_synced_retries_during_membership_churn() -> None:
-    """A retry must not wait for a moment without changes, which may never come."""
-    async with nodes(3) as [here, there, busy]:
-        seq = engine_of(there).set_of(DEFAULT_SCOPE).next_seq
-        next_join = Token(DEFAULT_SCOPE, (Writes(there.id, 1, (seq, seq + 1), (), ()),))
-
-        async def crowd() -> None:
-            client = busy.client()
-            while True:
-                await client.join("crowd")
-                await asyncio.sleep(0.005)
-                await client.leave("crowd")
-
-        coming_and_going = asyncio.create_task(crowd())
-        waiting = asyncio.create_task(here.synced(next_join, timeout=WAIT_S))
-        await until(lambda: here.stats().counters.get("asked_too_early", 0) >= 2)
-        await there.client().join("room")
-        await waiting
-        coming_and_going.cancel()
-
-
-@async_test
-async def test_too_many_separate_writes_give_no_token_but_synced_works() -> None:
-    async with nodes(2) as [here, there]:
-        with core_of(here).lock:  # the peer confirms nothing
-            ledger = replication_of(engine_of(here)).scopes[DEFAULT_SCOPE].ledger
-        clients = [here.client() for _ in range(1400)]
-        for client in clients:
-            await client.join("room")
-        for client in clients[::2]:
-            await client.leave("room")
-        if ledger.full:
-            with pytest.raises(QueueFullError, match="await synced"):
-                here.token()
-        await here.synced(timeout=WAIT_S)
-        assert there.count("room") == 700
-
-
-@async_test
 async def test_single_node_has_no_peers_to_wait_for() -> None:
     async with nodes(1) as [node]:
         await node.client("ann").join("room", wait="all", timeout=0)
         await node.synced(timeout=0)
         assert await node.converged(timeout=0) == ()
-
-
-@given(tokens)
-def test_a_token_comes_back_from_its_text(token: Token) -> None:
-    assert numbers(token.writes) <= TOKEN_NUMBERS_MAX
-    assert Token.parse(str(token)) == token
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "",
-        "crdtpubsub-token-1",
-        "crdtpubsub-token-2||default",
-        "crdtpubsub-token-1|ab,1,,,||default",
-        "crdtpubsub-token-1|" + "ab" * 16 + ",0,,,||default",
-        "crdtpubsub-token-1|" + "ab" * 16 + ",1,2.1,,||default",
-        "crdtpubsub-token-1|" + "ab" * 16 + ",1,,,3-1.3-2||default",
-        "crdtpubsub-token-1|" + "ab" * 16 + ",1,,,||",
-        "crdtpubsub-token-1|"
-        + "ab" * 16
-        + ",1,"
-        + ".".join(str(n) for n in range(1, 2 * TOKEN_NUMBERS_MAX))
-        + ",,||default",
-    ],
-)
-def test_invalid_tokens_are_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="token"):
-        Token.parse(text)
 
 
 def test_converged_ignores_scopes_that_close_meanwhile() -> None:

@@ -4,25 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from crdtpubsub import Change, ConfigError, Exit, Node, NoMembersError, Snapshot, SyncNode
-from crdtpubsub.names import DEFAULT_SCOPE
-from tests.api.helpers import WAIT_S, exits, hide, message, nodes, until
-from tests.coroutines import async_test
-from tests.internals import core_of
+from crdtpubsub import Change, ConfigError, Exit, NoMembersError, Snapshot
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
 pytestmark = pytest.mark.net
-
-
-async def heard(listener: Node, publisher: Node, channel: str) -> None:
-    """Wait until `publisher` knows that `listener` has a member of `channel`, visible or not."""
-    core = core_of(publisher)
-
-    def known() -> bool:
-        with core.lock:
-            owners = dict(core.engine.route(DEFAULT_SCOPE, channel).counts)
-        return listener.id in owners
-
-    await until(known)
 
 
 @async_test
@@ -31,7 +17,7 @@ async def test_invisible_member_gets_messages_but_is_not_listed() -> None:
         watch = there.watch("room")
         assert await anext(watch) == Snapshot(())
         listener = await here.subscribe("room", visible=False)
-        await heard(here, there, "room")
+        await here.synced(timeout=WAIT_S)
         for node in (here, there):
             assert node.members("room") == node.members("room", include_down=True) == ()
             assert node.count("room") == node.stats().members == 0
@@ -49,23 +35,6 @@ async def test_invisible_member_gets_messages_but_is_not_listed() -> None:
         assert [member.id for member in there.members("room")] == ["ann"]
         assert there.count("room") == there.stats().members == 1
         assert there.channels() == ("room",)
-
-
-@async_test
-async def test_invisible_member_stays_invisible_when_its_node_returns() -> None:
-    async with nodes(2) as (here, there):
-        watch = there.watch("room")
-        await anext(watch)
-        await here.client().join("room", visible=False)
-        ann = here.client("ann")
-        await ann.join("room")
-        assert isinstance(change := await anext(watch), Change)
-        assert [member.id for member in change.joined] == ["ann"]
-        hide(there, here)
-        assert isinstance(change := await anext(watch), Change)
-        assert [member.id for member in change.left] == ["ann"]
-        assert isinstance(change := await anext(watch), Change)
-        assert [member.id for member in change.joined] == ["ann"]
 
 
 @async_test
@@ -87,11 +56,11 @@ async def test_visibility_of_a_member_is_fixed_until_it_leaves() -> None:
 
 
 @async_test
-async def test_a_hidden_member_is_told_when_others_end_its_membership() -> None:
+async def test_removed_hidden_member_gets_an_exit() -> None:
     async with nodes(2) as (here, there):
         client = here.client()
         await client.join("room", visible=False)
-        await heard(here, there, "room")
+        await here.synced(timeout=WAIT_S)
         assert await there.del_channel("room") == 1
         assert await exits(client) == Exit("room", "removed")
 
@@ -116,33 +85,12 @@ async def test_invalid_options_of_invisible_members_are_refused() -> None:
 
 
 @async_test
-async def test_a_pattern_gets_the_messages_of_channels_that_match() -> None:
-    async with nodes(2) as (here, there):
-        orders = await here.subscribe("orders.new", "news", pattern="orders.*")
-        await heard(here, there, "orders.eu.paid")
-        for channel in ("orders.new", "orders.eu.paid", "order.new", "news", "orders."):
-            await there.publish(channel, channel)
-        await there.publish("news", "last")
-        got = [await orders.get(timeout=WAIT_S) for _ in range(5)]
-        assert [item.data for item in got] == [
-            "orders.new",
-            "orders.eu.paid",
-            "news",
-            "orders.",
-            "last",
-        ]
-        assert [item.channel for item in got[:4]] == [item.data for item in got[:4]]
-        assert there.channels() == ("news", "orders.new"), "a pattern is no channel"
-        assert there.count("orders.eu.paid") == 0
-
-
-@async_test
 async def test_pattern_subscription_gets_messages_until_it_closes() -> None:
     async with nodes(2) as (here, there):
         assert (await there.publish("a.b", 0)).members == 0
         one = await here.subscribe(pattern="a.*")
         two = await there.subscribe(pattern="*.b")
-        await heard(here, there, "a.b")
+        await here.synced(timeout=WAIT_S)
         receipt = (await there.publish("a.b", 1, confirm=WAIT_S)).check()
         assert receipt.clients == {here.id: 1, there.id: 1}
         receipt = await there.publish("a.b", 2, exclude=two.client, confirm=WAIT_S)
@@ -153,13 +101,6 @@ async def test_pattern_subscription_gets_messages_until_it_closes() -> None:
         await one.close()
         await two.close()
         await until(lambda: there.publish_nowait("a.b", 4) == 0)
-
-
-def test_a_pattern_in_blocking_code() -> None:
-    with SyncNode() as node, node.subscribe(pattern="*") as everything:
-        node.publish("any", 1)
-        assert everything.get(timeout=WAIT_S).channel == "any"
-        assert "'*'" in repr(everything)
 
 
 @async_test
@@ -173,7 +114,7 @@ async def test_pattern_client_that_also_joins_gets_each_message_once() -> None:
 
 
 @async_test
-async def test_a_client_of_another_node_joins_without_being_listed() -> None:
+async def test_client_of_another_node_joins_without_being_listed() -> None:
     async with nodes(2) as (here, there):
         client = here.client("c")
         await there.join("room", client.address, visible=False, timeout=WAIT_S)

@@ -21,8 +21,6 @@ from tests.chaos.run import Run, Verdict, judge
 from tests.chaos.schedule import KINDS
 from tests.chaos.worlds import judge_worlds
 
-__all__ = ["chaos"]
-
 
 def chaos(
     *,

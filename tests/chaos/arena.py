@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from itertools import count
 
 from tests.chaos.schedule import Rules, Shape, Way
-from tests.net.cluster import STRICT, Cluster, Process
-
-__all__ = ["Arena"]
+from tests.cluster.cluster import STRICT, Cluster, Process
 
 
 class Arena(Cluster):

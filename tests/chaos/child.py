@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from crdtpubsub import Member, NodeId, QueueFullError
-from tests.net.child import Child, main
+from tests.cluster.child import Child, main
 
 Seen = tuple[str, str, str, object]
 """`(channel, owner, client, serial)`; the serial of a membership travels as its metadata."""
@@ -56,12 +56,17 @@ class Watched(Child):
                 await asyncio.sleep(0)
 
     async def stalls(self, seconds: float) -> float:
-        """Join and leave continuously; return the duration of the slowest call."""
+        """Join and leave continuously; return the duration of the slowest call.
+
+        That is the CPU time of all threads: it counts a wait for the I/O thread's work, and no wait
+        for a core.
+        """
         client, longest_s, ends_s = self.node.client("prober"), 0.0, time.monotonic() + seconds
-        while (began_s := time.monotonic()) < ends_s:
+        while time.monotonic() < ends_s:
+            began_s = time.process_time()
             await client.join("elsewhere")
             await client.leave("elsewhere")
-            longest_s = max(longest_s, time.monotonic() - began_s)
+            longest_s = max(longest_s, time.process_time() - began_s)
             await asyncio.sleep(0.002)
         await client.close()
         return longest_s

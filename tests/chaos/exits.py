@@ -6,9 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tests.chaos.history import Ended, Entry, Join, Removal, Taken
-
-__all__ = ["Exits", "check"]
+from tests.chaos.history import Ended, Entry, Join, Received, Removal
 
 Key = tuple[str, str, str]
 """`(node_id, client, channel)`."""
@@ -59,7 +57,7 @@ def check(history: Iterable[Entry]) -> Exits:
     verdict = Exits(due=len(must))
     seen: Counter[Key] = Counter()
     for entry in entries:
-        if isinstance(entry, Taken) and entry.node_id not in ended:
+        if isinstance(entry, Received) and entry.node_id not in ended:
             seen.update((entry.node_id, client, channel) for client, channel in entry.exits)
     verdict.seen = seen.total()
     for key in sorted({*least, *seen}):

@@ -13,21 +13,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = [
-    "Began",
-    "Ended",
-    "Entry",
-    "Fault",
-    "Forgot",
-    "History",
-    "Join",
-    "Publication",
-    "Read",
-    "Removal",
-    "Taken",
-    "load",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Began:
@@ -119,7 +104,7 @@ class Publication:
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class Received:
     """The messages, as `(client, number)`, and exits that clients read since the last poll."""
 
     at: float
@@ -139,11 +124,11 @@ class Fault:
     details: dict[str, float] = field(default_factory=dict)
 
 
-Entry = Began | Ended | Join | Removal | Read | Forgot | Publication | Taken | Fault
+Entry = Began | Ended | Join | Removal | Read | Forgot | Publication | Received | Fault
 
 _KINDS: Final[dict[str, type[Entry]]] = {
     kind.__name__.lower(): kind
-    for kind in (Began, Ended, Join, Removal, Read, Forgot, Publication, Taken, Fault)
+    for kind in (Began, Ended, Join, Removal, Read, Forgot, Publication, Received, Fault)
 }
 
 

@@ -14,12 +14,10 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
-from benchmarks.ports import free_port
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
-from tests.net.cluster import Cluster, Process, Proxy
-
-__all__ = ["Mesh"]
+from tests.cluster.cluster import Cluster, Process, Proxy
+from tests.support.ports import free_port
 
 CHUNK_BYTES: Final = 65_536
 RESETS: Final = struct.pack("ii", 1, 0)

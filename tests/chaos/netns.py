@@ -20,12 +20,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
-from tests import tools
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import CALM
-from tests.net.cluster import ROOT, WAIT_S, Cluster, Process
-
-__all__ = ["Namespaces", "missing"]
+from tests.cluster.cluster import ROOT, WAIT_S, Cluster, Process
+from tests.support import tools
 
 PREFIX: Final = "cps"
 PORT: Final = 7400
@@ -178,19 +176,19 @@ class Namespaces(Arena):
                 self._walls[name] = wall
                 text = f"{TABLE}\ndelete {TABLE}\n{wall}"
                 await self.inside(name, "nft", "-f", "-", said=text)
-        told: dict[str, Any] = {}
+        shapes: dict[str, Any] = {}
         for a, one in enumerate(self.names, start=1):
             for b, other in enumerate(self.names, start=1):
                 if (shape := self.shape((one, other))) != CALM:
-                    told[f"{a}>{b}"] = [
+                    shapes[f"{a}>{b}"] = [
                         *(shape.delay_s, shape.jitter_s, shape.loss),
                         *(shape.duplicate, shape.reorder, shape.rate_bps),
                     ]
         if self._router is None:
-            assert not told, "a bridge in the kernel shapes nothing"
+            assert not shapes, "a bridge in the kernel shapes nothing"
             return
         assert self._router.stdin is not None
-        self._router.stdin.write(json.dumps(told).encode() + b"\n")
+        self._router.stdin.write(json.dumps(shapes).encode() + b"\n")
         await self._router.stdin.drain()
 
     def _wall(self, name: str) -> str:

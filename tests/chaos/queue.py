@@ -14,9 +14,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tests.chaos.history import Ended, Entry, Publication, Taken
-
-__all__ = ["Queue", "check"]
+from tests.chaos.history import Ended, Entry, Publication, Received
 
 SHOWN_MAX = 20
 DELIVERED = re.compile(r"delivered\D*(\d+)?")
@@ -56,7 +54,7 @@ def check(history: Iterable[Entry]) -> Queue:
     publications = {e.number: e for e in entries if isinstance(e, Publication)}  # the last one
     taken: Counter[tuple[str, str, int]] = Counter()
     for entry in entries:
-        if isinstance(entry, Taken):
+        if isinstance(entry, Received):
             for client, number in entry.messages:
                 taken[entry.node_id, client, number] += 1
                 publication = publications.get(number)

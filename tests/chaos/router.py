@@ -38,14 +38,14 @@ class Direction:
 
     def __init__(self, seed: str, way: str) -> None:
         self.rng = Random(f"{seed} {way}")
-        self.told: tuple[float, ...] = CALM
+        self.shape: tuple[float, ...] = CALM
         self.free_at = 0.0  # when a rate-limited link has sent its backlog
         self.last_due = 0.0
         self.counts = {"sent": 0, "lost": 0, "twice": 0, "held_back": 0}
 
     def due(self, size_bytes: int, now: float) -> list[float]:
         """Return the times at which to forward a packet: none, one or two."""
-        delay_s, jitter_s, loss, duplicate, reorder, rate_bps = self.told
+        delay_s, jitter_s, loss, duplicate, reorder, rate_bps = self.shape
         if loss and self.rng.random() < loss:
             self.counts["lost"] += 1
             return []
@@ -97,9 +97,9 @@ class Router:
                     self._obey(json.loads(lines[-1]))
             self._write()
 
-    def _obey(self, told: dict[str, list[float]]) -> None:
+    def _obey(self, shapes: dict[str, list[float]]) -> None:
         for (a, b), direction in self.ways.items():
-            direction.told = tuple(told.get(f"{a}>{b}", CALM))
+            direction.shape = tuple(shapes.get(f"{a}>{b}", CALM))
 
     def _read(self, fd: int, source: int) -> None:
         now = time.monotonic()

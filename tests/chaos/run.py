@@ -23,15 +23,13 @@ from tests.chaos.history import (
     Join,
     Publication,
     Read,
+    Received,
     Removal,
-    Taken,
 )
 from tests.chaos.mesh import Mesh
 from tests.chaos.schedule import PROCESS_KINDS, Step, schedule
 from tests.chaos.starving import CpuLimit, missing
-from tests.net.cluster import Gone, Process, until
-
-__all__ = ["Run", "Verdict", "judge"]
+from tests.cluster.cluster import Gone, Process, until
 
 CHANNELS: Final = tuple(f"room-{n}" for n in range(4))
 CLIENTS: Final = tuple(f"c{n}" for n in range(8))
@@ -179,13 +177,13 @@ class Run:
         node_ids = {process.id for process in processes}
         for process in processes:
 
-            async def sees_all_and_no_ghost(process: Process = process) -> bool:
+            async def lists_exactly_all(process: Process = process) -> bool:
                 peers: list[tuple[str, str, str, bool]] = await process.ask("peers")
                 up = {node_id for node_id, _, state, _ in peers if state in ("alive", "suspect")}
                 linked = {node_id for node_id, _, _, linked in peers if linked}
                 return up == node_ids - {process.id} == linked & up
 
-            await until(sees_all_and_no_ghost, timeout=QUIET_WITHIN_S, poll_s=0.05)
+            await until(lists_exactly_all, timeout=QUIET_WITHIN_S, poll_s=0.05)
         for process in processes:
 
             async def all_answered(process: Process = process) -> bool:
@@ -316,7 +314,7 @@ class Run:
         messages = [(client, n) for client, ns in said["messages"].items() for n in ns]
         left = [(client, channel) for client, es in said["exits"].items() for channel, _ in es]
         if messages or left:
-            self.history.add(Taken(ended, node_id, tuple(messages), tuple(left)))
+            self.history.add(Received(ended, node_id, tuple(messages), tuple(left)))
 
     # ---------------------------------------------------------------- faults
 

@@ -8,8 +8,6 @@ from itertools import permutations
 from random import Random
 from typing import Final
 
-__all__ = ["KINDS", "Rules", "Shape", "Step", "schedule"]
-
 Way = tuple[str, str]
 """`(from, to)`: one direction between two nodes."""
 

@@ -24,8 +24,6 @@ from math import inf
 
 from tests.chaos.history import Ended, Entry, Forgot, Join, Read, Removal
 
-__all__ = ["SetFull", "check"]
-
 SHOWN_MAX = 20
 
 

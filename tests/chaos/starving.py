@@ -8,8 +8,6 @@ from itertools import count
 from pathlib import Path
 from typing import Final, Self
 
-__all__ = ["CpuLimit", "missing"]
-
 PERIOD_US: Final = 100_000
 BASE: Final = Path("/sys/fs/cgroup")
 

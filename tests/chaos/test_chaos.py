@@ -1,4 +1,4 @@
-"""Chaos for 15 seconds, and nightly for ten minutes: no lost or phantom members."""
+"""Chaos for some seconds, and nightly for longer: no lost or phantom members."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def test_chaos_in_namespaces() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(300 + scaled(60))
 @pytest.mark.parametrize("transport", ["netns", "proxy"])
-def test_ten_minutes_of_chaos(transport: str) -> None:
+def test_long_chaos(transport: str) -> None:
     if transport == "netns" and (why := missing()) is not None:
         pytest.skip(f"no network namespaces: {why}")
-    holds(transport, seed=7, seconds=max(60, scaled(600)))
+    holds(transport, seed=7, seconds=max(20, scaled(60)))

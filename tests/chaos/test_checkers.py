@@ -17,8 +17,8 @@ from tests.chaos.history import (
     Join,
     Publication,
     Read,
+    Received,
     Removal,
-    Taken,
     load,
 )
 
@@ -48,7 +48,7 @@ BEGIN: list[Entry] = [Began(0, A, "a"), Began(0, B, "b")]
 # -------------------------------------------------------------------- set-full
 
 
-def test_a_history_in_order_is_valid_and_says_how_long_news_took() -> None:
+def test_valid_history_reports_propagation_times() -> None:
     verdict = setfull.check(
         [
             *BEGIN,
@@ -150,7 +150,7 @@ def test_resurrected_at_a_quiet_point_and_after() -> None:
     assert setfull.check(later).resurrected == {1}
 
 
-def test_a_removal_only_the_dead_knew_of_may_be_forgotten() -> None:
+def test_removal_known_only_to_dead_nodes_may_be_lost() -> None:
     history = [*BEGIN, join(1, A, 1), join(1, A, 2, "bob"), removal(3, B, 1), Ended(4, B, "killed")]
     assert setfull.check([*history, *quiet(6, 0, 1, 2, who=(A,))]).valid
     assert setfull.check([*history, *quiet(6, 0, 2, who=(A,))]).valid
@@ -174,8 +174,8 @@ def published(number: int, **owners: str) -> Publication:
     return Publication(1, 2, A, "room", number, confirmed=True, owners=said)
 
 
-def taken(node_id: str, *messages: tuple[str, int]) -> Taken:
-    return Taken(5, node_id, messages)
+def taken(node_id: str, *messages: tuple[str, int]) -> Received:
+    return Received(5, node_id, messages)
 
 
 def test_a_queue_in_order() -> None:
@@ -233,27 +233,27 @@ def test_received_message_that_was_refused_is_unexpected() -> None:
 def test_exits() -> None:
     history: list[Entry] = [join(1, A, 1), join(1, A, 2, "bob")]
     history += [removal(2, B, 1), removal(2, A, 2, own=True)]
-    one = Taken(5, A, (), exits=(("ann", "room"),))
+    one = Received(5, A, (), exits=(("ann", "room"),))
     assert exits.check([*history, one]).valid
     assert exits.check(history).missing == 1
     assert exits.check([*history, one, one]).extra == 1
-    assert exits.check([*history, one, Taken(6, A, (), exits=(("bob", "room"),))]).extra == 1
+    assert exits.check([*history, one, Received(6, A, (), exits=(("bob", "room"),))]).extra == 1
     both = removal(2, B, 2)  # it left, and was removed: at most one
     assert exits.check([*history, both, one]).valid
-    assert exits.check([*history, both, one, Taken(6, A, (), exits=(("bob", "room"),))]).valid
+    assert exits.check([*history, both, one, Received(6, A, (), exits=(("bob", "room"),))]).valid
 
 
 # -------------------------------------------------------------------- the file
 
 
-def test_a_history_comes_back_from_its_file(tmp_path: Path) -> None:
+def test_history_round_trips_through_its_file(tmp_path: Path) -> None:
     entries: list[Entry] = [
         *BEGIN,
         join(1, A, 1),
         removal(2, B, 1, owner=A, client="ann"),
         Read(3, 4, A, (1, 2), (3,), ("strange",), settled=2),
         published(1, a="delivered 1"),
-        Taken(5, A, (("ann", 1),), (("ann", "room"),)),
+        Received(5, A, (("ann", 1),), (("ann", "room"),)),
         Fault(6, "cut", ("a", "b"), 2.5, {"loss": 0.1}),
         Ended(7, B, "killed"),
     ]

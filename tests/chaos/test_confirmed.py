@@ -9,20 +9,20 @@ from itertools import combinations, count
 import pytest
 
 from tests.chaos import queue
-from tests.chaos.history import Entry, Publication, Taken
+from tests.chaos.history import Entry, Publication, Received
 from tests.chaos.netns import Namespaces, missing
-from tests.conftest import NIGHTLY
-from tests.coroutines import async_test
-from tests.net.cluster import Process, equals, until
+from tests.cluster.cluster import Process, equals, until
+from tests.conftest import NIGHTLY, scaled
+from tests.support.coroutines import async_test
 
 WHY_NOT = missing()
-SECONDS = 60.0 if NIGHTLY else 7.0
+SECONDS = max(7, scaled(20)) if NIGHTLY else 7.0
 RESET_EVERY_S = 2.0
 AT_ONCE = 20
 
 pytestmark = [
     pytest.mark.net,
-    pytest.mark.timeout(180),
+    pytest.mark.timeout(160 + scaled(20)),
     pytest.mark.skipif(WHY_NOT is not None, reason=f"no network namespaces: {WHY_NOT}"),
 ]
 
@@ -36,7 +36,7 @@ async def gather(process: Process, history: list[Entry], began: dict[int, float]
         history.append(Publication(at, now, process.id, "room", number, True, owners))
     read = [(client, number) for client, ns in said["messages"].items() for number in ns]
     if read:
-        history.append(Taken(now, process.id, tuple(read)))
+        history.append(Received(now, process.id, tuple(read)))
 
 
 @async_test

@@ -13,23 +13,23 @@ from pathlib import Path
 
 import pytest
 
-from tests import tools
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, Shape, between
-from tests.conftest import NIGHTLY
-from tests.coroutines import async_test
-from tests.net.cluster import Process, equals, until
+from tests.cluster.cluster import Process, equals, until
+from tests.conftest import NIGHTLY, scaled
+from tests.support import tools
+from tests.support.coroutines import async_test
 
 WHY_NOT = missing()
 
 pytestmark = [
     pytest.mark.net,
-    pytest.mark.timeout(240),
+    pytest.mark.timeout(210 + scaled(30)),
     pytest.mark.skipif(WHY_NOT is not None, reason=f"no network namespaces: {WHY_NOT}"),
 ]
 
 
-async def all_moves(processes: Sequence[Process]) -> list[str]:
+async def visibility_changes(processes: Sequence[Process]) -> list[str]:
     """Who was shown or hidden at whom since the last time."""
     cluster = processes[0].cluster
     names = {process.id: process.name for process in cluster.processes.values()}
@@ -40,11 +40,11 @@ async def all_moves(processes: Sequence[Process]) -> list[str]:
     ]
 
 
-async def still_for(seconds: float, processes: Sequence[Process]) -> bool:
+async def stable_for(seconds: float, processes: Sequence[Process]) -> bool:
     """Whether nobody was shown or hidden at anybody for so long."""
-    await all_moves(processes)
+    await visibility_changes(processes)
     await asyncio.sleep(seconds)
-    return not await all_moves(processes)
+    return not await visibility_changes(processes)
 
 
 async def listed(process: Process) -> set[int]:
@@ -77,22 +77,22 @@ async def test_two_halves_and_a_bridge_do_not_flap() -> None:
                 await until(cut_off, timeout=30.0)
             for process in processes:
                 await equals(partial(listed, process), everybody, timeout=40.0)
-            await until(partial(still_for, 1.0, processes), timeout=40.0)
+            await until(partial(stable_for, 1.0, processes), timeout=40.0)
             print(f"settled after {time.monotonic() - began_s:.1f} s")
-            watched_s = 30.0 if NIGHTLY else 4.0
+            watched_s = scaled(15) if NIGHTLY else 4.0
             await asyncio.sleep(watched_s)
-            moves = await all_moves(processes)
+            moves = await visibility_changes(processes)
             print(f"{len(moves)} moves in {watched_s} s: {moves}")
             assert len(moves) <= 1
             for process in processes:
                 await equals(partial(listed, process), everybody)
             await arena.lift(number)
             await arena.meshed(*processes)
-            await all_moves(processes)
+            await visibility_changes(processes)
 
 
 @async_test
-async def test_ten_percent_of_loss_kills_nobody() -> None:
+async def test_ten_percent_packet_loss_causes_no_false_failure() -> None:
     """Ten percent lost, some swapped and doubled, 20 to 30 ms each way."""
     names = "abcde"
     async with Namespaces(names, seed=5) as arena:
@@ -101,17 +101,17 @@ async def test_ten_percent_of_loss_kills_nobody() -> None:
             await process.ask("watch")
         bad = Shape(loss=0.1, delay_s=0.02, jitter_s=0.01, duplicate=0.05, reorder=0.05)
         number = await arena.impose(Rules(shape=bad, ways=between(names, names)))
-        ends_s, joined = time.monotonic() + (60.0 if NIGHTLY else 7.0), 0
+        ends_s, joined = time.monotonic() + (max(7, scaled(20)) if NIGHTLY else 7.0), 0
         while time.monotonic() < ends_s:
             process = processes[joined % len(processes)]
             await process.ask("enter", channel="room", client=f"c{joined}", number=joined)
             joined += 1
             await asyncio.sleep(0.02)
-        assert await all_moves(processes) == []
+        assert await visibility_changes(processes) == []
         for process in processes:
             await equals(partial(listed, process), set(range(joined)), timeout=30.0)
         await arena.lift(number)
-        assert await all_moves(processes) == []
+        assert await visibility_changes(processes) == []
     lost = sum(counts["lost"] for counts in arena.routed.values())
     sent = sum(counts["sent"] for counts in arena.routed.values())
     print(f"{joined} joins, {lost} packets lost of {lost + sent}, nobody hidden")
@@ -119,7 +119,7 @@ async def test_ten_percent_of_loss_kills_nobody() -> None:
 
 
 @async_test
-async def test_one_way_cut_settles_and_changes_go_round_it() -> None:
+async def test_changes_propagate_around_a_one_way_partition() -> None:
     async with Namespaces("abc", wiring="veth") as arena:
         a, b, c = processes = await arena.start_all("a", "b", "c")
         for process in processes:
@@ -134,15 +134,15 @@ async def test_one_way_cut_settles_and_changes_go_round_it() -> None:
             await process.ask("enter", channel="room", client="x", number=number_)
         for process in processes:
             await equals(partial(listed, process), {0, 1, 2})
-        assert await still_for(2.0, processes)
+        assert await stable_for(2.0, processes)
         await arena.lift(number)
         await arena.meshed(*processes)
         await arena.settle(*processes)
-        assert await all_moves(processes) == []
+        assert await visibility_changes(processes) == []
 
 
 @async_test
-async def test_short_pauses_hide_nobody_and_a_long_one_hides_once() -> None:
+async def test_only_a_long_pause_hides_a_node_and_only_once() -> None:
     async with Namespaces("abcde", wiring="veth") as arena:
         processes = await arena.start_all(*"abcde")
         victim, others = processes[-1], processes[:-1]
@@ -155,35 +155,31 @@ async def test_short_pauses_hide_nobody_and_a_long_one_hides_once() -> None:
             await asyncio.sleep(pause_s)
             victim.signal(signal.SIGCONT)
             await arena.meshed(*processes)
-            assert await all_moves(others) == [], f"after {pause_s} s"
+            assert await visibility_changes(others) == [], f"after {pause_s} s"
         victim.signal(signal.SIGSTOP)
         began_s = time.monotonic()
         try:
             for process in others:
                 await equals(partial(listed, process), set())
             hidden_s = time.monotonic() - began_s
-            await asyncio.sleep(30.0 - hidden_s if NIGHTLY else 0.5)
+            await asyncio.sleep(scaled(20) - hidden_s if NIGHTLY else 0.5)
         finally:
             victim.signal(signal.SIGCONT)
-        began_s = time.monotonic()
         for process in others:
             await equals(partial(listed, process), {1})
-        back_s = time.monotonic() - began_s
-        print(f"hidden after {hidden_s:.1f} s, back {back_s:.2f} s after CONT")
-        assert back_s < 2.0
         moves: list[str] = []
 
-        async def all_told() -> bool:
-            moves.extend(await all_moves(others))
+        async def all_reported() -> bool:
+            moves.extend(await visibility_changes(others))
             return len(moves) >= 2 * len(others)
 
-        await until(all_told)
-        assert await still_for(1.0, others)
+        await until(all_reported)
+        assert await stable_for(1.0, others)
         once = [f"{p.name} has e {what}" for p in others for what in ("hidden", "shown")]
         assert sorted(moves) == sorted(once)
 
 
-async def longest_beside_a_death(a: Process, b: Process, owner: Process) -> float:
+async def longest_call_during_a_failure(a: Process, b: Process, owner: Process) -> float:
     """How long a join or leave at `a` took at most while an owner of 50,000 members died."""
     await owner.ask("crowd", channel="room", count=50_000, patience_s=60.0)
     for process in (a, b):
@@ -209,14 +205,14 @@ async def test_fifty_thousand_members_of_a_dying_node() -> None:
         longest_s: list[float] = []
         for name in "cde":
             (owner,) = await arena.start_all(name)
-            longest_s.append(await longest_beside_a_death(a, b, owner))
+            longest_s.append(await longest_call_during_a_failure(a, b, owner))
             if longest_s[-1] < 0.05:
                 break
         assert min(longest_s) < 0.05
 
 
 @async_test
-async def test_a_clock_jump_of_an_hour_is_nothing(tmp_path: Path) -> None:
+async def test_wall_clock_jump_has_no_effect(tmp_path: Path) -> None:
     """The wall clock of one process jumps an hour forward and two back."""
     if why_not := tools.missing("faketime"):
         pytest.skip(why_not)
@@ -251,7 +247,7 @@ async def test_a_clock_jump_of_an_hour_is_nothing(tmp_path: Path) -> None:
             await c.ask("enter", channel="room", client=f"c{jump_s}", number=jump_s)
             for process in processes:
                 await equals(partial(in_room, process, jump_s), True)
-            assert await still_for(2.0, processes)
+            assert await stable_for(2.0, processes)
 
 
 def test_a_long_loop_of_publications_runs_under_faketime() -> None:

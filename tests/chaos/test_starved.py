@@ -10,17 +10,17 @@ import pytest
 
 from tests.chaos.mesh import Mesh
 from tests.chaos.starving import CpuLimit, missing
-from tests.chaos.test_faults import all_moves, listed
-from tests.conftest import NIGHTLY
-from tests.coroutines import async_test
-from tests.net.cluster import Process, equals, until
+from tests.chaos.test_faults import listed, visibility_changes
+from tests.cluster.cluster import Process, equals, until
+from tests.conftest import NIGHTLY, scaled
+from tests.support.coroutines import async_test
 
 WHY_NOT = missing()
 SHARE = 0.1
 
 pytestmark = [
     pytest.mark.net,
-    pytest.mark.timeout(240),
+    pytest.mark.timeout(220 + scaled(20)),
     pytest.mark.skipif(WHY_NOT is not None, reason=f"no limit of CPU time: {WHY_NOT}"),
 ]
 
@@ -53,7 +53,7 @@ async def test_node_with_a_tenth_of_a_core_stays_visible() -> None:
         joined, queued = set(range(len(processes))), set[int]()
         reader = Reader(starved)
         with CpuLimit(starved.pid, SHARE) as limit:
-            ends_s = time.monotonic() + (60.0 if NIGHTLY else 5.0)
+            ends_s = time.monotonic() + (scaled(20) if NIGHTLY else 5.0)
             number = 100
             while time.monotonic() < ends_s:
                 process = others[number % len(others)]
@@ -64,17 +64,17 @@ async def test_node_with_a_tenth_of_a_core_stays_visible() -> None:
                     queued.add(number)
                 number += 1
                 await asyncio.sleep(0.005)
-            moves = await all_moves(others)
+            moves = await visibility_changes(others)
             for process in others:
                 await equals(partial(listed, process), joined, timeout=60.0)
             await equals(reader.listed, joined, timeout=60.0)
             throttled = limit.throttled()
-        moves += await all_moves(processes)
+        moves += await visibility_changes(processes)
         print(f"{len(joined)} joins, {len(queued)} messages, throttled {throttled} times: {moves}")
         assert moves == []
 
-        async def all_heard() -> bool:
+        async def all_received() -> bool:
             await reader.listed()
             return queued <= reader.heard
 
-        await until(all_heard, timeout=60.0)
+        await until(all_received, timeout=60.0)

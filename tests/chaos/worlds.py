@@ -18,9 +18,7 @@ from crdtpubsub.sim import Summary, World, run_world
 from crdtpubsub.sim.process import Process
 from tests.chaos import setfull
 from tests.chaos.history import Began, Ended, Entry, Forgot, Join, Read, Removal
-from tests.internals import cluster_of
-
-__all__ = ["Recorded", "judge_world", "judge_worlds"]
+from tests.support.internals import cluster_of
 
 
 class Recorded(World):
@@ -55,12 +53,12 @@ class Recorded(World):
             self._watching = True
             forgets = self.checks.journal.forgets
 
-            def forgets_too(scope: str, observer: NodeId, owner: NodeId | None = None) -> None:
+            def also_forgets(scope: str, observer: NodeId, owner: NodeId | None = None) -> None:
                 forgets(scope, observer, owner)
                 if scope == DEFAULT_SCOPE and owner is not None:
                     self.history.append(Forgot(self._at(), observer, owner))
 
-            self.checks.journal.forgets = forgets_too  # type: ignore[method-assign]
+            self.checks.journal.forgets = also_forgets  # type: ignore[method-assign]
         process = super()._start(index, name)
         self.history.append(Began(self._at(), process.node, f"node-{index}"))
         return process
@@ -76,7 +74,7 @@ class Recorded(World):
         if more.get("scope", DEFAULT_SCOPE) != DEFAULT_SCOPE:
             return super().join(i, channel, client, **more)
         process, began = self.slots[i], self._at()
-        members = process.engine.set_of(DEFAULT_SCOPE)
+        members = process.engine.member_set(DEFAULT_SCOPE)
         seq = members.next_seq
         done = super().join(i, channel, client, **more)
         if members.next_seq != seq:
@@ -116,7 +114,7 @@ class Recorded(World):
         self, i: int, channel: str, owner: NodeId | None = None, client: str | None = None
     ) -> tuple[int, ...]:
         """What node `i` holds of a channel: of one client, or all."""
-        by_owner = self.slots[i].engine.set_of(DEFAULT_SCOPE).by_owner(channel)
+        by_owner = self.slots[i].engine.member_set(DEFAULT_SCOPE).by_owner(channel)
         return tuple(
             self._serial(node_id, seq)
             for node_id, clients in sorted(by_owner.items())
@@ -143,8 +141,8 @@ class Recorded(World):
         hidden: list[int] = []
         # From the set, since `Engine.members` leaves out those that joined with `visible=False`.
         for channel in sorted(self._channels):
-            for owner, clients in engine.set_of(DEFAULT_SCOPE).by_owner(channel).items():
-                into = listed if cluster_of(engine).listed(owner) else hidden
+            for owner, clients in engine.member_set(DEFAULT_SCOPE).by_owner(channel).items():
+                into = listed if cluster_of(engine).is_visible(owner) else hidden
                 into += [self._serial(owner, b) for who, b in clients.items() if who != DECLARATION]
         self.history.append(
             Read(began, self._at(), process.node, tuple(listed), tuple(hidden), (), settled)

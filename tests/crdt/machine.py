@@ -62,7 +62,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         for at in REPLICAS:
             self.watched[at] = {}
             for owner in REPLICAS:
-                self.real[at].hold(owner)
+                self.real[at].add_owner(owner)
 
     # -------------------------------------------------------------- writing
 
@@ -231,7 +231,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
     @rule(at=some.nodes, owner=some.nodes)
     def admit(self, at: NodeId, owner: NodeId) -> None:
         """Admit an owner, possibly before its old state is swept."""
-        self.real[at].hold(owner)
+        self.real[at].add_owner(owner)
         self.textbook[at].owners.add(owner)
 
     # -------------------------------------------------------------- invariants
@@ -309,7 +309,7 @@ class MembersAgainstTextbook(RuleBasedStateMachine):
         """Gossip until nothing changes; all replicas must then equal the journal."""
         for at, real in self.real.items():
             for owner in REPLICAS:
-                real.hold(owner)
+                real.add_owner(owner)
                 self.textbook[at].owners.add(owner)
         for _ in range(ROUNDS_MAX):
             if sum(self._gossip(a, b) for a in REPLICAS for b in REPLICAS) == 0:

@@ -14,8 +14,6 @@ from crdtpubsub.crdt.intervals import Ranges, contains, from_seqs, intersection,
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.names import NodeId
 
-__all__ = ["PLANTED"]
-
 PLANTED: dict[str, Callable[[], AbstractContextManager[None]]] = {}
 """Description of a bug -> a context manager that plants the bug."""
 
@@ -105,7 +103,7 @@ def _seen_too_early() -> Patches:
     ) -> tuple[Change, Ranges, Ranges]:
         result = right(self, owner, ranges, listed)
         if owner != self.me and self.holds(owner):
-            state = self.hold(owner)
+            state = self.add_owner(owner)
             state.seen = union(state.seen, ranges)
         return result
 
@@ -117,7 +115,7 @@ def _seq_reused() -> Patches:
     right = MemberSet.join
 
     def wrong(self: MemberSet, channel: str, client: str, **extra: Any) -> tuple[Change, Ranges]:
-        state = self.hold(self.me)
+        state = self.add_owner(self.me)
         if self._next > 1 and state.seqs.get(self._next - 1) is None:
             self._next -= 1
         return right(self, channel, client, **extra)
@@ -135,7 +133,7 @@ def _removal_by_key() -> Patches:
             for client, seq in clients.items():
                 keys[delta.owner, seq] = (channel, client)
         if self.holds(delta.owner) and not delta.entries:
-            state = self.hold(delta.owner)
+            state = self.add_owner(delta.owner)
             removed = (b for b in range(1, 100) if contains(delta.ranges, b))
             named = [keys[delta.owner, b] for b in removed if (delta.owner, b) in keys]
             now = [state.channels.get(channel, {}).get(client) for channel, client in named]
@@ -198,7 +196,7 @@ def _last_wins() -> Patches:
     def wrong(self: MemberSet, delta: Delta) -> Change:
         change = right(self, delta)
         if self.holds(delta.owner) and delta.owner != self.me:
-            state = self.hold(delta.owner)
+            state = self.add_owner(delta.owner)
             for channel, clients in delta.entries.items():
                 for client, seq in clients.items():
                     extra: Extra = delta.extras.get(seq, PLAIN)
@@ -256,7 +254,7 @@ def _sum_without_version() -> Patches:
 
 @planted("a purge forgets what is live and keeps what was seen")
 def _purge_keeps_seen() -> Patches:
-    detach, hold = MemberSet.detach, MemberSet.hold
+    detach, hold = MemberSet.detach, MemberSet.add_owner
     kept: dict[tuple[int, NodeId], Ranges] = {}
 
     def wrong_detach(self: MemberSet, owner: NodeId) -> Owner | None:
@@ -270,7 +268,7 @@ def _purge_keeps_seen() -> Patches:
         state.seen = union(state.seen, kept.pop((id(self), owner), ()))
         return state
 
-    return [(MemberSet, "detach", wrong_detach), (MemberSet, "hold", wrong_hold)]
+    return [(MemberSet, "detach", wrong_detach), (MemberSet, "add_owner", wrong_hold)]
 
 
 @planted("the sweep drops the members of a readmitted owner")

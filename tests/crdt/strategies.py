@@ -64,7 +64,7 @@ Canonical = dict[NodeId, tuple[Ranges, frozenset[Entry]]]
 def entries(of: MemberSet, owner: NodeId) -> frozenset[Entry]:
     """Return every live entry, declarations included, using only public methods."""
     return frozenset(
-        (channel, client, seq, of.extra(owner, seq))
+        (channel, client, seq, of.attributes(owner, seq))
         for channel in of.channels_of(owner)
         for client, seq in of.clients(owner, channel).items()
     )
@@ -97,7 +97,7 @@ def absorb(into: MemberSet, *others: MemberSet) -> MemberSet:
     joined = copy.deepcopy(into)
     for other in others:
         for owner in other.owners():
-            joined.hold(owner)
+            joined.add_owner(owner)
             joined.merge(other.delta(owner, other.seen(owner)))
     joined.check()
     return joined
@@ -120,7 +120,7 @@ def histories(draw: st.DrawFn, *, rejoin: bool = True, steps: int = 25) -> Histo
     replicas = {node: MemberSet(node) for node in REPLICAS}
     for member_set in replicas.values():
         for node in REPLICAS:
-            member_set.hold(node)
+            member_set.add_owner(node)
     sent: list[Delta] = []
     serial = 0
     kinds = st.sampled_from(("join", "join", "update", "remove", "receive", "receive", "send"))
@@ -152,7 +152,7 @@ def trio() -> dict[str, MemberSet]:
     sets: dict[str, MemberSet] = {node: MemberSet(node) for node in REPLICAS}
     for each in sets.values():
         for node in REPLICAS:
-            each.hold(node)
+            each.add_owner(node)
     return sets
 
 
@@ -181,7 +181,7 @@ def sequential_joins() -> tuple[MemberSet, MemberSet, Delta]:
     They are in known and new channels, and some have ended.
     """
     a, b = MemberSet(A), MemberSet(B)
-    b.hold(A)
+    b.add_owner(A)
     for client in ("t", "u"):
         b.merge(join(a, "x", client, group="g"))
     first = a.next_seq

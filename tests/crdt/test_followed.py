@@ -42,7 +42,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
             mail += [(name, narrowed(news, name, news.ranges)) for name in "ab"]
             changed.clear()
         elif step == "list":
-            parts = parts_of(hers.hold(HER), channel, 1, hers.next_seq, 1 + len(mail) % 3)
+            parts = parts_of(hers.add_owner(HER), channel, 1, hers.next_seq, 1 + len(mail) % 3)
             mail += [(channel, part) for part, _ in parts]
         else:
             mine.followed.end_channel(channel)
@@ -56,7 +56,7 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
                 if random.random() < 0.2:
                     mine.followed.merge_in(name, delta)
         mine.check()
-    held = hers.hold(HER)
+    held = hers.add_owner(HER)
     for channel in ("a", "b"):
         for part, _ in parts_of(held, channel, 1, hers.next_seq, 2):
             mail.append((channel, part))
@@ -66,10 +66,10 @@ def test_followed_channels_equal_the_owners(steps, random) -> None:  # type: ign
     mine.check()
     for channel in ("a", "b"):
         assert mine.clients(HER, channel) == hers.clients(HER, channel)
-        assert tally_of(mine.followed.hold(HER), channel) == tally_of(held, channel)
+        assert tally_of(mine.followed.add_owner(HER), channel) == tally_of(held, channel)
         assert mine.listing(HER, channel).channels == hers.listing(HER, channel).channels
         for seq in hers.clients(HER, channel).values():
-            assert mine.extra(HER, seq) == hers.extra(HER, seq)
+            assert mine.attributes(HER, seq) == hers.attributes(HER, seq)
         assert top(mine.followed.known(channel, HER)) == hers.next_seq
     assert mine.by_owner("a") == {ME: {"me": 1}} | hers.by_owner("a")
     mine.followed.end_channel("a")

@@ -15,7 +15,7 @@ from tests.crdt.strategies import (
 
 def test_set_with_too_many_gaps_stays_bounded() -> None:
     owner, late = MemberSet(A), MemberSet(B)
-    late.hold(A)
+    late.add_owner(A)
     deltas = [join(owner, "x", f"u{n}") for n in range(3 * RANGES_MAX)]
     for delta in deltas[2::2]:
         late.merge(delta)
@@ -30,7 +30,7 @@ def test_set_with_too_many_gaps_stays_bounded() -> None:
 def test_repair_in_parts_makes_progress_despite_many_gaps() -> None:
     """The first part opened one range too many, was dropped, and was requested again forever."""
     owner, late = MemberSet(A), MemberSet(B)
-    late.hold(A)
+    late.add_owner(A)
     deltas = [join(owner, "x", f"u{n}") for n in range(300)]
     for delta in deltas[100::2]:
         late.merge(delta)

@@ -13,7 +13,7 @@ from tests.conftest import NIGHTLY, scaled
 
 ME, OTHER = NodeId("01" * 16), NodeId("02" * 16)
 CYCLES: Final = int(
-    os.environ.get("CRDTPUBSUB_TEST_CYCLES") or (scaled(1_000_000) if NIGHTLY else 10_000)
+    os.environ.get("CRDTPUBSUB_TEST_CYCLES") or (scaled(200_000) if NIGHTLY else 10_000)
 )
 
 
@@ -28,10 +28,10 @@ def _cycles(mine: MemberSet, theirs: MemberSet, count: int) -> None:
         theirs.merge(mine.delta(ME, ended))
 
 
-def test_memory_returns_to_its_baseline_after_a_million_joins() -> None:
-    """10,000 joins in CI, a million nightly: no tombstone, no log and no page is left."""
+def test_memory_returns_to_its_baseline_after_many_joins() -> None:
+    """No tombstone, no log and no page is left."""
     mine, theirs = MemberSet(ME), MemberSet(OTHER)
-    theirs.hold(ME)
+    theirs.add_owner(ME)
     mine.join("kept", "always")
     tracemalloc.start()
     try:

@@ -19,7 +19,7 @@ from tests.crdt.strategies import (
     join,
     sequential_joins,
 )
-from tests.interrupts import interrupted as interrupted_at
+from tests.support.interrupts import interrupted as interrupted_at
 
 interrupted = partial(interrupted_at, spared=frozenset({"_rebuild", "check"}))
 
@@ -27,7 +27,7 @@ interrupted = partial(interrupted_at, spared=frozenset({"_rebuild", "check"}))
 def _old_and_new() -> tuple[MemberSet, MemberSet]:
     """Return a set and an older copy: merging drops, replaces, updates and inserts members."""
     a, b = MemberSet(A), MemberSet(B)
-    b.hold(A)
+    b.add_owner(A)
     for channel, client in (("x", "u"), ("y", "u"), ("z", "u")):
         b.merge(join(a, channel, client, meta=b"0"))
     b.merge(join(a, "z", "u", meta=b"1"))

@@ -88,7 +88,7 @@ def test_channels_that_share_a_mark_keep_it_until_both_are_empty(monkeypatch) ->
     assert (len(mine), mine.version, mine.sum) == (0, 5, 0)
 
 
-def test_whoever_lacks_more_than_the_log_gets_all_marks() -> None:
+def test_peer_behind_the_log_gets_all_marks() -> None:
     mine = OwnMarks()
     for number in range(LOG_MAX + 2):
         mine.put(f"channel {number}", 1, number + 2)

@@ -20,12 +20,12 @@ def stranger() -> MemberSet:
     """Return an empty fourth replica that knows all owners."""
     fresh = MemberSet(D)
     for node in REPLICAS:
-        fresh.hold(node)
+        fresh.add_owner(node)
     return fresh
 
 
 @given(some.histories())
-def test_merging_again_changes_nothing(history: History) -> None:
+def test_merge_is_idempotent(history: History) -> None:
     a, b = history.replicas[A], history.replicas[B]
     once = absorb(a, b)
     assert canonical(absorb(a, a)) == canonical(a)
@@ -33,13 +33,13 @@ def test_merging_again_changes_nothing(history: History) -> None:
 
 
 @given(some.histories())
-def test_any_order_of_two_is_the_same(history: History) -> None:
+def test_merge_is_commutative(history: History) -> None:
     a, b = history.replicas[A], history.replicas[B]
     assert canonical(absorb(a, b)) == canonical(absorb(b, a))
 
 
 @given(plain)
-def test_any_grouping_is_the_same(history: History) -> None:
+def test_merge_is_associative(history: History) -> None:
     a, b, c = history.replicas.values()
     assert canonical(absorb(absorb(a, b), c)) == canonical(absorb(a, absorb(b, c)))
 
@@ -55,7 +55,7 @@ def test_merge_is_associative_after_an_exchange_with_rejoins(
 
 
 @given(some.histories())
-def test_nothing_seen_is_ever_unseen(history: History) -> None:
+def test_seen_ranges_never_shrink(history: History) -> None:
     a, b = history.replicas[A], history.replicas[B]
     joined = absorb(a, b)
     for owner in a.owners():

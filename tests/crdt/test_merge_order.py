@@ -58,7 +58,7 @@ def test_removals_win_in_every_order_of_joins_and_removals() -> None:
     for order in permutations(messages):
         late = MemberSet(NodeId("d" * 32))
         for node in REPLICAS:
-            late.hold(node)
+            late.add_owner(node)
         for message in order:
             late.merge(message)
         late.check()

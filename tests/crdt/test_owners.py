@@ -47,7 +47,7 @@ def test_reopened_scope_continues_the_sequence_numbers() -> None:
     assert join(again, "x", "u").ranges == (2, 3)
     again.check()
     other = MemberSet(B)
-    other.hold(A)
+    other.add_owner(A)
     other.merge(delta)
     other.merge(again.delta(A, again.seen(A)))
     assert entries(other, A) == {("x", "u", 2, (0, "", b""))}
@@ -69,7 +69,7 @@ def test_returned_owner_has_no_old_members() -> None:
         sets[A].merge(join(sets[B], channel, "u"))
     gone = sets[A].detach(B)
     assert gone is not None
-    sets[A].hold(B)
+    sets[A].add_owner(B)
     assert not members(sets[A], "x")
     sets[A].merge(join(sets[B], "y", "v"))
     while not sets[A].sweep(gone, 1):

@@ -10,7 +10,7 @@ ME, PEER = NodeId("1" * 32), NodeId("2" * 32)
 
 def test_patterns_without_subscribers_are_dropped_on_all_nodes():
     here, there = MemberSet(ME), MemberSet(PEER)
-    there.hold(ME)
+    there.add_owner(ME)
     here.add("kept.*", "ann", meta=PATTERN)
     for number in range(500):
         here.add(f"user-{number}.*", "bob", meta=PATTERN)

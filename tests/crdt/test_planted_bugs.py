@@ -42,5 +42,5 @@ def test_without_a_planted_bug_every_check_passes(check: str) -> None:
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_caught(bug: str) -> None:
     check = CHECKS[NOT_BY_TEXTBOOK.get(bug, "against the textbook")]
-    with PLANTED[bug](), pytest.raises(Exception):  # noqa: B017, PT011 - any failure counts
+    with PLANTED[bug](), pytest.raises(AssertionError):
         check()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.replication import LocalClients, Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
@@ -15,8 +17,22 @@ ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in (1, 2, 3))
 OWN_ENDPOINT, PEER_ENDPOINT = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 
 
-def engine() -> Engine:
-    return Engine(ME, name="me", endpoint=OWN_ENDPOINT, rng=random.Random(1), now=0.0)
+Input = Frame | ev.Event | Callable[[Replication], object]
+
+
+def engine(clients: LocalClients | None = None) -> Engine:
+    rng = random.Random(1)
+    return Engine(ME, name="me", endpoint=OWN_ENDPOINT, rng=rng, now=0.0, clients=clients)
+
+
+def feed(node: Engine, item: Input, now: float) -> None:
+    """Pass a frame, an event or a local write to the engine."""
+    if isinstance(item, Frame):
+        node.receive(item, 100, now)
+    elif callable(item):
+        item(node.writer(now))
+    else:
+        node.handle(item, now)
 
 
 def frame_from(
@@ -26,8 +42,8 @@ def frame_from(
     seq: int = 0,
     to: NodeId = ME,
     published: int = 0,
-) -> ev.Received:
-    return ev.Received(Frame(Header(b"", by, to, link, seq, published), messages), 100)
+) -> Frame:
+    return Frame(Header(b"", by, to, link, seq, published), messages)
 
 
 def info_of(node_id: NodeId, endpoint: str) -> NodeInfo:
@@ -44,10 +60,10 @@ def nonce_on(node: Engine, endpoint: str) -> int:
 def linked(node: Engine, now: float = 0.1) -> None:
     """Connect both ways with `PEER`, whose next frame is number 2 on link 1."""
     info = info_of(PEER, PEER_ENDPOINT)
-    node.handle(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), now)
+    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), now)
     welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info, ())
-    node.handle(frame_from(PEER, welcome, seq=1), now)
+    node.receive(frame_from(PEER, welcome, seq=1), 100, now)
     (peer,) = node.peers()
     assert peer.linked
     node.take()

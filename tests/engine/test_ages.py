@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from crdtpubsub.engine import effects as ef
-from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
@@ -16,14 +15,14 @@ def ages_of(
 ) -> list[Age | None]:
     """Receive a frame or a slice, and return the age of each resulting delivery."""
     frame = Frame(Header(b"", sender, ME, 1, seq), records, part)
-    node.handle(ev.Received(frame, 100), 0.2)
+    node.receive(frame, 100, 0.2)
     return [e.age for e in node.take() if isinstance(e, ef.Deliver | ef.DeliverRun)]
 
 
 def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
     node = engine()
     linked(node)
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "ann"), 0.1)
+    node.writer(0.1).join(DEFAULT_SCOPE, "room", "ann")
     one = Publication(DEFAULT_SCOPE, "room", b"\x01")
     many = Publications(DEFAULT_SCOPE, "room", (b"\x01", b"\x02"))
     to_ann = msg.Addressed(0, DEFAULT_SCOPE, "room", "ann", b"\x01")

@@ -12,13 +12,14 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.introduction import MINE_MAX
+from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.codec import FRAME_BYTES_MAX, Encoder
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.limits import FRAME_BYTES_MAX
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.engine.helpers import run
-from tests.internals import cluster_of
+from tests.support.internals import cluster_of
 
 ME = NodeId(f"{1:032x}")
 
@@ -43,8 +44,8 @@ def at(number: int) -> str:
     return f"tcp://127.0.0.1:{number + 1000}"
 
 
-def frame_from(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> ev.Received:
-    return ev.Received(Frame(Header(b"", by, to, 1, seq, 0), (message,)), 100)
+def frame_from(by: NodeId, message: msg.Message, *, seq: int = 0, to: NodeId = ME) -> Frame:
+    return Frame(Header(b"", by, to, 1, seq, 0), (message,))
 
 
 def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> NodeInfo:
@@ -55,7 +56,7 @@ def info_of(number: int, *, endpoint: str | None = None, scopes: int = 1) -> Nod
 def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) -> bool:
     """Complete the handshake with node `number`; return whether the node was admitted."""
     info = info or info_of(number)
-    node.handle(frame_from(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), now)
+    node.receive(frame_from(info.node, msg.Hello(info_of(number), 7), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(at(number), number + 1), now)
     hellos = [
         effect.message
@@ -65,7 +66,7 @@ def meet(node: Engine, number: int, now: float, info: NodeInfo | None = None) ->
         and isinstance(effect.message, msg.Hello)
     ]
     for hello in hellos[-1:]:
-        node.handle(frame_from(info.node, msg.Welcome(hello.nonce, 8, info, ()), seq=1), now)
+        node.receive(frame_from(info.node, msg.Welcome(hello.nonce, 8, info, ()), seq=1), 100, now)
     return info.node in [peer.node for peer in node.peers()]
 
 
@@ -107,9 +108,9 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
     down(node, 1, 1.0)
     down(node, 0, 20.0)
     run(node, 30.0, 10.0)
-    node.handle(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 40.0)
+    node.receive(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 100, 40.0)
     assert ef.Connect(at(7)) in node.take()
-    assert node.handle(ev.LinkFailed(at(7)), 40.0)
+    assert node.free_files_for(at(7), 40.0)
     assert ef.Disconnect(at(1)) in node.take()  # down the longest
     assert node.next_deadline() < 40.1
     node.handle(ev.Tick(), 40.1)
@@ -119,8 +120,8 @@ def test_link_without_free_files_replaces_that_of_a_dead_peer() -> None:
 def test_link_without_free_files_waits_for_the_next_dead_peer() -> None:
     node = engine()
     assert meet(node, 1, now=0.1)
-    node.handle(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 0.2)
-    assert not node.handle(ev.LinkFailed(at(7)), 0.2)
+    node.receive(frame_from(node_id(7), msg.Hello(info_of(7), 7), to=ANYBODY), 100, 0.2)
+    assert not node.free_files_for(at(7), 0.2)
     node.take()
     down(node, 1, 0.3)
     assert ef.Disconnect(at(1)) in node.take()
@@ -138,15 +139,17 @@ def test_addresses_that_lead_elsewhere_are_not_collected() -> None:
     assert len(cluster.links) <= 2
 
 
-def test_addresses_taken_for_this_node_are_limited() -> None:
+def test_own_addresses_are_limited() -> None:
     """A peer that knows the nonce of a link can send in the name of this node."""
     node = engine()
     for number in range(MINE_MAX + 100):
-        node.handle(frame_from(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 0.1)
+        node.receive(
+            frame_from(node_id(number), msg.Hello(info_of(number), 7), to=ANYBODY), 100, 0.1
+        )
         node.handle(ev.LinkUp(at(number), number + 1), 0.1)
         nonce = cluster_of(node).links[at(number)].nonce
         mine = NodeInfo(ME, "me", at(number), 0, (DEFAULT_SCOPE,))
-        node.handle(frame_from(ME, msg.Hello(mine, nonce), to=ANYBODY), 0.1)
+        node.receive(frame_from(ME, msg.Hello(mine, nonce), to=ANYBODY), 100, 0.1)
         node.take()
     cluster = cluster_of(node)
     assert len(cluster.mine) == MINE_MAX
@@ -156,7 +159,7 @@ def test_addresses_taken_for_this_node_are_limited() -> None:
 def test_goodbyes_of_many_nodes_are_bounded() -> None:
     node = engine()
     for number in range(9000):
-        node.handle(frame_from(node_id(number), msg.Goodbye()), 0.1)
+        node.receive(frame_from(node_id(number), msg.Goodbye()), 100, 0.1)
     assert len(cluster_of(node).left) <= 4096
 
 
@@ -165,7 +168,7 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     node = engine()
     for number in range(60):
         assert meet(node, number, 0.1, info_of(number, scopes=64))
-    node.handle(frame_from(node_id(99), msg.Hello(info_of(99), 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(node_id(99), msg.Hello(info_of(99), 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(at(99), 99), 0.1)
     welcomes = [
         effect.message
@@ -177,27 +180,28 @@ def test_welcome_fits_into_a_frame_for_any_known_nodes() -> None:
     assert len(Encoder().message(welcome)) < FRAME_BYTES_MAX
 
 
-def test_an_owner_with_as_many_members_as_may_be_gets_no_more() -> None:
+def test_owner_at_the_member_limit_gets_no_more() -> None:
     node = engine(Config(owner_members_max=100))
     assert meet(node, 1, now=0.1)
     remote = MemberSet(node_id(1))
     joins = [remote.join(f"room-{n % 7}", f"c{n}") for n in range(150)]
     for seq, (_, seqs) in enumerate(joins, start=2):
         deltas = msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), seqs),))
-        node.handle(frame_from(node_id(1), deltas, seq=seq), 0.2)
-    mine = node.set_of(DEFAULT_SCOPE)
+        node.receive(frame_from(node_id(1), deltas, seq=seq), 100, 0.2)
+    mine = node.member_set(DEFAULT_SCOPE)
     assert mine.size(node_id(1)) == 100
     assert node.counters["owner_full"] == 50
 
     # A removal frees capacity, and the rejected members are pulled again.
     _, gone = remote.remove(node_id(1), (1, 41))
-    node.handle(
+    node.receive(
         frame_from(
             node_id(1), msg.Deltas(DEFAULT_SCOPE, (remote.delta(node_id(1), gone),)), seq=152
         ),
+        100,
         0.3,
     )
     assert mine.size(node_id(1)) == 60
     rest = remote.delta(node_id(1), (101, 131))
-    node.handle(frame_from(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 0.3)
+    node.receive(frame_from(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 100, 0.3)
     assert mine.size(node_id(1)) == 90

@@ -47,14 +47,14 @@ def test_payload_for_many_owners_counts_once_towards_the_limit() -> None:
 def test_every_owner_is_settled_once() -> None:
     node = engine()
     linked(node)
-    node.handle(frame_from(PEER, msg.Answers(7, 0, ()), seq=2), 0.2)
+    node.receive(frame_from(PEER, msg.Answers(7, 0, ()), seq=2), 100, 0.2)
     counter = node.ask(question(1), [PEER, OTHER], 5.0, 0.3)
-    assert node.terms(PEER) == msg.Terms(7, counter)
-    assert node.terms(OTHER) is None
+    assert node.confirmed_sender.terms(PEER) == msg.Terms(7, counter)
+    assert node.confirmed_sender.terms(OTHER) is None
     answers = msg.Answers(7, 0, ((counter, 3, 2),))
-    node.handle(frame_from(PEER, answers, seq=3), 0.4)
-    node.handle(frame_from(PEER, answers, seq=4), 0.5)
-    node.handle(frame_from(PEER, msg.Answers(8, 0, ()), seq=5), 0.6)
+    node.receive(frame_from(PEER, answers, seq=3), 100, 0.4)
+    node.receive(frame_from(PEER, answers, seq=4), 100, 0.5)
+    node.receive(frame_from(PEER, msg.Answers(8, 0, ()), seq=5), 100, 0.6)
     assert settled(node) == [(counter, PEER, Outcome.DELIVERED)]
     node.handle(ev.Tick(), 5.1)
     assert settled(node) == [(counter, OTHER, Outcome.REFUSED_NO_LINK)]

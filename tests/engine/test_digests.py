@@ -8,7 +8,6 @@ from collections import Counter
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine import effects as ef
-from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.replication.antientropy import (
     SEGMENTS_MAX,
     AntiEntropy,
@@ -29,21 +28,21 @@ from tests.engine.helpers import (
 def test_hashes_over_all_possible_numbers_cost_nothing() -> None:
     """Their segments would be 2**50 tuples, made under the lock."""
     members = MemberSet(ME)
-    members.hold(PEER)
+    members.add_owner(PEER)
     paths: Counter[str] = Counter()
     gossip = AntiEntropy(
         DEFAULT_SCOPE, members, Config(), random.Random(1), lambda path: paths.update([path])
     )
-    gossip.on_sums(msg.Sums(DEFAULT_SCOPE, PEER, (1, 2**62), (1, 2, 3)), PEER)
+    gossip.on_segment_hashes(msg.SegmentHashes(DEFAULT_SCOPE, PEER, (1, 2**62), (1, 2, 3)), PEER)
     assert not gossip.differing
     assert paths["sums_misfit"] == 1
     # A claim of many seqs is accepted up to `JUMP_MAX`; comparing them is cheap too.
     members.merge(members.delta(PEER, ()).__class__(PEER, (1, 2**62), {}))
     theirs = msg.DigestEntry(PEER, members.seen(PEER), 1, 1)
-    rows = msg.Rows(DEFAULT_SCOPE, 1, (theirs,), reply=False)
+    rows = msg.Digest(DEFAULT_SCOPE, 1, (theirs,), reply=False)
     compared = gossip.compare(rows, PEER, [ME, PEER], 1.0, gap_free=True)
     (sums,) = compared.messages
-    assert isinstance(sums, msg.Sums)
+    assert isinstance(sums, msg.SegmentHashes)
     assert 0 < len(sums.sums) <= SEGMENTS_MAX
     assert segment_count(sums.ranges) == len(sums.sums)
 
@@ -57,14 +56,14 @@ def test_peer_with_an_equal_digest_is_not_asked_again() -> None:
     """Fifty nodes that wait for each other would be busy with answers only."""
     node = engine()
     linked(node)
-    stamp = node.handle(ev.AskRows(DEFAULT_SCOPE), 0.2)
+    stamp = node.seen_tokens.request_digests(DEFAULT_SCOPE)
     (asked,) = [e.message for e in node.take() if isinstance(e, ef.Send)]
-    assert isinstance(asked, msg.Rows)
-    node.handle(ev.AskRows(DEFAULT_SCOPE, stamp), 0.3)
+    assert isinstance(asked, msg.Digest)
+    node.seen_tokens.request_digests(DEFAULT_SCOPE, stamp)
     assert [e for e in node.take() if isinstance(e, ef.Send)]
-    equal = msg.Rows(DEFAULT_SCOPE, asked.root, asked.rows, reply=True, stamp=stamp)
-    node.handle(frame_from(PEER, equal, seq=2), 0.4)
-    assert node.unequal(DEFAULT_SCOPE, stamp) == ()
+    equal = msg.Digest(DEFAULT_SCOPE, asked.root, asked.rows, reply=True, stamp=stamp)
+    node.receive(frame_from(PEER, equal, seq=2), 100, 0.4)
+    assert node.seen_tokens.peers_out_of_sync(DEFAULT_SCOPE, stamp) == ()
     node.take()
-    node.handle(ev.AskRows(DEFAULT_SCOPE, stamp), 0.5)
+    node.seen_tokens.request_digests(DEFAULT_SCOPE, stamp)
     assert not [e for e in node.take() if isinstance(e, ef.Send)]

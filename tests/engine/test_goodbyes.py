@@ -20,13 +20,13 @@ from tests.engine.helpers import (
 )
 
 
-def test_node_that_closes_at_once_says_goodbye_to_welcomed_peers() -> None:
+def test_immediate_close_sends_goodbye_to_welcomed_peers() -> None:
     """A peer lists this node at its WELCOME, and would otherwise suspect it."""
     node = engine()
-    node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
     node.take()
-    node.handle(ev.SayGoodbye(), 0.2)
+    node.say_goodbye(0.2)
     assert node.take() == [ef.Greet(PEER_ENDPOINT, PEER, msg.Goodbye())]
 
 
@@ -34,28 +34,28 @@ def test_acknowledgements_are_sent_before_the_goodbye() -> None:
     """A goodbye settles all open messages of the peer, as unknown."""
     node = engine()
     linked(node)
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(frame_from(PEER, msg.Terms(0, 1, 1), seq=2), 0.2)
+    node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
+    node.receive(frame_from(PEER, msg.Terms(0, 1, 1), seq=2), 100, 0.2)
     node.handle(ev.Tick(), 0.2)
     (table,) = [m.table for m in sent(node) if isinstance(m, msg.Answers)]
     question = msg.Addressed(1, DEFAULT_SCOPE, "room", "", b"bye", {})
-    node.handle(frame_from(PEER, publication(1), msg.Terms(table, 1), question, seq=3), 0.3)
+    node.receive(frame_from(PEER, publication(1), msg.Terms(table, 1), question, seq=3), 100, 0.3)
     node.answered(PEER, 1, took=1, full=0)
     node.take()
-    node.handle(ev.SayGoodbye(), 0.3)
+    node.say_goodbye(0.3)
     kinds = [type(message) for message in sent(node)]
-    assert kinds.index(msg.Goodbye) > max(kinds.index(msg.Taken), kinds.index(msg.Answers))
+    assert kinds.index(msg.Goodbye) > max(kinds.index(msg.FrameAck), kinds.index(msg.Answers))
 
 
 def test_peer_that_got_the_goodbye_gets_nothing_more() -> None:
     """Others still get their messages while this peer does not answer any more."""
     node = engine()
     linked(node)
-    node.handle(ev.SayGoodbye((PEER,)), 0.2)
+    node.say_goodbye(0.2, (PEER,))
     assert msg.Goodbye() in sent(node)
     for tenths in range(3, 200):
         node.handle(ev.Tick(), tenths / 10)
     (peer,) = node.peers()
     assert peer.state is PeerState.ALIVE
-    node.handle(ev.SayGoodbye(), 20.0)
+    node.say_goodbye(20.0)
     assert sent(node) == []

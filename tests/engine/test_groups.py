@@ -10,20 +10,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine.messaging.queue_groups import Grade, InGroup, Turns, rotated
+from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.names import NodeId
 
 A, B, C = (NodeId(letter * 32) for letter in "abc")
 
 
-def turns(seed: int = 1, **grades: Grade) -> Turns:
-    return Turns(Random(seed), lambda owner: grades.get(owner[0], Grade.GOOD))
+def turns(seed: int = 1, **grades: Grade) -> RoundRobin:
+    return RoundRobin(Random(seed), lambda owner: grades.get(owner[0], Grade.GOOD))
 
 
 def take(
-    turns: Turns, members: tuple[InGroup, ...], slow: frozenset[InGroup] = frozenset()
-) -> InGroup:
+    turns: RoundRobin, members: tuple[GroupMember, ...], slow: frozenset[GroupMember] = frozenset()
+) -> GroupMember:
     one = next(turns.order("jobs", "workers", members, slow=slow.__contains__))
     turns.took("jobs", "workers", one)
     return one
@@ -35,9 +35,7 @@ some_members = st.sets(
 
 
 @given(some_members, st.integers(0, 2**32), st.integers(1, 40))
-def test_each_member_gets_as_many_as_any_other(
-    members: tuple[InGroup, ...], seed: int, rounds: int
-) -> None:
+def test_members_get_equal_shares(members: tuple[GroupMember, ...], seed: int, rounds: int) -> None:
     at = turns(seed)
     got = Counter(take(at, members) for _ in range(rounds))
     counts = [got[member] for member in members]
@@ -46,7 +44,7 @@ def test_each_member_gets_as_many_as_any_other(
 
 @given(some_members, st.data())
 def test_skipped_members_get_nothing_and_the_others_share_evenly(
-    members: tuple[InGroup, ...], data: st.DataObject
+    members: tuple[GroupMember, ...], data: st.DataObject
 ) -> None:
     slow = data.draw(st.sets(st.sampled_from(members), max_size=len(members) - 1))
     at = turns()
@@ -58,11 +56,11 @@ def test_skipped_members_get_nothing_and_the_others_share_evenly(
 
 @given(st.lists(some_members, min_size=1, max_size=30))
 def test_no_worker_waits_longer_than_a_round_during_churn(
-    views: list[tuple[InGroup, ...]],
+    views: list[tuple[GroupMember, ...]],
 ) -> None:
     """A member that stays is picked again before any other is picked twice, except new ones."""
     at = turns()
-    since: dict[InGroup, Counter[InGroup]] = {}
+    since: dict[GroupMember, Counter[GroupMember]] = {}
     for members in views:
         one = take(at, members)
         assert one in members
@@ -114,7 +112,7 @@ def routed() -> tuple[MemberSet, Router]:
 def test_route_separates_queue_groups_from_plain_members() -> None:
     members, router = routed()
     other = MemberSet(B)
-    members.hold(B)
+    members.add_owner(B)
     members.join("jobs", "plain")
     members.join("jobs", "u", group="workers")
     members.join("jobs", "v", group="audit")
@@ -132,10 +130,10 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
 
 def test_requests_can_go_to_members_of_every_group() -> None:
     members, router = routed()
-    listed = {A, B}
-    router._listed = listed.__contains__
+    visible = {A, B}
+    router._is_visible = visible.__contains__
     other = MemberSet(B)
-    members.hold(B)
+    members.add_owner(B)
     members.join("work", "plain")
     members.join("work", "v", group="audit")
     members.join("work", "")
@@ -146,7 +144,7 @@ def test_requests_can_go_to_members_of_every_group() -> None:
     assert router.all_members("work") is asked
     router.changed(members.join("work", "w")[0])
     assert router.all_members("work") == (*asked, ("w", A))
-    listed.remove(B)
+    visible.remove(B)
     router.clear()
     assert router.all_members("work") == (("plain", A), ("v", A), ("w", A))
     assert router.all_members("room") == ()
@@ -177,7 +175,7 @@ def test_changing_the_queue_group_changes_the_route(before: str, after: str) -> 
     assert members.grouped(A, "jobs") == {}
 
 
-def test_new_metadata_cost_a_channel_without_groups_no_route() -> None:
+def test_metadata_update_keeps_a_route_without_groups() -> None:
     members, router = routed()
     members.join("room", "ann", meta=b"1")
     old = router.route("room")

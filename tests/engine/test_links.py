@@ -8,11 +8,11 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.membership.introduction import MYSELF_AGAIN_S
+from crdtpubsub.engine.membership.handshake import SELF_DIAL_INTERVAL_S
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Frame, Header
+from crdtpubsub.wire.messages import ANYBODY
 from tests.engine.helpers import (
     ME,
     OTHER,
@@ -29,19 +29,19 @@ from tests.engine.helpers import (
     run,
     sent,
 )
-from tests.internals import cluster_of
+from tests.support.internals import cluster_of
 
 
 def test_second_name_of_a_seed_keeps_the_first_link_valid() -> None:
     """A peer connects twice, as 127.0.0.1 and as localhost, and closes the later link again."""
     node = engine()
     linked(node)
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
-    node.handle(
-        frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 9), link=2, to=ANYBODY), 0.3
+    node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
+    node.receive(
+        frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 9), link=2, to=ANYBODY), 100, 0.3
     )
     node.take()
-    node.handle(frame_from(PEER, publication(1), seq=2), 0.4)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.4)
     assert delivered(node) == [b"1"]
     assert not node.counters["late_frame"]
 
@@ -63,52 +63,53 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     node = engine()
     linked(node)
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    big = ev.Received(Frame(Header(b"", PEER, ME, 1, 2), (publication(1),)), 1024 * 1024)
-    node.handle(big, 0.3)
+    node.receive(frame_from(PEER, publication(1), seq=2), 1024 * 1024, 0.3)
     node.take()
     node.handle(ev.LinkUp(PEER_ENDPOINT, 2), 0.4)
     welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info_of(PEER, PEER_ENDPOINT), ())
-    node.handle(frame_from(PEER, welcome, seq=3), 0.5)
+    node.receive(frame_from(PEER, welcome, seq=3), 100, 0.5)
     messages = [e.message for e in node.take() if isinstance(e, ef.Send)]
-    assert msg.Taken(1, 3) in messages or msg.Taken(1, 2) in messages
+    assert msg.FrameAck(1, 3) in messages or msg.FrameAck(1, 2) in messages
 
 
-def test_a_welcome_that_comes_after_the_link_broke_makes_no_link() -> None:
+def test_welcome_after_a_broken_link_creates_no_link() -> None:
     node = engine()
     info = info_of(PEER, PEER_ENDPOINT)
-    node.handle(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
     nonce = nonce_on(node, PEER_ENDPOINT)
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    node.handle(frame_from(PEER, msg.Welcome(nonce, 8, info, ()), seq=1), 0.3)
+    node.receive(frame_from(PEER, msg.Welcome(nonce, 8, info, ()), seq=1), 100, 0.3)
     assert not any(peer.linked for peer in node.peers())
 
 
-def test_strangers_leave_no_memory() -> None:
+def test_unknown_senders_leave_no_state() -> None:
     """A frame can claim any sender."""
     node = engine()
     linked(node)
     for number in range(10, 10 + 3 * STRANGERS_MAX):
         node_id = NodeId(f"{number:032x}")
-        node.handle(frame_from(node_id, msg.Goodbye() if number % 2 else publication(1)), 0.2)
-    node.handle(frame_from(PEER, publication(1), seq=2), 0.3)
+        node.receive(frame_from(node_id, msg.Goodbye() if number % 2 else publication(1)), 100, 0.2)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.3)
     for node_id in (PEER, OTHER):
-        node.handle(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 0.3)
+        node.receive(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 100, 0.3)
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
-    assert cluster_of(node).inbound.taken(PEER) == (1, 3), "who is held is not forgotten"
+    assert cluster_of(node).inbound.last_frame(PEER) == (1, 3), "a peer is not evicted"
 
 
 def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
     node = engine()
     linked(node)
-    node.handle(frame_from(PEER, msg.Facts((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 0.2)
+    node.receive(
+        frame_from(PEER, msg.NodeInfos((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 100, 0.2
+    )
     node.take()
     info = info_of(OTHER, "tcp://127.0.0.1:3")
-    node.handle(frame_from(OTHER, msg.Hello(info, 7), to=ANYBODY), 0.3)
+    node.receive(frame_from(OTHER, msg.Hello(info, 7), to=ANYBODY), 100, 0.3)
     node.handle(ev.LinkUp(info.endpoint, 2), 0.3)
-    node.handle(
-        frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 0.4
+    node.receive(
+        frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 100, 0.4
     )
     assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
 
@@ -142,7 +143,7 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
         node.handle(ev.Tick(), 0.1)
         node.handle(ev.LinkUp(seed, 1), 0.1)
         welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(PEER, PEER_ENDPOINT), ())
-        node.handle(frame_from(PEER, welcome, seq=1), 0.1)
+        node.receive(frame_from(PEER, welcome, seq=1), 100, 0.1)
         node.take()
         now = 0.1
         while ef.Connect(seed) not in node.take():
@@ -152,7 +153,7 @@ def test_nodes_behind_a_load_balancer_redial_at_random() -> None:
 
     times = [dialled_again(number) for number in range(8)]
     assert len({round(time) for time in times}) >= 4
-    assert MYSELF_AGAIN_S / 2 < sum(times) / len(times) < 2 * MYSELF_AGAIN_S
+    assert SELF_DIAL_INTERVAL_S / 2 < sum(times) / len(times) < 2 * SELF_DIAL_INTERVAL_S
 
 
 def test_seed_that_claims_the_address_of_this_node_stays_a_seed() -> None:
@@ -164,7 +165,7 @@ def test_seed_that_claims_the_address_of_this_node_stays_a_seed() -> None:
     node.handle(ev.Tick(), 1.0)
     node.handle(ev.LinkUp(seed, 1), 1.1)
     welcome = msg.Welcome(nonce_on(node, seed), 8, info_of(PEER, OWN_ENDPOINT), ())
-    node.handle(frame_from(PEER, welcome, seq=1), 1.2)
+    node.receive(frame_from(PEER, welcome, seq=1), 100, 1.2)
     assert node.peers() == ()
     assert node.counters["foreign_claim"] == 1
     assert ef.Disconnect(seed) not in node.take()
@@ -179,7 +180,7 @@ def test_crossing_hellos_are_not_repeated_at_once() -> None:
     node = engine()
     node.handle(ev.SeedsChanged((PEER_ENDPOINT,)), 0.0)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.0)
-    node.handle(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.Tick(), 0.2)
     assert hellos(node) == 1
     node.handle(ev.Tick(), 0.5)
@@ -203,7 +204,7 @@ def test_rejected_probe_requests_leave_no_debt() -> None:
     node = engine()
     linked(node)
     for seq in range(2, 2000):
-        node.handle(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=seq), 0.2)
+        node.receive(frame_from(PEER, msg.ProbeFor(seq, OTHER), seq=seq), 100, 0.2)
     assert not cluster_of(node).allows(PEER, 0.2)
     assert cluster_of(node).allows(PEER, 0.3)
 
@@ -212,9 +213,11 @@ def test_helper_confirms_the_death_of_a_node_that_died_while_greeting_it() -> No
     """Without that, a worker that crashes as it starts stays listed for seconds."""
     node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
     linked(node)
-    node.handle(frame_from(OTHER, msg.Hello(worker, 9), to=ANYBODY), 0.2)
+    node.receive(frame_from(OTHER, msg.Hello(worker, 9), to=ANYBODY), 100, 0.2)
     node.handle(ev.LinkRefused(worker.endpoint), 0.2)
-    node.handle(frame_from(PEER, msg.Facts((worker,)), msg.ProbeFor(7, OTHER), seq=2), 0.2)
+    node.receive(
+        frame_from(PEER, msg.NodeInfos((worker,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.2
+    )
     assert msg.RelayedAck(7, OTHER, None, refused=True) in sent(node)
 
 
@@ -223,8 +226,10 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
     linked(node)
     node.handle(ev.SeedsChanged((PEER_ENDPOINT, successor.endpoint)), 0.2)
     node.handle(ev.LinkRefused(successor.endpoint), 0.2)
-    node.handle(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 0.3)
-    node.handle(frame_from(PEER, msg.Facts((successor,)), msg.ProbeFor(7, OTHER), seq=2), 0.3)
+    node.receive(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 100, 0.3)
+    node.receive(
+        frame_from(PEER, msg.NodeInfos((successor,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.3
+    )
     assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent(node)
 
 
@@ -232,20 +237,20 @@ def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> 
     node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
     linked(node)
     cluster_of(node).learn_indirectly(None, OTHER, PEER, 0.2)
-    node.handle(frame_from(PEER, msg.Facts((worker,)), seq=2), 0.2)
+    node.receive(frame_from(PEER, msg.NodeInfos((worker,)), seq=2), 100, 0.2)
     assert ef.Connect(worker.endpoint) in node.take()
 
 
 def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None:
     """Otherwise `join(wait="all")` of the peer skips this node until a probe tells it."""
     node, peer = engine(), info_of(PEER, PEER_ENDPOINT)
-    node.handle(frame_from(PEER, msg.Hello(peer, 9), to=ANYBODY), 0.1)
+    node.receive(frame_from(PEER, msg.Hello(peer, 9), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
     nonce = nonce_on(node, PEER_ENDPOINT)
-    node.handle(ev.OpenScope("chat"), 0.1)
-    node.handle(frame_from(PEER, msg.Welcome(nonce, 9, peer, ()), seq=1), 0.1)
+    node.writer(0.1).open_scope("chat")
+    node.receive(frame_from(PEER, msg.Welcome(nonce, 9, peer, ()), seq=1), 100, 0.1)
     assert "chat" in node.info.scopes
-    assert ef.Send((PEER_ENDPOINT,), msg.Facts((node.info,))) in node.take()
+    assert ef.Send((PEER_ENDPOINT,), msg.NodeInfos((node.info,))) in node.take()
 
 
 def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
@@ -257,9 +262,11 @@ def test_last_ack_of_a_killed_worker_does_not_undo_its_refusal() -> None:
     cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.6)  # a helper to wait for
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.6)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.6)
-    node.handle(frame_from(PEER, msg.Ack(probe.nonce, info_of(PEER, PEER_ENDPOINT)), seq=2), 0.6)
-    node.handle(frame_from(OTHER, msg.RelayedAck(1, PEER, None, refused=True)), 0.6)
-    assert not node.listed(PEER)
+    node.receive(
+        frame_from(PEER, msg.Ack(probe.nonce, info_of(PEER, PEER_ENDPOINT)), seq=2), 100, 0.6
+    )
+    node.receive(frame_from(OTHER, msg.RelayedAck(1, PEER, None, refused=True)), 100, 0.6)
+    assert not node.is_visible(PEER)
 
 
 def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
@@ -267,9 +274,9 @@ def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
     linked(node)
     cluster_of(node).verified(info_of(OTHER, "tcp://127.0.0.1:3"), 0.2)  # a helper, never linked
     node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    node.handle(frame_from(PEER, publication(1), seq=2), 0.2)
+    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.2)
     node.handle(ev.LinkRefused(PEER_ENDPOINT), 0.2)
     for seq in range(30):  # the helper lives, and confirms nothing
-        node.handle(frame_from(OTHER, msg.Facts(()), seq=seq), 0.2 + seq / 2)
+        node.receive(frame_from(OTHER, msg.NodeInfos(()), seq=seq), 100, 0.2 + seq / 2)
         run(node, 0.2 + seq / 2, 0.5)
-    assert (node.listed(PEER), node.listed(OTHER)) == (False, True)
+    assert (node.is_visible(PEER), node.is_visible(OTHER)) == (False, True)

@@ -8,7 +8,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.liveness import EXTRA_PROBES
-from crdtpubsub.engine.membership.peers import Sign
+from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY
@@ -24,7 +24,7 @@ from tests.engine.helpers import (
     run,
     sent,
 )
-from tests.internals import cluster_of
+from tests.support.internals import cluster_of
 
 OTHER_ENDPOINT = "tcp://127.0.0.1:3"
 OTHER_INFO = replace(info_of(OTHER, OTHER_ENDPOINT), incarnation=5)
@@ -34,10 +34,10 @@ def with_two_peers() -> Engine:
     """Return a node with links to PEER and OTHER, whose next frames have the number 2."""
     node = engine()
     linked(node)
-    node.handle(frame_from(OTHER, msg.Hello(OTHER_INFO, 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(OTHER, msg.Hello(OTHER_INFO, 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(OTHER_ENDPOINT, 2), 0.1)
     welcome = msg.Welcome(nonce_on(node, OTHER_ENDPOINT), 8, OTHER_INFO, ())
-    node.handle(frame_from(OTHER, welcome, seq=1), 0.1)
+    node.receive(frame_from(OTHER, welcome, seq=1), 100, 0.1)
     node.take()
     return node
 
@@ -49,10 +49,10 @@ def messages(effects: list[ef.Effect], kind: type) -> list[msg.Message]:
 
 def test_ack_from_before_the_link_broke_is_not_relayed() -> None:
     node = with_two_peers()
-    node.handle(frame_from(PEER, msg.ProbeFor(7, OTHER), seq=2), 0.2)
+    node.receive(frame_from(PEER, msg.ProbeFor(7, OTHER), seq=2), 100, 0.2)
     (probe,) = sent(node)
     node.handle(ev.LinkDown(OTHER_ENDPOINT), 0.2)
-    node.handle(frame_from(OTHER, msg.Ack(probe.nonce, OTHER_INFO), seq=2), 0.2)
+    node.receive(frame_from(OTHER, msg.Ack(probe.nonce, OTHER_INFO), seq=2), 100, 0.2)
     node.handle(ev.LinkRefused(OTHER_ENDPOINT), 0.2)
     assert messages(node.take(), msg.RelayedAck) == [msg.RelayedAck(7, OTHER, None, refused=True)]
 
@@ -62,8 +62,8 @@ def test_helper_gets_the_endpoint_of_a_killed_peer_without_its_incarnation() -> 
     node = with_two_peers()
     node.handle(ev.LinkDown(OTHER_ENDPOINT), 0.2)
     node.handle(ev.LinkRefused(OTHER_ENDPOINT), 0.2)
-    facts = messages(run(node, 0.2, 0.01), msg.Facts)
-    assert facts == [msg.Facts((replace(OTHER_INFO, incarnation=0),))]
+    facts = messages(run(node, 0.2, 0.01), msg.NodeInfos)
+    assert facts == [msg.NodeInfos((replace(OTHER_INFO, incarnation=0),))]
 
 
 def test_suspects_do_not_starve_the_probes_of_unverified_peers() -> None:
@@ -73,7 +73,7 @@ def test_suspects_do_not_starve_the_probes_of_unverified_peers() -> None:
     for number in range(10, 10 + 5 * EXTRA_PROBES):
         suspect = info_of(NodeId(f"{number:032x}"), f"tcp://127.0.0.1:{number}")
         cluster.verified(suspect, 0.1, relayed_by=PEER)
-        cluster.move(cluster.peers[suspect.node], Sign.PROBE_FAILED, 0.1)
+        cluster.transition(cluster.peers[suspect.node], PeerEvent.PROBE_FAILED, 0.1)
     run(node, 0.1, 0.6)
     cluster.learn_indirectly(None, OTHER, PEER, 0.7)
     assert OTHER in [request.target for request in messages(run(node, 0.7, 1.0), msg.ProbeFor)]
@@ -86,17 +86,40 @@ def test_hello_backoff_starts_anew_when_a_peer_goes_down() -> None:
     for port in range(100, 200):  # only a node with many links backs off
         cluster.connect(f"tcp://127.0.0.1:{port}")
     cluster.links[PEER_ENDPOINT].greeted_since = -100.0
-    cluster.move(cluster.peers[PEER], Sign.REFUSED_TWICE, 0.1)
+    cluster.transition(cluster.peers[PEER], PeerEvent.REFUSED_TWICE, 0.1)
     assert len(messages(run(node, 0.1, 4.0), msg.Hello)) >= 2
 
 
 def test_newcomer_is_announced_to_a_peer_that_no_welcome_named() -> None:
     """A repeated WELCOME names no peers."""
     node, newcomer = engine(), info_of(OTHER, OTHER_ENDPOINT)
-    node.handle(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(OTHER_ENDPOINT, 2), 0.1)
     nonce = nonce_on(node, OTHER_ENDPOINT)
     linked(node)
-    node.handle(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY, seq=1), 0.2)
-    node.handle(frame_from(OTHER, msg.Welcome(nonce, 7, newcomer, ()), seq=2), 0.2)
-    assert ef.Send((PEER_ENDPOINT,), msg.Facts((newcomer,))) in node.take()
+    node.receive(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY, seq=1), 100, 0.2)
+    node.receive(frame_from(OTHER, msg.Welcome(nonce, 7, newcomer, ()), seq=2), 100, 0.2)
+    assert ef.Send((PEER_ENDPOINT,), msg.NodeInfos((newcomer,))) in node.take()
+
+
+def test_lost_frame_ack_is_requested_and_repeated() -> None:
+    """Otherwise a full send window would stay closed until 16 KiB of probes have passed."""
+    node = engine()
+    linked(node)
+    node.handle(ev.Tick((PEER_ENDPOINT,)), 0.1)
+    assert msg.ACK_REQUEST in sent(node)
+    node.handle(ev.Tick((PEER_ENDPOINT,)), 0.2)
+    assert msg.ACK_REQUEST not in sent(node), "a peer with an unanswered probe gets no more"
+    node.receive(frame_from(PEER, msg.ACK_REQUEST, seq=2), 100, 0.2)
+    assert msg.FrameAck(1, 2) in sent(node)
+
+
+def test_direct_ack_corrects_a_corrupted_node_info() -> None:
+    node, info = engine(), info_of(PEER, PEER_ENDPOINT)
+    linked(node)
+    node.cluster.learn(node.cluster.peers[PEER], replace(info, name="pger", incarnation=1), 0.1)
+    probe, *_ = messages(run(node, 0.1, 0.6), msg.Probe)
+    node.receive(
+        frame_from(PEER, msg.Ack(probe.nonce, replace(info, incarnation=1)), seq=2), 9, 0.7
+    )
+    assert node.cluster.peers[PEER].name == "peer"

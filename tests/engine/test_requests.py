@@ -6,13 +6,13 @@ import pytest
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.engine import Engine, NoClients
 from crdtpubsub.engine.messaging.invitations import INVITE_COST
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import REFUSALS, Frame, Header
 from tests.engine.helpers import ME, PEER, engine, linked
-from tests.internals import confirmed_receiver_of
+from tests.support.internals import confirmed_receiver_of
 
 NOBODY, FULL = REFUSALS, REFUSALS + 1
 
@@ -23,7 +23,7 @@ def receive_with_terms(
     """Receive the messages under valid terms; return the effects, answers included."""
     table = confirmed_receiver_of(node)._table(PEER).id
     header = Header(b"", PEER, ME, 1, seq)
-    node.handle(ev.Received(Frame(header, (msg.Terms(table, 1), *records)), 100), now)
+    node.receive(Frame(header, (msg.Terms(table, 1), *records)), 100, now)
     node.handle(ev.Tick(), now)
     return node.take()
 
@@ -41,12 +41,16 @@ def invite(counter: int, client: str = "ann", scope: str = DEFAULT_SCOPE) -> msg
     return msg.Invite(counter, scope, f"room-{counter}", client)
 
 
+class OnlyAnn(NoClients):
+    def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
+        return (scope, client) == (DEFAULT_SCOPE, "ann")
+
+
 @pytest.fixture
 def node() -> Engine:
-    met = engine()
-    linked(met)
-    met.invitations.has_client = lambda scope, client: (scope, client) == (DEFAULT_SCOPE, "ann")
-    return met
+    node = engine(OnlyAnn())
+    linked(node)
+    return node
 
 
 def test_peer_can_invite_only_existing_clients(node: Engine) -> None:
@@ -59,12 +63,12 @@ def test_peer_can_invite_only_existing_clients(node: Engine) -> None:
     assert node.counters["invites_nobody"] == 3
     again = receive_with_terms(node, 3, 0.3, invite(1))
     assert answers(again) == [(1, 1, 1)]
-    assert node.set_of(DEFAULT_SCOPE).next_seq == 2, "joined twice"
+    assert node.member_set(DEFAULT_SCOPE).next_seq == 2, "joined twice"
 
 
-def test_without_terms_nothing_is_done(node: Engine) -> None:
+def test_confirmed_messages_without_terms_are_ignored(node: Engine) -> None:
     records = (invite(1), msg.Reply(2, 1, b""), msg.Request(3, DEFAULT_SCOPE, "", "ann", b"", id=1))
-    node.handle(ev.Received(Frame(Header(b"", PEER, ME, 1, 2), records), 100), 0.2)
+    node.receive(Frame(Header(b"", PEER, ME, 1, 2), records), 100, 0.2)
     assert not [e for e in node.take() if isinstance(e, ef.Deliver | ef.Replied)]
     assert not node.channels(DEFAULT_SCOPE)
     assert node.counters["confirmed_without_terms"] == 3
@@ -89,11 +93,11 @@ def test_reply_is_delivered_once_and_acknowledged_by_the_driver(node: Engine) ->
     assert answers(receive_with_terms(node, 3, 0.3, reply)) == [(1, 1, NOBODY)]
 
 
-def test_a_request_to_nobody_is_refused(node: Engine) -> None:
+def test_request_without_a_recipient_is_refused(node: Engine) -> None:
     request = msg.Request(1, DEFAULT_SCOPE, "room", "ann", b"", id=1, within_ms=1)
     result = receive_with_terms(node, 2, 0.2, request)
     assert answers(result) == [(1, 1, NOBODY)]
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "ann"), 0.3)
+    node.writer(0.3).join(DEFAULT_SCOPE, "room", "ann")
     request = msg.Request(2, DEFAULT_SCOPE, "room", "ann", b"", id=2, within_ms=1)
     result = receive_with_terms(node, 3, 0.4, request)
     assert [e for e in result if isinstance(e, ef.Deliver)] == [ef.Deliver(PEER, request, ("ann",))]

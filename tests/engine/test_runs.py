@@ -11,8 +11,8 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.messaging.runs import runs, unconfirmed
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from crdtpubsub.runtime.mailbox import Mailbox
-from crdtpubsub.runtime.message import Message, Run
+from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.clients.message import Message, Run
 from crdtpubsub.wire.messages import Addressed, Echo, Frame, Header, Publication, Publications
 from crdtpubsub.wire.messages import Message as Record
 from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked
@@ -59,18 +59,18 @@ def test_batches_keep_the_order_and_have_one_channel_each(messages: list[Record]
 def test_messages_in_one_record_are_counted_one_by_one() -> None:
     node = engine()
     linked(node)
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
+    node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
     three = Publications(DEFAULT_SCOPE, "room", (b"1", b"2", b"3"))
-    node.handle(frame_from(PEER, three, seq=2, published=2), 0.3)  # two before it were lost
-    node.handle(frame_from(PEER, three, seq=2, published=2), 0.4)  # late: a duplicate
+    node.receive(frame_from(PEER, three, seq=2, published=2), 100, 0.3)  # two before it were lost
+    node.receive(frame_from(PEER, three, seq=2, published=2), 100, 0.4)  # late: a duplicate
     elsewhere = Publications(DEFAULT_SCOPE, "hall", (b"4", b"5"))
-    node.handle(frame_from(PEER, elsewhere, seq=3, published=5), 0.5)
-    node.handle(frame_from(OTHER, three), 0.6)
+    node.receive(frame_from(PEER, elsewhere, seq=3, published=5), 100, 0.5)
+    node.receive(frame_from(OTHER, three), 100, 0.6)
     effects = node.take()
     runs_taken = [effect for effect in effects if isinstance(effect, ef.DeliverRun)]
     assert runs_taken == [ef.DeliverRun(PEER, "room", (b"1", b"2", b"3"), ("alice",))]
-    gaps = [effect for effect in effects if isinstance(effect, ef.Gap)]
-    assert gaps == [ef.Gap(PEER, 2), ef.Gap(OTHER, 3)]
+    gaps = [effect for effect in effects if isinstance(effect, ef.Report) and effect.kind == "gap"]
+    assert gaps == [ef.Report("gap", PEER, 2), ef.Report("gap", OTHER, 3)]
     assert node.counters["publications_received"] == 5
     assert node.counters["publications_late"] == 3
     assert node.counters["publications_nobody"] == 2
@@ -133,17 +133,17 @@ def test_fast_path_receives_the_same_as_the_normal_path(
     short, long = engine(), engine()
     for node in (short, long):
         linked(node)
-        node.handle(ev.Join(DEFAULT_SCOPE, "a", "alice"), 0.2)
+        node.writer(0.2).join(DEFAULT_SCOPE, "a", "alice")
         node.take()
     seq, published, now = 2, 0, 0.3
     for sender, message, off, miscounted, to, size_bytes, later_s in steps:
         now += later_s
         header = Header(b"", sender, to, 1, max(0, seq + off), max(0, published + miscounted))
-        received = ev.Received(Frame(header, (message,)), size_bytes)
-        run = short.receive_in_order(received.frame, size_bytes, now)
+        frame = Frame(header, (message,))
+        run = short.receive_in_order(frame, size_bytes, now)
         if run is None:
-            short.handle(received, now)
-        long.handle(received, now)
+            short.receive(frame, size_bytes, now)
+        long.receive(frame, size_bytes, now)
         assert as_text([*([] if run is None else [run]), *short.take()]) == as_text(long.take())
         if sender == PEER and to == ME:
             seq, published = header.seq + 1, header.published + unconfirmed([message])
@@ -157,10 +157,10 @@ def test_fast_path_receives_the_same_as_the_normal_path(
 def test_publications_in_order_take_the_fast_path() -> None:
     node = engine()
     linked(node)
-    node.handle(ev.Join(DEFAULT_SCOPE, "room", "alice"), 0.2)
+    node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
     for number in range(3):
-        said_now = frame_from(
+        frame = frame_from(
             PEER, Publications(DEFAULT_SCOPE, "room", (b"1",)), seq=2 + number, published=number
         )
-        run = node.receive_in_order(said_now.frame, 100, 0.3)
+        run = node.receive_in_order(frame, 100, 0.3)
         assert run == ef.DeliverRun(PEER, "room", (b"1",), ("alice",))

@@ -17,7 +17,7 @@ from crdtpubsub.sim import World
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import run
 from tests.engine.test_bounds import at, engine, frame_from, meet, node_id
-from tests.internals import replication_of
+from tests.support.internals import replication_of
 
 
 @pytest.mark.parametrize("interval_s", [0.5, 2.0])
@@ -33,7 +33,7 @@ def test_hello_is_repeated_each_interval_until_answered(interval_s: float) -> No
 
 
 @pytest.mark.parametrize("interval_s", [1.0, 5.0])
-def test_a_round_of_gossip_goes_out_each_interval(interval_s: float) -> None:
+def test_gossip_round_is_sent_each_interval(interval_s: float) -> None:
     world = World(1, nodes=2, settle=True, config=Config(gossip_interval_s=interval_s))
     gossip, rounds = replication_of(world.slots[0].engine), 0
     before, until = gossip._gossip_at, world.now + 60.0
@@ -45,11 +45,11 @@ def test_a_round_of_gossip_goes_out_each_interval(interval_s: float) -> None:
 
 
 @pytest.mark.parametrize("kept_s", [60.0, 5.0])
-def test_closed_node_is_not_met_again_while_it_is_remembered(kept_s: float) -> None:
+def test_closed_node_is_not_readmitted_while_it_is_remembered(kept_s: float) -> None:
     """A late frame of the node would bring it back."""
     node = engine(Config(goodbye_kept_s=kept_s))
     assert meet(node, 1, now=0.1)
-    node.handle(frame_from(node_id(1), msg.Goodbye(), seq=2), 1.0)
+    node.receive(frame_from(node_id(1), msg.Goodbye(), seq=2), 100, 1.0)
     assert not meet(node, 1, now=2.0)
     run(node, 2.0, kept_s)
     assert meet(node, 1, now=2.0 + kept_s)
@@ -99,8 +99,8 @@ def test_config_accepts_its_bounds_and_refuses_values_beyond(
 
 def test_help_explains_each_setting() -> None:
     entries = re.findall(r"^    (\w+(?:, \w+)*): \S", getdoc(Config) or "", re.MULTILINE)
-    explained = [name for entry in entries for name in entry.split(", ")]
-    assert explained == [*[setting.name for setting in fields(Config)], "ConfigError"]
+    copy_docstrings_from = [name for entry in entries for name in entry.split(", ")]
+    assert copy_docstrings_from == [*[setting.name for setting in fields(Config)], "ConfigError"]
 
 
 def test_an_error_names_the_setting_the_rule_and_the_value() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from crdtpubsub.crdt.delta import Delta
@@ -14,8 +12,18 @@ from crdtpubsub.engine.sharding.state import ShardedState, marks_scope
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, NodeInfo
-from tests.engine.helpers import ME, PEER, PEER_ENDPOINT, engine, frame_from, nonce_on, sent
-from tests.interrupts import interrupted
+from tests.engine.helpers import (
+    ME,
+    PEER,
+    PEER_ENDPOINT,
+    Input,
+    engine,
+    feed,
+    frame_from,
+    nonce_on,
+    sent,
+)
+from tests.support.interrupts import interrupted
 
 CHAT = "chat"
 SECOND = marks_scope(CHAT)
@@ -24,59 +32,59 @@ SPARED = frozenset({"_rebuild", "sweep"})
 
 
 def state(node: Engine) -> ShardedState:
-    return node._replication.sharded[SECOND]
+    return node.replication.sharded[SECOND]
 
 
-def acquainted() -> Engine:
+def node_with_sharded_peer() -> Engine:
     """This node, with a client in two channels, and a peer that has some, too."""
     node = engine()
-    node.handle(ev.OpenScope(CHAT, sharded=True), 0.0)
+    node.writer(0.0).open_scope(CHAT, sharded=True)
     her = NodeInfo(PEER, "peer", PEER_ENDPOINT, 0, tuple(sorted((DEFAULT_SCOPE, CHAT, SECOND))))
-    node.handle(frame_from(PEER, msg.Hello(her, 7), to=ANYBODY), 0.1)
+    node.receive(frame_from(PEER, msg.Hello(her, 7), to=ANYBODY), 100, 0.1)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
-    node.handle(
-        frame_from(PEER, msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, her, ()), seq=1), 0.1
+    node.receive(
+        frame_from(PEER, msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, her, ()), seq=1), 100, 0.1
     )
     for channel in ("room", "hall"):
-        node.handle(ev.Join(CHAT, channel, "ann"), 0.1)
+        node.writer(0.1).join(CHAT, channel, "ann")
     marks = pack_marks(map(mark_of, ("room", "attic")))
-    node.handle(frame_from(PEER, msg.Marks(SECOND, 0, 3, marks), seq=2), 0.2)
-    node.handle(ev.FollowChannel(CHAT, "room"), 0.2)
+    node.receive(frame_from(PEER, msg.Marks(SECOND, 0, 3, marks), seq=2), 100, 0.2)
+    node.writer(0.2).follow(CHAT, "room")
     listed = Delta(PEER, (1, 3), {"room": {"her": 1}}, {1: (0, "", b"m")})
-    node.handle(frame_from(PEER, msg.Members(SECOND, "room", listed, 3), seq=3), 0.2)
+    node.receive(frame_from(PEER, msg.Members(SECOND, "room", listed, 3), seq=3), 100, 0.2)
     asked = msg.Follow(SECOND, "room", msg.DigestEntry(ME, (), 0, 0))
-    node.handle(frame_from(PEER, asked, seq=4), 0.2)
+    node.receive(frame_from(PEER, asked, seq=4), 100, 0.2)
     node.handle(ev.Tick(), 0.3)
     node.take()
-    assert node.followed(CHAT, "room")
+    assert node.replication.followed(CHAT, "room")
     return node
 
 
-def _members() -> ev.Event:
+def _members() -> Input:
     news = Delta(PEER, (1, 5), {"room": {"him": 3}})
     return frame_from(PEER, msg.Members(SECOND, "room", news), seq=5)
 
 
-EVENTS: dict[str, Callable[[], ev.Event]] = {
-    "join": lambda: ev.Join(CHAT, "cellar", "bob", meta=b"m"),
-    "leave": lambda: ev.Leave(CHAT, "hall", ME, "ann", by_client=True),
-    "removal": lambda: frame_from(PEER, msg.Deltas(CHAT, (Delta(ME, (1, 2), {}),)), seq=5),
-    "changed marks": lambda: frame_from(
+EVENTS: dict[str, Input] = {
+    "join": lambda writer: writer.join(CHAT, "cellar", "bob", meta=b"m"),
+    "leave": lambda writer: writer.leave(CHAT, "hall", "ann"),
+    "removal": frame_from(PEER, msg.Deltas(CHAT, (Delta(ME, (1, 2), {}),)), seq=5),
+    "changed marks": frame_from(
         PEER,
         msg.Marks(SECOND, 3, 4, pack_marks([mark_of("hall")]), pack_marks([mark_of("attic")])),
         seq=5,
     ),
-    "all marks": lambda: frame_from(
+    "all marks": frame_from(
         PEER, msg.Marks(SECOND, 0, 4, pack_marks(map(mark_of, ("room", "hall")))), seq=5
     ),
-    "members": _members,
-    "goodbye": lambda: frame_from(PEER, msg.Goodbye(), seq=5),
+    "members": _members(),
+    "goodbye": frame_from(PEER, msg.Goodbye(), seq=5),
 }
 
 
 NIGHTLY = pytest.mark.nightly
 OFTEN = ("join", "removal", "members", "goodbye")
-"""The others have their turn at night: each takes seconds."""
+"""The others run nightly: each takes seconds."""
 
 
 @pytest.mark.parametrize(
@@ -85,17 +93,17 @@ OFTEN = ("join", "removal", "members", "goodbye")
 def test_an_interrupt_anywhere_in_a_sharded_scope(what: str) -> None:
     at = 0
     while True:
-        node = acquainted()
+        node = node_with_sharded_peer()
 
         def act() -> None:
-            node.handle(EVENTS[what](), 0.4)  # noqa: B023
+            feed(node, EVENTS[what], 0.4)  # noqa: B023
             node.handle(ev.Tick(), 2.0)  # noqa: B023
 
         broken = interrupted(at, act, spared=SPARED)
         node.recover()
-        mine, chat = node.set_of(CHAT), state(node)
+        mine, chat = node.member_set(CHAT), state(node)
         mine.check()
-        node.handle(EVENTS[what](), 2.1)
+        feed(node, EVENTS[what], 2.1)
         for second in range(3, 6):
             node.handle(ev.Tick(), float(second))
         # Its own marks are those of its channels, whatever peers are told of them.
@@ -107,9 +115,9 @@ def test_an_interrupt_anywhere_in_a_sharded_scope(what: str) -> None:
             assert chat.interests.peers.keys() == {peer.node for peer in node.peers()}, at
         else:  # she tells hers again, if she is asked
             marks = pack_marks(map(mark_of, ("room", "hall")))
-            node.handle(frame_from(PEER, msg.Marks(SECOND, 0, 9, marks), seq=6), 6.0)
+            node.receive(frame_from(PEER, msg.Marks(SECOND, 0, 9, marks), seq=6), 100, 6.0)
             listed = Delta(PEER, (1, 7), {"room": {"him": 3}})
-            node.handle(frame_from(PEER, msg.Members(SECOND, "room", listed, 7), seq=7), 6.0)
+            node.receive(frame_from(PEER, msg.Members(SECOND, "room", listed, 7), seq=7), 100, 6.0)
             while chat.busy:
                 node.handle(ev.Tick(), 6.1)
             known = {c for c in ("room", "hall", "attic") if chat.interests.owners(mark_of(c))}
@@ -125,23 +133,23 @@ def test_an_interrupt_anywhere_in_a_sharded_scope(what: str) -> None:
         at += 1
 
 
-def test_peer_is_told_what_changed_and_asked_for_what_is_missing() -> None:
-    node = acquainted()
-    node.handle(ev.Join(CHAT, "attic", "bob"), 1.0)
+def test_changed_marks_are_sent_and_missing_marks_requested() -> None:
+    node = node_with_sharded_peer()
+    node.writer(1.0).join(CHAT, "attic", "bob")
     (told,) = [m for m in sent(node) if isinstance(m, msg.Marks)]
     assert (told.present, told.absent) == (pack_marks([mark_of("attic")]), b"")
-    node.handle(ev.Join(CHAT, "attic", "cid"), 1.1)
+    node.writer(1.1).join(CHAT, "attic", "cid")
     assert not [m for m in sent(node) if isinstance(m, msg.Marks)]
-    node.handle(frame_from(PEER, msg.Pull(SECOND, ME, (1, 2), 1), seq=5), 1.2)
+    node.receive(frame_from(PEER, msg.Pull(SECOND, ME, (1, 2), 1), seq=5), 100, 1.2)
     (whole,) = [m for m in sent(node) if isinstance(m, msg.Marks)]
     assert (whole.since, whole.present) == (0, pack_marks(map(mark_of, ("room", "hall", "attic"))))
     later = msg.Marks(SECOND, 7, 8, pack_marks([mark_of("hall")]))
-    node.handle(frame_from(PEER, later, seq=6), 1.3)
+    node.receive(frame_from(PEER, later, seq=6), 100, 1.3)
     assert msg.Pull(SECOND, PEER, (4, 5), 1) in sent(node)
 
 
-def test_lies_about_marks_change_nothing_of_others() -> None:
-    node = acquainted()
+def test_false_marks_do_not_affect_other_owners() -> None:
+    node = node_with_sharded_peer()
     peer = state(node).interests.peers[PEER]
     before = len(state(node).interests.table)
     wrong = (
@@ -150,14 +158,14 @@ def test_lies_about_marks_change_nothing_of_others() -> None:
         msg.Members(CHAT, "room", Delta(PEER, (1, 9), {})),
         msg.Members(SECOND, "room", Delta(ME, (1, 9), {})),
         msg.Members(SECOND, "unknown", Delta(PEER, (1, 9), {"unknown": {"x": 1}})),
-        msg.Sums(SECOND, PEER, (1, 9), ()),
+        msg.SegmentHashes(SECOND, PEER, (1, 9), ()),
         msg.Marks(SECOND, 0, 2, b""),
         msg.Marks(marks_scope("other"), 0, 9, b""),
     )
     for seq, message in enumerate(wrong, 5):
-        node.handle(frame_from(PEER, message, seq=seq), 1.0)
+        node.receive(frame_from(PEER, message, seq=seq), 100, 1.0)
     assert (peer.version, len(state(node).interests.table)) == (3, before)
-    assert set(node.set_of(CHAT).clients(ME, "room")) == {"ann"}
-    assert set(node.set_of(CHAT).clients(PEER, "room")) == {"her"}
-    assert node.set_of(CHAT).clients(PEER, "unknown") == {}
-    node.set_of(CHAT).check()
+    assert set(node.member_set(CHAT).clients(ME, "room")) == {"ann"}
+    assert set(node.member_set(CHAT).clients(PEER, "room")) == {"her"}
+    assert node.member_set(CHAT).clients(PEER, "unknown") == {}
+    node.member_set(CHAT).check()

@@ -1,6 +1,6 @@
 """The fuzzing corpus: examples of every record kind, and byte mutations.
 
-The examples are made by `tests/strategies.py`, one strategy a kind, so a new kind of record is
+`tests/support/strategies.py` generates the examples, one strategy a kind, so a new kind is
 fuzzed as soon as it has one (and `tests/wire` fails as long as it has none).
 """
 
@@ -16,9 +16,10 @@ from typing import Final, get_args
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from crdtpubsub.wire.codec import HEADER_BYTES, Encoder, cluster_tag, frame
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub.wire.messages import Frame, Message
-from tests.strategies import frames, messages_by_kind
+from tests.support.strategies import frames, messages_by_kind
 
 CLUSTER: Final = cluster_tag("test")
 GOLDEN: Final = Path(__file__).parent.parent / "wire" / "golden.json"

@@ -7,7 +7,8 @@ from dataclasses import fields, is_dataclass
 from random import Random
 from typing import Any
 
-from crdtpubsub.wire.codec import Decoder, FrameError
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.errors import FrameError
 from tests.fuzz.corpus import CLUSTER, encode, seeds, spoil
 
 BLOCK = 50_000

@@ -22,18 +22,21 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.cluster import LEFT_MAX
-from crdtpubsub.engine.membership.introduction import MINE_MAX
+from crdtpubsub.engine.membership.handshake import MINE_MAX
 from crdtpubsub.engine.membership.relays import RELAYING_MAX
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.links.outbox import URGENT, Outbox
-from crdtpubsub.links.sent import Sent
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.codec import Assemblies, Decoder, Encoder, FrameError, chunk, frame
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
 from tests.fuzz.corpus import CLUSTER, encode, messages, spoil
-from tests.internals import cluster_of, liveness_of, replication_of
+from tests.links.helpers import send_counters, unbound_outbox
+from tests.support.internals import cluster_of, liveness_of, replication_of
 
 BLOCK: Final = 5_000
 CONFIG: Final = Config(candidates_max=32, peers_max=24, outbox_bytes_max=2**20)
@@ -66,22 +69,27 @@ class Victim:
         self.nonces: list[int] = [0]
         self.joined: set[tuple[str, str, str]] = set()
         self.counters: Counter[str] = Counter()
-        self.sent = Sent()
+        self.sent = send_counters()
         self.assemblies = Assemblies(
             ME,
             self.decoder,
             CONFIG.assemblies_bytes_max,
-            held=self.engine.listed,
+            held=self.engine.is_visible,
             count=lambda what, _sender: self.counters.update((what,)),
         )
         self.next_seqs = dict.fromkeys(SCOPES, 1)
-        self.handle(ev.OpenScope("jobs"))
+        self.engine.writer(self.now).open_scope("jobs")
+        self.perform_effects()
 
     # ---------------------------------------------------------------- the driver
 
     def handle(self, event: ev.Event) -> None:
         """Handle one event, and perform its effects."""
         self.engine.handle(event, self.now)
+        self.perform_effects()
+
+    def perform_effects(self) -> None:
+        """Perform the pending effects, drain the outboxes, and complete most dials."""
         dials: list[str] = []
         for effect in self.engine.take():
             self.perform(effect, dials)
@@ -112,8 +120,8 @@ class Victim:
                     self.links[endpoint].greet(to, record)
             case ef.Connect(endpoint):
                 assert endpoint not in self.links, "dialled twice"
-                self.links[endpoint] = Outbox(
-                    CONFIG.outbox_bytes_max, CONFIG.link_credit_bytes, chunk, self.sent
+                self.links[endpoint] = unbound_outbox(
+                    CONFIG.outbox_bytes_max, CONFIG.link_credit_bytes, sent=self.sent
                 )
                 dials.append(endpoint)
             case ef.Disconnect(endpoint):
@@ -121,7 +129,7 @@ class Victim:
             case ef.Bind(endpoint, node_id):
                 if endpoint in self.links:
                     self.links[endpoint].bind(node_id)
-            case ef.Release(endpoint, link, seq):
+            case ef.FramesAcked(endpoint, link, seq):
                 if endpoint in self.links:
                     self.links[endpoint].release(link, seq, self.now)
             case ef.Deliver(sender, msg.Addressed() as asked, clients) if asked.counter:
@@ -145,9 +153,9 @@ class Victim:
 
     def drain(self, outbox: Outbox) -> None:
         """Drain an outbox, and check that a peer could decode every frame."""
-        while (drawn := outbox.draw(CONFIG.frame_bytes, self.now)) is not None:
+        while (drawn := outbox.next_frame(CONFIG.frame_bytes, self.now)) is not None:
             to, records, published = drawn
-            header = Header(CLUSTER, ME, to, outbox.link, outbox.number(), published)
+            header = Header(CLUSTER, ME, to, outbox.link, outbox.next_seq(), published)
             said = self.echo.decode(frame(self.encoder.header(header), records))
             assert len(said.messages) == len(records)
             self.counters["frames said"] += 1
@@ -161,7 +169,8 @@ class Victim:
             return False
         size = len(data)
         for part in slices(arrived, CONFIG.slice_births):
-            self.handle(ev.Received(part, size))
+            self.engine.receive(part, size, self.now)
+            self.perform_effects()
             size = 0
         return True
 
@@ -179,10 +188,12 @@ class Victim:
         if turn < 6:
             if key not in self.joined:
                 self.joined.add(key)
-            self.handle(ev.Join(key[0], key[1], key[2], meta=bytes([turn])))
+            self.engine.writer(self.now).join(key[0], key[1], key[2], meta=bytes([turn]))
+            self.perform_effects()
         elif turn < 8 and key in self.joined:
             self.joined.discard(key)
-            self.handle(ev.Leave(key[0], key[1], ME, key[2], by_client=True))
+            self.engine.writer(self.now).leave(key[0], key[1], key[2])
+            self.perform_effects()
         elif turn == 8 and self.links:
             endpoint = self.rng.choice(sorted(self.links))
             self.handle(ev.LinkDown(endpoint))
@@ -191,17 +202,22 @@ class Victim:
                 self.links[endpoint].connected(self.links_made)
                 self.handle(ev.LinkUp(endpoint, self.links_made))
         elif turn == 9 and self.links:
-            event = self.rng.choice((ev.LinkRefused, ev.LinkRefused, ev.LinkFailed))
-            self.handle(event(self.rng.choice(sorted(self.links))))
+            refused = self.rng.choice((True, True, False))
+            endpoint = self.rng.choice(sorted(self.links))
+            if refused:
+                self.handle(ev.LinkRefused(endpoint))
+            else:
+                self.engine.free_files_for(endpoint, self.now)
+                self.perform_effects()
 
     # ---------------------------------------------------------------- checks
 
     def check(self) -> None:
         """Run the cheap checks that follow every input."""
         for scope in SCOPES:
-            members = self.engine.set_of(scope)
+            members = self.engine.member_set(scope)
             wanted = sum(key[0] == scope for key in self.joined)
-            assert members.size(ME) == wanted, "its own members changed, and nobody was told"
+            assert members.size(ME) == wanted, "its own members changed, without an Exit"
             jumped = members.next_seq - self.next_seqs[scope]
             assert 0 <= jumped <= JUMP_MAX + 1, f"its own counter jumped by {jumped}"
             self.next_seqs[scope] = members.next_seq
@@ -213,7 +229,7 @@ class Victim:
     def check_all(self) -> None:
         """Recompute and check the whole state."""
         for scope in SCOPES:
-            members = self.engine.set_of(scope)
+            members = self.engine.member_set(scope)
             members.check()
             mine = {
                 (scope, channel, client)
@@ -240,7 +256,7 @@ class Victim:
         for state in replication_of(self.engine).scopes.values():
             gossip = state.gossip
             for table in (
-                gossip._pending,
+                gossip.unpushed,
                 gossip._pulls,
                 gossip._differences,
                 gossip._unequal_rounds,

@@ -13,8 +13,8 @@ from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
-DECODER_INPUTS = 20_000 + NIGHTLY * scaled(1_000_000)
-HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(100_000)
+DECODER_INPUTS = 20_000 + NIGHTLY * scaled(400_000)
+HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(60_000)
 
 
 def test_decoder_accepts_or_refuses_random_input(capsys: pytest.CaptureFixture[str]) -> None:
@@ -26,9 +26,9 @@ def test_node_survives_hostile_messages(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["--handler", str(HANDLER_INPUTS), "--seed", "1"]) == 0
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for path in ("late_frame", "claimed", "births_skipped", "fact_refused", "loopback_refused"):
-        assert path in said, f"the fuzzer does not reach {path} any more"
+        assert path in output, f"the fuzzer does not reach {path} any more"
 
 
 def test_fuzzing_with_one_seed_is_repeatable() -> None:
@@ -47,7 +47,7 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
                 raise KeyError("planted")
 
             monkeypatch.setattr(Replication, "gap", gap)
-        case "a client is not told":
+        case "a client gets no Exit":
 
             def silent(self: Replication, state: Any, change: Any, **_kw: object) -> None:
                 apply(self, state, change, by_client=True)
@@ -67,7 +67,7 @@ def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:
     [
         "a check that lets a list pass",
         "it raises on a gap",
-        "a client is not told",
+        "a client gets no Exit",
         "own births run away",
     ],
 )

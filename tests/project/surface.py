@@ -10,8 +10,6 @@ from typing import Any, Final
 
 import crdtpubsub
 
-__all__ = ["CALLS", "CLASSES", "Called", "attributes_of", "ours"]
-
 DOORS: Final = ("__init__", "__anext__", "__aiter__", "__next__", "__iter__")
 """Of what begins with an underscore, what users call without writing it."""
 

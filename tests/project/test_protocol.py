@@ -8,9 +8,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Final, get_args
 
-from crdtpubsub.engine.membership.peers import TRANSITIONS, PeerState, Sign
-from crdtpubsub.wire.kind import Kind
-from crdtpubsub.wire.messages import Message
+from crdtpubsub.engine.membership.peers import TRANSITIONS, PeerEvent, PeerState
+from crdtpubsub.wire.messages import Kind, Message
 
 DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
 MESSAGE_ROW: Final = re.compile(r"^\| (\d+) \| `(\w+)` \|([^|]*)\|", re.MULTILINE)
@@ -28,7 +27,7 @@ def peers_table() -> Iterator[str]:
     """`TRANSITIONS`, a row for each sign and a column for each state."""
     yield "| sign | " + " | ".join(f"from {state}" for state in PeerState) + " |"
     yield "|---|" + "---|" * len(PeerState)
-    for sign in Sign:
+    for sign in PeerEvent:
         moves = (TRANSITIONS[state].get(sign, state) for state in PeerState)
         shown = (
             str(after) if after is not state else "–"

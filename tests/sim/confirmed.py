@@ -7,7 +7,7 @@ from random import Random
 from crdtpubsub.config import Config
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
-from crdtpubsub.sim.queues import QueueCheck, Verdict
+from tests.sim.queues import QueueCheck, Verdict
 
 QUICK = Config(
     probe_interval_s=0.2,

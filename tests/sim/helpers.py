@@ -10,7 +10,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import CLUSTER
-from crdtpubsub.wire.codec import Encoder, frame
+from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Header, Message
 
 SHORT: Final = Config(forget_after_s=300.0)
@@ -53,7 +53,7 @@ def local_members(world: World, i: int, channel: str) -> set[str]:
 def metadata(world: World, i: int, channel: str = "map") -> dict[str, bytes]:
     """Return the metadata of each client in a channel, as node `i` sees it."""
     engine = world.slots[i].engine
-    extra = engine.set_of("default").extra
+    extra = engine.member_set("default").attributes
     return {
         client: extra(owner, seq)[2] for owner, client, seq in engine.members("default", channel)
     }

@@ -9,8 +9,9 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import CutMode, World
-from tests.internals import confirmed_receiver_of
+from tests.conftest import scaled
 from tests.sim.confirmed import Confirmed, storm
+from tests.support.internals import confirmed_receiver_of
 
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
 
@@ -48,7 +49,7 @@ def test_confirmations_are_true_during_random_faults(block: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("block", range(20))
+@pytest.mark.parametrize("block", range(scaled(3)))
 def test_reports_are_true_in_many_worlds(block: int) -> None:
     storms(range(1000 + 50 * block, 1050 + 50 * block))
 
@@ -182,7 +183,7 @@ def test_goodbye_of_an_owner_settles_open_messages() -> None:
     assert outcomes(confirmed)[-1] in (Outcome.UNKNOWN, Outcome.DELIVERED)
 
 
-def test_owner_without_a_link_is_refused_when_the_time_is_over() -> None:
+def test_owner_without_a_link_is_refused_at_the_deadline() -> None:
     """Node 2 reaches both. Nodes 0 and 1 know each other, and have no link."""
     confirmed = room(nodes=3)
     world = confirmed.world

@@ -33,7 +33,7 @@ def _silent_owner(seed: int, nodes: int) -> float:
 
 
 @pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 7.0)])
-def test_a_silent_process_is_found(nodes: int, within_s: float) -> None:
+def test_silent_process_is_detected(nodes: int, within_s: float) -> None:
     assert max(_silent_owner(seed, nodes) for seed in range(20, 20 + 60 // nodes)) <= within_s
 
 
@@ -128,7 +128,7 @@ def test_refused_connection_waits_for_the_opinion_of_other_peers() -> None:
     assert world.views("g") == {frozenset({"p@1"})}
 
 
-def test_silent_link_is_closed_and_made_again() -> None:
+def test_silent_link_is_redialled() -> None:
     """Others reach the peer: messages on the dead link must not count as queued forever."""
     world = World(9, nodes=3, settle=True)
     world.join(1, "g", "p")
@@ -143,14 +143,14 @@ def test_silent_link_is_closed_and_made_again() -> None:
     assert deaths(world) == 0
 
 
-def test_dead_addresses_are_dialled_afresh_ever_less_often() -> None:
+def test_redials_of_dead_addresses_back_off() -> None:
     world = World(10, nodes=2, settle=True)
     world.vanish(1)
     world.run_for(600.0)
     assert world.counters()["redialled"] < 20
 
 
-def test_a_crowd_that_met_through_others_dials_no_link_afresh() -> None:
+def test_indirectly_discovered_peers_cause_no_redials() -> None:
     """A late answer through another peer must not make a working link look dead."""
     world = World(seed=1, nodes=60, config=Config(candidates_max=15), settle=True)
     world.run_for(8.0)

@@ -24,7 +24,7 @@ def test_join_and_leave_on_a_single_node() -> None:
 
 
 # P05 of Erlang's pg
-def test_joining_again_makes_no_second_member() -> None:
+def test_repeated_join_is_idempotent() -> None:
     world = World(5, nodes=1)
     for _ in range(3):
         world.join(0, "g", "me")

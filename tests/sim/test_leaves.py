@@ -45,7 +45,7 @@ def test_remote_leaves_leave_no_empty_channel() -> None:
             world.leave(1, "g", client)
         world.run_until_quiet()
         assert channels(world, 0) == ()
-        assert list(world.slots[0].engine.set_of("default").channel_names()) == []
+        assert list(world.slots[0].engine.member_set("default").channel_names()) == []
 
 
 # P23 of Erlang's pg

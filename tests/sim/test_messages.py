@@ -14,8 +14,9 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.process import CLUSTER, Link
-from crdtpubsub.wire.codec import Decoder, Encoder, frame
-from crdtpubsub.wire.messages import Deltas, Facts, Header, Hello, Message, NodeInfo
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.messages import Deltas, Header, Hello, Message, NodeInfo, NodeInfos
 from tests.sim.helpers import (
     changes,
     inject,
@@ -85,7 +86,7 @@ def test_repeated_full_transfer_changes_nothing() -> None:
     world.run_until_quiet()
     assert world.views("one") == {frozenset({"p@0", "r@1"})}
     changes(world, 0)
-    members = world.slots[1].engine.set_of("default")
+    members = world.slots[1].engine.member_set("default")
     other = world.slots[1].node
     whole = Deltas("default", (members.delta(other, members.seen(other)),))
     for n in range(3):
@@ -166,7 +167,7 @@ def test_unreachable_node_named_by_a_peer_is_not_listed() -> None:
     world = World(12, nodes=3, settle=True)
     ghost = NodeId("f" * 32)
     info = NodeInfo(ghost, "ghost", "tcp://10.9.9.9:7400", 1, ("default",))
-    inject(world, 0, world.slots[1].node, Facts((info,)))
+    inject(world, 0, world.slots[1].node, NodeInfos((info,)))
     world.run_for(30.0)
     for process in world.slots:
         assert ghost not in [peer.node for peer in process.engine.peers()]
@@ -245,7 +246,7 @@ def test_equal_nodes_transfer_no_members(with_a_down_peer: bool) -> None:
         process.bytes_sent = 0
     world.run_for(60.0)
     for process in world.running():
-        assert not {"Deltas", "Pull", "Live", "Sums"} & set(process.sent), process.sent
+        assert not {"Deltas", "Pull", "Live", "SegmentHashes"} & set(process.sent), process.sent
         assert process.bytes_sent < 60 * 3000
 
 
@@ -284,7 +285,7 @@ def test_every_sent_message_decodes_to_itself(monkeypatch: pytest.MonkeyPatch) -
         world.publish(n % 4, f"r{n % 2}", b"x")
         world.run_for(0.2)
     kinds = {type(message).__name__ for message in said}
-    assert {"Hello", "Welcome", "Probe", "Ack", "Deltas", "Rows", "Pull"} <= kinds
+    assert {"Hello", "Welcome", "Probe", "Ack", "Deltas", "Digest", "Pull"} <= kinds
     header = Encoder().header(Header(CLUSTER, NodeId("a" * 32), NodeId("b" * 32), 1, 0))
     for message in list(said):
         data = frame(header, [Encoder().message(message)])

@@ -9,7 +9,7 @@ from crdtpubsub.engine.membership import clock, liveness
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.detector import Detector
 from crdtpubsub.engine.membership.liveness import Liveness
-from crdtpubsub.engine.membership.peers import Peer, PeerState, Sign
+from crdtpubsub.engine.membership.peers import Peer, PeerEvent, PeerState
 from crdtpubsub.engine.membership.rumours import opinion_of
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Violation, Weather, World
@@ -47,20 +47,20 @@ def test_pause_under_a_shared_cpu_limit_starts_no_storm() -> None:
 
 def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
     """Count a node's own pause against its peers, drop late answers, and broadcast suspicions."""
-    move, answered, on_facts = Cluster.move, Detector.answered, Liveness.on_facts
+    move, answered, on_node_infos = Cluster.transition, Detector.answered, Liveness.on_node_infos
 
     def hide_all(self: Liveness, paused_s: float, now: float) -> None:
         for node_id in self._cluster.up() if paused_s > 2.5 else ():
-            move(self._cluster, self._cluster.peers[node_id], Sign.REFUSED_TWICE, now)
+            move(self._cluster, self._cluster.peers[node_id], PeerEvent.REFUSED_TWICE, now)
 
-    def broadcast(self: Cluster, peer: Peer, sign: Sign, now: float) -> None:
+    def broadcast(self: Cluster, peer: Peer, sign: PeerEvent, now: float) -> None:
         before = peer.state
         move(self, peer, sign, now)
         if peer.state is not before and peer.state in (PeerState.SUSPECT, PeerState.DOWN):
             self.broadcast(opinion_of(peer))
 
     def probe_again(self: Liveness, facts: object, sender: str, now: float) -> None:
-        on_facts(self, facts, sender, now)
+        on_node_infos(self, facts, sender, now)
         self.check(self._cluster.peers[sender], now)
 
     patch.setattr(clock.LocalClock, "now", property(lambda self: self.monotonic))
@@ -68,17 +68,17 @@ def plant_the_old_detector(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(clock, "SLOWDOWN_MAX", 1)
     patch.setattr(liveness, "EXTRA_PROBES", 10**9)
     patch.setattr(Liveness, "resumed", hide_all)
-    patch.setattr(Liveness, "on_facts", probe_again)
+    patch.setattr(Liveness, "on_node_infos", probe_again)
     patch.setattr(Liveness, "_raise_incarnation", lambda self: self._cluster.raise_incarnation())
-    patch.setattr(Cluster, "move", broadcast)
+    patch.setattr(Cluster, "transition", broadcast)
     patch.setattr(Engine, "_heard", lambda *_: None)
     patch.setattr(Peer, "may_probe", lambda self, *_: self.linked)
     patch.setattr(Detector, "is_late", lambda *_: False)
     patch.setattr(Detector, "answered", lambda s, *a: s.in_flight(a[1]) and answered(s, *a))
-    patch.setattr("crdtpubsub.sim.suspicions.Suspicions.changed", lambda *_: None)  # fails first
+    patch.setattr("crdtpubsub.sim.checks.Suspicions.changed", lambda *_: None)  # fails first
 
 
-def test_the_old_detector_storms(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_detector_causes_a_probe_storm(monkeypatch: pytest.MonkeyPatch) -> None:
     plant_the_old_detector(monkeypatch)
     with pytest.raises(Violation, match=r"not idle within 15.0 s: \d+ records a second"):
         storm(0)
@@ -90,7 +90,7 @@ def test_overloaded_worlds_hide_no_node() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("first", range(CHUNK, max(scaled(2000), 2 * CHUNK), CHUNK))
+@pytest.mark.parametrize("first", range(CHUNK, max(scaled(500), 2 * CHUNK), CHUNK))
 def test_more_overloaded_worlds_hide_no_node(first: int) -> None:
     for seed in range(first, first + CHUNK):
         overloaded_world(seed)

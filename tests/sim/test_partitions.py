@@ -373,7 +373,7 @@ def test_members_without_a_direct_link_are_listed_and_refused(mode: CutMode) -> 
     assert [len(p.changes) for p in world.slots] == before, "listed without a flap"
 
 
-def test_every_node_alone_and_back() -> None:
+def test_full_partition_heals() -> None:
     world = World(11, nodes=4, settle=True)
     for i in range(4):
         world.join(i, "room")

@@ -11,7 +11,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine.events import EndpointChanged, SeedsChanged
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.sim import CutMode, World
-from tests.internals import cluster_of
+from tests.support.internals import cluster_of
 
 NODES = 3
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=10.0)
@@ -21,7 +21,7 @@ def _tables(world: World, i: int) -> dict[str, int]:
     """Return the size of each table that node `i` keeps about other nodes."""
     cluster = cluster_of(world.slots[i].engine)
     detector = cluster.detector
-    members = world.slots[i].engine.set_of("default")
+    members = world.slots[i].engine.member_set("default")
     return {
         "peers": len(cluster.peers),
         "links": len(cluster.links),
@@ -141,15 +141,15 @@ def test_second_running_node_of_one_name_is_reported() -> None:
     world = World(27, nodes=3, settle=True)
     world.restart(2)
     world.run_until_quiet()
-    notes = [note for p in world.processes for note in p.notes if note.what == "same_name"]
+    notes = [note for p in world.processes for note in p.notes if note.kind == "same_name"]
     assert notes == []
     world.add_node("node-2")
     world.run_until_quiet()
-    told = {p.index for p in world.running() for note in p.notes if note.what == "same_name"}
-    assert told == {0, 1, 2, 3}
+    reporters = {p.index for p in world.running() for note in p.notes if note.kind == "same_name"}
+    assert reporters == {0, 1, 2, 3}
 
 
-def test_node_that_meets_others_sends_its_members_and_no_digests() -> None:
+def test_new_node_sends_its_members_and_no_digests() -> None:
     """Digests from everybody to everybody would be most of the traffic while a cluster forms."""
     world = World(5, nodes=12)
     for i in range(12):
@@ -157,11 +157,11 @@ def test_node_that_meets_others_sends_its_members_and_no_digests() -> None:
     world.run_for(0.3)  # before the first round of gossip
     assert world.views("lobby") == {frozenset(f"client-{i}@{i}" for i in range(12))}
     said = [process.sent for process in world.slots]
-    assert sum(sent.get("Rows", 0) + sent.get("Pull", 0) for sent in said) == 0
+    assert sum(sent.get("Digest", 0) + sent.get("Pull", 0) for sent in said) == 0
     assert sum(sent["Deltas"] for sent in said) <= 2 * 12 * 12
 
 
-def test_a_goodbye_that_was_missed_is_told_by_those_who_heard_it() -> None:
+def test_peers_relay_a_missed_goodbye() -> None:
     """Otherwise the closed node would be listed as down for 20 minutes."""
     world = World(30, nodes=4, settle=True)
     world.cut(3, 0, one_way=True)  # the goodbye to node 0 is lost

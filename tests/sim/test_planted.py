@@ -19,7 +19,7 @@ from crdtpubsub.crdt.intervals import Ranges, top, union
 from crdtpubsub.crdt.memberset import MemberSet, Owner
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
-from crdtpubsub.engine.membership.peers import Peer, Sign
+from crdtpubsub.engine.membership.peers import Peer, PeerEvent
 from crdtpubsub.engine.replication import replication
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.replication import Replication
@@ -65,7 +65,7 @@ def seen_before_the_entries_are_in(patch: pytest.MonkeyPatch) -> None:
         self: AntiEntropy, owner: NodeId, ranges: Ranges, peer: NodeId, now: float
     ) -> list[Message]:
         asked = plain(self, owner, ranges, peer, now)
-        held = self.members.hold(owner)
+        held = self.members.add_owner(owner)
         held.seen = union(held.seen, ranges)
         return asked
 
@@ -120,7 +120,9 @@ def version_ignored(patch: pytest.MonkeyPatch) -> None:
 
 def hidden_owner_still_listed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        Cluster, "listed", lambda self, node_id: node_id == self.me.node or node_id in self.peers
+        Cluster,
+        "is_visible",
+        lambda self, node_id: node_id == self.me.node or node_id in self.peers,
     )
 
 
@@ -143,7 +145,7 @@ def birth_reused(patch: pytest.MonkeyPatch) -> None:
         answer = plain(self, owner, ranges)
         if owner == self.me and answer[1] and top(answer[1]) == self._next:
             self._next -= 1
-            self.hold(owner).seen = (1, self._next) if self._next > 1 else ()
+            self.add_owner(owner).seen = (1, self._next) if self._next > 1 else ()
         return answer
 
     patch.setattr(MemberSet, "remove", remove)
@@ -163,11 +165,11 @@ def pull_mark_never_cleared(patch: pytest.MonkeyPatch) -> None:
         return []
 
     patch.setattr(AntiEntropy, "answered", answered)
-    patch.setattr(AntiEntropy, "moved", lambda self, now, live: [])
+    patch.setattr(AntiEntropy, "retry_stalled_pulls", lambda self, now, live: [])
 
 
 def live_purged_before_seen(patch: pytest.MonkeyPatch) -> None:
-    plain = MemberSet.hold
+    plain = MemberSet.add_owner
     kept: dict[tuple[int, NodeId], Ranges] = {}
     detach = MemberSet.detach
 
@@ -175,16 +177,16 @@ def live_purged_before_seen(patch: pytest.MonkeyPatch) -> None:
         kept[id(self), owner] = self.seen(owner)
         return detach(self, owner)
 
-    def hold(self: MemberSet, owner: NodeId) -> Owner:
+    def add_owner(self: MemberSet, owner: NodeId) -> Owner:
         held = plain(self, owner)
         held.seen = held.seen or kept.pop((id(self), owner), ())
         return held
 
     patch.setattr(MemberSet, "detach", forgetful)
-    patch.setattr(MemberSet, "hold", hold)
+    patch.setattr(MemberSet, "add_owner", add_owner)
 
 
-def admitted_on_hearsay(patch: pytest.MonkeyPatch) -> None:
+def admitted_without_verification(patch: pytest.MonkeyPatch) -> None:
     def learn_indirectly(
         self: Cluster, info: NodeInfo | None, node: NodeId, said_by: NodeId, now: float
     ) -> None:
@@ -194,7 +196,7 @@ def admitted_on_hearsay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Cluster, "learn_indirectly", learn_indirectly)
 
 
-def hearsay_ignored(patch: pytest.MonkeyPatch) -> None:
+def indirect_peers_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Cluster, "learn_indirectly", lambda self, info, node, said_by, now: None)
 
 
@@ -205,31 +207,31 @@ def accusation_adopted(patch: pytest.MonkeyPatch) -> None:
         plain(self, accuse, sender, now)
         peer = self._cluster.peers.get(accuse.target)
         if peer is not None:
-            self._cluster.move(peer, Sign.PROBE_FAILED, now)
-            self._cluster.move(peer, Sign.EXPIRED, now)
+            self._cluster.transition(peer, PeerEvent.PROBE_FAILED, now)
+            self._cluster.transition(peer, PeerEvent.EXPIRED, now)
             self._cluster.candidates.clear()
 
     patch.setattr(Liveness, "on_accuse", on_accuse)
 
 
 def foreign_process_is_final(patch: pytest.MonkeyPatch) -> None:
-    plain = Cluster.move
+    plain = Cluster.transition
 
-    def move(self: Cluster, peer: Peer, sign: Sign, now: float) -> None:
-        plain(self, peer, sign, now)
-        if sign is Sign.REPLACED:
+    def transition(self: Cluster, peer: Peer, event: PeerEvent, now: float) -> None:
+        plain(self, peer, event, now)
+        if event is PeerEvent.REPLACED:
             self.left[peer.node] = float("inf")
 
-    patch.setattr(Cluster, "move", move)
+    patch.setattr(Cluster, "transition", transition)
 
 
 def one_refusal_kills(patch: pytest.MonkeyPatch) -> None:
-    plain = Peer.sign
+    plain = Peer.apply
 
-    def sign(self: Peer, sign: Sign) -> bool:
-        return plain(self, Sign.REFUSED_TWICE if sign is Sign.REFUSED else sign)
+    def apply(self: Peer, event: PeerEvent) -> bool:
+        return plain(self, PeerEvent.REFUSED_TWICE if event is PeerEvent.REFUSED else event)
 
-    patch.setattr(Peer, "sign", sign)
+    patch.setattr(Peer, "apply", apply)
 
 
 def _without_flush(patch: pytest.MonkeyPatch, method: str) -> None:
@@ -250,7 +252,7 @@ def round_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
     _without_flush(patch, "_gossip_round")
 
 
-def rows_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
+def digest_before_the_deltas(patch: pytest.MonkeyPatch) -> None:
     _without_flush(patch, "send_digest")
 
 
@@ -277,12 +279,12 @@ PLANTS: Final[tuple[Plant, ...]] = (
     digest_without_the_sum,
     pull_mark_never_cleared,
     live_purged_before_seen,
-    admitted_on_hearsay,
-    hearsay_ignored,
+    admitted_without_verification,
+    indirect_peers_ignored,
     accusation_adopted,
     foreign_process_is_final,
     one_refusal_kills,
-    rows_before_the_deltas,
+    digest_before_the_deltas,
     reply_before_the_deltas,
     round_before_the_deltas,
 )
@@ -292,7 +294,7 @@ RARELY_NOTICED: Final = (
     context_ignored_on_insert,
     digest_without_the_sum,
     foreign_process_is_final,
-    hearsay_ignored,
+    indirect_peers_ignored,
     pull_mark_never_cleared,
     version_ignored,
 )
@@ -321,7 +323,7 @@ def test_a_planted_bug_is_noticed(plant: Plant, monkeypatch: pytest.MonkeyPatch)
 RANGES_MAX: Final = 16
 
 
-def a_gap_that_nobody_can_fill() -> None:
+def unfillable_gap() -> None:
     """The owner died, and each survivor holds the maximum number of its ranges, but different ones.
 
     The ranges can never become equal. Removing a member that both have seen must still replicate.
@@ -329,10 +331,10 @@ def a_gap_that_nobody_can_fill() -> None:
     with pytest.MonkeyPatch.context() as patch:
         for module in (admission, memberset):  # a quarter of the limit needs a quarter of the joins
             patch.setattr(module, "RANGES_MAX", RANGES_MAX)
-        _a_gap_that_nobody_can_fill()
+        _unfillable_gap()
 
 
-def _a_gap_that_nobody_can_fill() -> None:
+def _unfillable_gap() -> None:
     world = World(3, nodes=3, settle=True)
     for n in range(4):
         world.join(0, "room", f"both{n}")
@@ -362,11 +364,11 @@ def _a_gap_that_nobody_can_fill() -> None:
         within=40.0,
         what="the lost removal reaches the other survivor",
     )
-    mine, theirs = (world.slots[i].engine.set_of(DEFAULT_SCOPE).seen(dead) for i in (1, 2))
+    mine, theirs = (world.slots[i].engine.member_set(DEFAULT_SCOPE).seen(dead) for i in (1, 2))
     assert mine != theirs, "they became equal: the scenario does not ask what it should"
 
 
-def writers_ask_for_nothing() -> None:
+def lossless_writers_never_pull() -> None:
     """On lossless links no node pulls: changes are pushed before the digest that counts them."""
     world = World(4, nodes=4, settle=True, config=Config(push_interval_s=0.05))
     for n in range(1000):
@@ -380,19 +382,19 @@ def writers_ask_for_nothing() -> None:
 
 
 SCENARIOS: Final[tuple[tuple[Plant, Callable[[], None], str], ...]] = (
-    (gap_blocks_repair, a_gap_that_nobody_can_fill, "the lost removal reaches"),
-    (rows_before_the_deltas, writers_ask_for_nothing, "Pull"),
+    (gap_blocks_repair, unfillable_gap, "the lost removal reaches"),
+    (digest_before_the_deltas, lossless_writers_never_pull, "Pull"),
 )
 
 
 @pytest.mark.parametrize(
-    ("plant", "story", "complaint"), SCENARIOS, ids=[plant.__name__ for plant, *_ in SCENARIOS]
+    ("plant", "scenario", "failure"), SCENARIOS, ids=[plant.__name__ for plant, *_ in SCENARIOS]
 )
-def test_a_planted_bug_is_noticed_by_a_story(
-    plant: Plant, story: Callable[[], None], complaint: str, monkeypatch: pytest.MonkeyPatch
+def test_planted_bug_is_noticed_by_a_scenario(
+    plant: Plant, scenario: Callable[[], None], failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    story()
+    scenario()
     plant(monkeypatch)
     monkeypatch.setattr(Checks, "_check_digest_order", lambda *_: None)  # would fail first
-    with pytest.raises(AssertionError, match=complaint):
-        story()
+    with pytest.raises(AssertionError, match=failure):
+        scenario()

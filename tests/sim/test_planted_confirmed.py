@@ -63,7 +63,7 @@ def done_ones_delivered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ConfirmedReceiver, "take", take)
 
 
-def delivered_before_it_was(patch: pytest.MonkeyPatch) -> None:
+def delivery_reported_too_early(patch: pytest.MonkeyPatch) -> None:
     """Bug: on a new link, treat publications that the owner has not listed as delivered."""
     plain = ConfirmedSender.answers
 
@@ -116,7 +116,7 @@ def table_id_ignored(patch: pytest.MonkeyPatch) -> None:
         answers_forgotten_too_early,
         duplicates_not_recognised,
         done_ones_delivered,
-        delivered_before_it_was,
+        delivery_reported_too_early,
     ],
 )
 def test_a_planted_bug_is_noticed_by_the_queue_checker(
@@ -130,7 +130,7 @@ def test_a_planted_bug_is_noticed_by_the_queue_checker(
     pytest.fail(f"{plant.__name__}: no world of {STORMS} noticed")
 
 
-def an_owner_that_slept_is_asked_anew_and_answers() -> None:
+def resumed_owner_answers_a_resent_message() -> None:
     confirmed = room()
     world = confirmed.world
     for _ in range(3):
@@ -147,11 +147,11 @@ def an_owner_that_slept_is_asked_anew_and_answers() -> None:
     assert confirmed.verdict().valid
 
 
-def test_an_owner_that_slept_is_asked_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    an_owner_that_slept_is_asked_anew_and_answers()
+def test_message_to_a_resumed_owner_is_resent(monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed_owner_answers_a_resent_message()
     counter_reused_after_re_admission(monkeypatch)
     with pytest.raises(AssertionError):
-        an_owner_that_slept_is_asked_anew_and_answers()
+        resumed_owner_answers_a_resent_message()
 
 
 def test_planted_bug_in_the_answer_table_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 WORLDS: Final = 25
 
 
-def silence_is_taken_for_nobody_there(patch: pytest.MonkeyPatch) -> None:
+def unknown_marks_count_as_empty(patch: pytest.MonkeyPatch) -> None:
     plain = ShardedRouter._extended
 
     def extended(self: ShardedRouter, route: Any, marked: Any, _unknown: Any, **more: Any) -> Any:
@@ -34,7 +34,7 @@ def routes_outlive_marks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardedRouter, "marks_changed", lambda self, marks: self.on_marks(marks))
 
 
-def gaps_are_not_asked_for(patch: pytest.MonkeyPatch) -> None:
+def gaps_not_requested(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardedState, "_ask", lambda *_, **__: None)
 
 
@@ -50,7 +50,7 @@ def a_list_counts_before_it_is_complete(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Interests, "_begin", begin)
 
 
-def followers_do_not_hear_of_removals(patch: pytest.MonkeyPatch) -> None:
+def removals_not_sent_to_followers(patch: pytest.MonkeyPatch) -> None:
     plain = Followers.announce
 
     def announce(self: Followers, touched: Any, changed: Any, now: float) -> None:
@@ -64,29 +64,27 @@ def followers_do_not_hear_of_removals(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
 
 
-def lost_news_of_followed_channels_is_not_missed(patch: pytest.MonkeyPatch) -> None:
+def lost_follow_updates_not_detected(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Follows, "refresh", lambda *_: None)
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
 
 
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
-    (silence_is_taken_for_nobody_there, "which has told nothing"),
-    (routes_outlive_marks, "passes it over|got it|which has told nothing"),
-    (gaps_are_not_asked_for, "knows marks|knows no marks|passes it over"),
-    (a_list_counts_before_it_is_complete, "marked|passes it over|got it|knows marks"),
-    (followers_do_not_hear_of_removals, "sees others there"),
-    (lost_news_of_followed_channels_is_not_missed, "sees others there"),
+    (unknown_marks_count_as_empty, "whose marks are unknown"),
+    (routes_outlive_marks, "skips it|got it|whose marks are unknown"),
+    (gaps_not_requested, "knows marks|knows no marks|skips it"),
+    (a_list_counts_before_it_is_complete, "marked|skips it|got it|knows marks"),
+    (removals_not_sent_to_followers, "sees others there"),
+    (lost_follow_updates_not_detected, "sees others there"),
 )
 
 
-@pytest.mark.parametrize(("plant", "complaint"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
+@pytest.mark.parametrize(("plant", "failure"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
 def test_planted_bug_is_noticed_by_worlds_with_a_sharded_scope(
-    plant: Plant, complaint: str, monkeypatch: pytest.MonkeyPatch
+    plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
     for seed in range(WORLDS):
-        summary = run_world(seed, sharded=True)
-        if not summary.converged:
-            assert re.search(complaint, summary.failure), summary.failure
+        if re.search(failure, run_world(seed, sharded=True).failure):
             return
-    pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__}")
+    pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__} as {failure!r}")

@@ -30,7 +30,7 @@ def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
     for asker, said in process.asked[done[process_number, -1] :]:
         done[process_number, -1] += 1
         done[process_number, said.id] += 1
-        if process.engine.listed(asker):
+        if process.engine.is_visible(asker):
             process.ask(Reply(0, said.id, b"re " + said.payload), (asker,), 5.0)
 
 
@@ -111,8 +111,8 @@ def test_invitations_through_loss_are_joins() -> None:
     world = World(seed=5, nodes=3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
     world.run_until_quiet()
     here, there = world.slots[0], world.slots[1]
-    invitations = there.engine.invitations
-    invitations.has_client = lambda _scope, client: client == "ann"
+    invitations = there.engine._invitations
+    there.may_invite = lambda _scope, client, _needs_messages: client == "ann"
     accept = invitations.accept
 
     def journalled(invite: Invite, sender: NodeId, now: float) -> tuple[int, int]:
@@ -136,5 +136,5 @@ def test_invitations_through_loss_are_joins() -> None:
         assert here.settled[counter][there.node] == wanted
     for i in range(3):
         assert invited(world, i) == expected
-    assert there.engine.set_of(DEFAULT_SCOPE).size(there.node) == len(expected)
+    assert there.engine.member_set(DEFAULT_SCOPE).size(there.node) == len(expected)
     assert world.counters()["invites_accepted"] == len(expected), "one was done twice"

@@ -190,7 +190,7 @@ def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
     world.crash(3)
     world.run_for(90.0)
     for i in range(3):
-        members = world.slots[i].engine.set_of("default")
+        members = world.slots[i].engine.member_set("default")
         assert not members.holds(world.slots[3].node)
     world.heal()
     world.run_until_quiet()

@@ -58,7 +58,7 @@ def test_seed_leads_to_the_successor_of_a_dead_node() -> None:
     world.run_until(lambda: world.states(1).get(0) == "alive", within=10.0)
 
 
-def test_a_seed_that_led_to_myself_is_tried_again() -> None:
+def test_seed_that_led_to_this_node_is_retried() -> None:
     """A balancer, or a name with several addresses, leads elsewhere the next time."""
     world = Named(seed=1, nodes=2)
     world.lead(world.slots[0])

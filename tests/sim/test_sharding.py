@@ -8,13 +8,12 @@ import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.marks import mark_of
-from crdtpubsub.engine.events import FollowChannel, Join, JoinMany, Leave, OpenScope
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.sharding.state import FRAMES_PER_S, ShardedState
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import Rows
+from crdtpubsub.wire.messages import Digest
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import sent_messages
 
@@ -23,7 +22,7 @@ CHAT = "chat"
 
 def state(process: Process) -> ShardedState:
     """Return the sharded scope of a node."""
-    (found,) = process.engine._replication.sharded.values()
+    (found,) = process.engine.replication.sharded.values()
     return found
 
 
@@ -31,18 +30,18 @@ def sharded_world(seed: int, nodes: int, full: int = 0) -> World:
     """Return a world whose last `full` nodes hold all members."""
     world = World(seed, nodes=nodes, settle=True)
     for i, process in enumerate(world.slots):
-        process.feed(OpenScope(CHAT, sharded=i < nodes - full))
+        process.feed(lambda writer, i=i: writer.open_scope(CHAT, sharded=i < nodes - full))
     world.run_for(2.0)
     return world
 
 
 def join(world: World, i: int, channel: str, client: str) -> None:
-    world.slots[i].feed(Join(CHAT, channel, client))
+    world.slots[i].feed(lambda writer: writer.join(CHAT, channel, client))
 
 
 def leave(world: World, i: int, channel: str, client: str) -> None:
     process = world.slots[i]
-    process.feed(Leave(CHAT, channel, process.node, client, by_client=True))
+    process.feed(lambda writer: writer.leave(CHAT, channel, client))
 
 
 def reset_links(world: World, *targets: int) -> None:
@@ -52,7 +51,7 @@ def reset_links(world: World, *targets: int) -> None:
             world.break_link(link, refused=False)
 
 
-def said(world: World, kind: str = "Marks") -> int:
+def records_sent(world: World, kind: str = "Marks") -> int:
     """Return how many records of a kind all nodes have sent."""
     return sum(process.sent.get(kind, 0) for process in world.slots)
 
@@ -68,7 +67,7 @@ def marks_are_right(world: World) -> bool:
             theirs = state(running[node_id]).marks
             if (told.version, told.count, told.sum) != (theirs.version, len(theirs), theirs.sum):
                 return False
-            members = running[node_id].engine.set_of(CHAT)
+            members = running[node_id].engine.member_set(CHAT)
             for channel in members.channels_of(node_id):
                 if node_id not in interests.owners(mark_of(channel)):
                     return False
@@ -81,7 +80,7 @@ def test_exactly_the_members_get_a_message_over_one_frame_to_each_owner() -> Non
     owners: dict[str, set[int]] = {channel: set() for channel in channels}
     for i, process in enumerate(world.slots):
         mine = [(channel, f"client {i}") for n, channel in enumerate(channels) if n % 8 <= i % 5]
-        process.feed(JoinMany(CHAT, mine))
+        process.feed(lambda writer, mine=mine: writer.join_many(CHAT, mine))
         for channel, _ in mine:
             owners[channel].add(i)
     world.run_for(1.0)
@@ -104,61 +103,64 @@ def test_exactly_the_members_get_a_message_over_one_frame_to_each_owner() -> Non
 
 
 @pytest.mark.parametrize("full", [0, 2])
-def test_a_node_that_starts_reaches_all_members_before_any_marks_came(full: int) -> None:
+def test_new_node_reaches_all_members_before_marks_arrive(full: int) -> None:
     world = sharded_world(2, nodes=6, full=full)
     for i in range(6):
         join(world, i, "room", f"client {i}")
     world.run_for(1.0)
     newcomer = world.add_node()
-    world.slots[newcomer].feed(OpenScope(CHAT, sharded=True))
+    world.slots[newcomer].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
     engine = world.slots[newcomer].engine
-    said_to: set[str] = set()
-    while len(said_to) < 6:  # to each, as soon as there is a link
+    sent_to: set[str] = set()
+    while len(sent_to) < 6:  # to each, as soon as there is a link
         world.run_for(0.0005)
         linked = {peer.node for peer in engine.peers() if peer.linked}
-        if linked - said_to:
+        if linked - sent_to:
             world.publish(newcomer, "room", b"%d" % len(linked), scope=CHAT)
-            said_to |= linked
+            sent_to |= linked
             reached = {owner for owner, _ in engine.route(CHAT, "room").links}
             assert reached == linked
     world.run_for(1.0)
     assert all((f"client {i}", "room", b"6") in world.slots[i].delivered for i in range(6))
 
 
+MANY_MEMBERS = 10 * min(100_000, max(2_000, scaled(30_000)))
+
+
 @pytest.mark.parametrize(
     "members",
-    [10_000, pytest.param(1_000_000, marks=[pytest.mark.nightly, pytest.mark.timeout(900)])],
+    [10_000, pytest.param(MANY_MEMBERS, marks=pytest.mark.nightly)],
 )
 def test_joins_within_a_node_send_nothing(members: int) -> None:
     world = sharded_world(3, nodes=10)
     for i in range(10):
         join(world, i, "room", "first")
     world.run_for(2.0)
-    before = said(world), said(world, "Deltas")
+    before = records_sent(world), records_sent(world, "Deltas")
     for i in range(10):
         rows = [("room", f"client {n}") for n in range(members // 10 - 1)]
-        world.slots[i].feed(JoinMany(CHAT, rows))
+        world.slots[i].feed(lambda writer, rows=rows: writer.join_many(CHAT, rows))
     world.run_for(2.0)
-    assert (said(world), said(world, "Deltas")) == before
+    assert (records_sent(world), records_sent(world, "Deltas")) == before
     assert len(state(world.slots[0]).interests.table) == 9
     assert sum(len(state(process).marks) for process in world.slots) == 10
     assert len(truth(world)) == members
 
 
-def test_only_member_that_leaves_and_is_back_within_a_second_costs_no_frame() -> None:
+def test_rejoin_of_the_only_member_within_a_second_costs_no_frame() -> None:
     world = sharded_world(4, nodes=4)
     join(world, 0, "room", "ann")
     world.run_for(2.0)
-    before = said(world)
+    before = records_sent(world)
     for _ in range(5):
         leave(world, 0, "room", "ann")
         world.run_for(0.9)
         join(world, 0, "room", "ann")
         world.run_for(0.9)
-    assert said(world) == before
+    assert records_sent(world) == before
     leave(world, 0, "room", "ann")
     world.run_for(1.5)
-    assert said(world) == before + 1
+    assert records_sent(world) == before + 1
     assert marks_are_right(world)
 
 
@@ -187,11 +189,11 @@ def test_full_nodes_hold_the_members_of_sharded_ones_and_get_no_marks() -> None:
 
 
 def follow(world: World, i: int, channel: str = "room") -> None:
-    world.slots[i].feed(FollowChannel(CHAT, channel))
+    world.slots[i].feed(lambda writer: writer.follow(CHAT, channel))
 
 
 def followed(world: World, i: int, channel: str = "room") -> bool | None:
-    return world.slots[i].engine.followed(CHAT, channel)
+    return world.slots[i].engine.replication.followed(CHAT, channel)
 
 
 def truth(world: World, channel: str = "room") -> set[str]:
@@ -199,11 +201,11 @@ def truth(world: World, channel: str = "room") -> set[str]:
     return {
         f"{client}@{process.index}"
         for process in world.running()
-        for client in process.engine.set_of(CHAT).clients(process.node, channel)
+        for client in process.engine.member_set(CHAT).clients(process.node, channel)
     }
 
 
-def test_follower_holds_all_members_of_one_channel_until_nobody_reads_them() -> None:
+def test_follower_holds_a_channel_while_it_has_readers() -> None:
     world = sharded_world(7, nodes=4, full=1)
     for i in range(4):
         for number in range(1000):
@@ -217,12 +219,14 @@ def test_follower_holds_all_members_of_one_channel_until_nobody_reads_them() -> 
     assert len(world.members(0, "other", scope=CHAT)) == 2  # its own, and that of the full node
     leave(world, 1, "room", "client 7")
     join(world, 2, "room", "new")
-    world.slots[3].feed(Leave(CHAT, "room", world.slots[3].node, "client 8", by_client=False))
+    world.slots[3].feed(
+        lambda writer: writer.remove(CHAT, [(world.slots[3].node, "room", "client 8")])
+    )
     world.run_for(0.1)
     assert world.members(0, "room", scope=CHAT) == truth(world)
-    members = said(world, "Members")
+    members = records_sent(world, "Members")
     world.run_for(45.0)
-    assert said(world, "Members") - members == 2 * 2  # asked again every 20 s
+    assert records_sent(world, "Members") - members == 2 * 2  # asked again every 20 s
     world.run_for(20.0)
     assert followed(world, 0) is None
     assert len(world.members(0, "room", scope=CHAT)) == 1999
@@ -233,7 +237,7 @@ class Watcher:
 
     def __init__(self, world: World, i: int) -> None:
         self.world, self.i = world, i
-        state(world.slots[i]).wanted = lambda channel: True
+        state(world.slots[i])._is_observed = lambda channel: True
         follow(world, i)
         world.run_until(lambda: followed(world, i) is True, within=1.0)
         self.view = set(world.members(i, "room", scope=CHAT))
@@ -254,7 +258,7 @@ class Watcher:
         assert self.view == self.world.members(self.i, "room", scope=CHAT)
 
 
-def test_followers_see_the_truth_under_churn_crashes_and_a_cut() -> None:
+def test_followers_converge_under_churn_crashes_and_a_partition() -> None:
     world = sharded_world(8, nodes=5)
     for i in range(5):
         join(world, i, "room", "first")
@@ -281,25 +285,25 @@ def test_followers_see_the_truth_under_churn_crashes_and_a_cut() -> None:
                 world.crash(4)
             case 10:
                 world.restart(4)
-                world.slots[4].feed(OpenScope(CHAT, sharded=True))
+                world.slots[4].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
             case 15:
                 world.partition(*sides)
             case 30:
                 world.heal()
             case 42:
                 watchers.append(Watcher(world, 2))
-    world.slots[0].engine.set_of(CHAT).check()
+    world.slots[0].engine.member_set(CHAT).check()
 
 
 @pytest.mark.parametrize("targets", [(0,), (1,), (0, 1)])
 def test_changes_during_a_link_reset_arrive_with_the_new_link(targets: tuple[int, ...]) -> None:
     world = sharded_world(1, nodes=2)
-    world.slots[1].feed(Join(CHAT, "a.*", "ann", meta=PATTERN))
+    world.slots[1].feed(lambda writer: writer.join(CHAT, "a.*", "ann", meta=PATTERN))
     join(world, 1, "room", "ann")
     follow(world, 0)
     world.run_for(1.0)
     reset_links(world, *targets)
-    world.slots[1].feed(Join(CHAT, "b.*", "ann", meta=PATTERN))
+    world.slots[1].feed(lambda writer: writer.join(CHAT, "b.*", "ann", meta=PATTERN))
     join(world, 1, "room", "bob")
     world.run_for(2.0)
     assert world.slots[0].engine.route(CHAT, "b.1").links
@@ -334,7 +338,9 @@ def test_updates_do_not_postpone_the_renewal_of_a_follow() -> None:
 
 def test_expired_follow_of_a_quiet_channel_leaves_nothing_behind() -> None:
     world = sharded_world(1, nodes=2)
-    world.slots[1].feed(JoinMany(CHAT, [("room", f"client {n}") for n in range(2500)]))
+    world.slots[1].feed(
+        lambda writer: writer.join_many(CHAT, [("room", f"client {n}") for n in range(2500)])
+    )
     follow(world, 0)
     world.run_for(2.0)
     held, followers = state(world.slots[0]).members.followed, state(world.slots[1])._followers
@@ -349,18 +355,20 @@ def test_full_scope_that_became_too_large_is_reported_once(
     monkeypatch.setattr("crdtpubsub.engine.replication.scopes.LARGE", 100)
     world = sharded_world(9, nodes=3, full=2)
     for i in range(3):
-        world.slots[i].feed(JoinMany(CHAT, [("room", f"client {n}") for n in range(40)]))
+        world.slots[i].feed(
+            lambda writer: writer.join_many(CHAT, [("room", f"client {n}") for n in range(40)])
+        )
     world.run_for(5.0)
-    notes = [[note for note in p.notes if note.what == "scope_large"] for p in world.slots]
+    notes = [[note for note in p.notes if note.kind == "scope_large"] for p in world.slots]
     assert [len(some) for some in notes] == [0, 1, 1]
-    assert "scope 'chat' has more than 100 memberships" in notes[1][0].about
-    assert "sharded=True" in notes[1][0].about
+    assert "scope 'chat' has more than 100 memberships" in notes[1][0].text
+    assert "sharded=True" in notes[1][0].text
 
 
 def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
     world = sharded_world(10, nodes=6)
     keeper = state(world.slots[0])
-    keeper.wanted = lambda channel: True
+    keeper._is_observed = lambda channel: True
     follow(world, 0)
     asked: list[tuple[Process, int, bytes]] = []
     count = 10_000 if NIGHTLY else 1_000
@@ -375,7 +383,7 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
                 world.crash(5)
             case 3:
                 world.restart(5)
-                world.slots[5].feed(OpenScope(CHAT, sharded=True))
+                world.slots[5].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
             case 5:
                 world.partition([1, 2], [0, 3, 4, 5])
             case 7:
@@ -404,22 +412,23 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
 
 
 class Unchecked(Checks):
-    """Skips all checks, which are much of the work with a thousand nodes."""
+    """Skips all checks, which are much of the work in a large cluster."""
 
     def after(self, *_: object, **__: object) -> None:
-        """See `Checks`."""
+        pass
 
 
 class Crowd(World):
     checked_by = Unchecked
 
 
+CROWD_NODES = 10 * max(5, round(scaled(100) ** 0.5))  # the cost grows with the square
+CROWD_S = max(900, scaled(900))
+
+
 @pytest.mark.parametrize(
     "nodes",
-    [
-        20,
-        pytest.param(max(50, scaled(1000)), marks=[pytest.mark.nightly, pytest.mark.timeout(7200)]),
-    ],
+    [20, pytest.param(CROWD_NODES, marks=[pytest.mark.nightly, pytest.mark.timeout(CROWD_S)])],
 )
 def test_marks_of_a_large_cluster_cost_a_limited_number_of_frames(nodes: int) -> None:
     world = Crowd(11, nodes=nodes)
@@ -429,14 +438,14 @@ def test_marks_of_a_large_cluster_cost_a_limited_number_of_frames(nodes: int) ->
         within=120.0,
     )
     for process in world.slots:
-        process.feed(OpenScope(CHAT, sharded=True))
+        process.feed(lambda writer: writer.open_scope(CHAT, sharded=True))
     world.run_until(lambda: marks_are_right(world), within=10.0)
     before, seconds = world.slots[0].sent.get("Marks", 0), 5
     for number in range(100 * seconds):
         join(world, 0, f"channel {number}", "ann")
         world.run_for(0.01)
-    told = world.slots[0].sent["Marks"] - before
-    assert told * others <= FRAMES_PER_S * seconds + others
+    frames = world.slots[0].sent["Marks"] - before
+    assert frames * others <= FRAMES_PER_S * seconds + others
     for i in range(0, nodes, nodes // 10):
         join(world, i, "room", "ann")
     world.run_until(lambda: marks_are_right(world), within=5.0)
@@ -450,10 +459,10 @@ def test_quiet_mixed_cluster_compares_roots_alone(monkeypatch: pytest.MonkeyPatc
         join(world, i, "room", f"client {i}")
     world.run_for(20.0)
     for i in (3, 4):  # changes that all peers know are not kept for a token
-        assert not world.slots[i].engine._replication.scopes[CHAT].ledger
+        assert not world.slots[i].engine.replication.scopes[CHAT].ledger
     sent = sent_messages(monkeypatch)
     world.run_for(20.0)
-    rounds = [message for message in sent if isinstance(message, Rows)]
+    rounds = [message for message in sent if isinstance(message, Digest)]
     assert len(rounds) >= 100
     assert [message for message in rounds if message.rows is not None] == []
 
@@ -461,10 +470,10 @@ def test_quiet_mixed_cluster_compares_roots_alone(monkeypatch: pytest.MonkeyPatc
 def test_groups_of_full_nodes_are_known_before_the_next_gossip_round() -> None:
     world = World(1, nodes=5, settle=True)
     for process in world.slots[1:]:
-        process.feed(OpenScope(CHAT))
-        process.feed(Join(CHAT, "work", "worker", "workers"))
+        process.feed(lambda writer: writer.open_scope(CHAT))
+        process.feed(lambda writer: writer.join(CHAT, "work", "worker", "workers"))
     world.run_for(2.0)
-    world.slots[0].feed(OpenScope(CHAT, sharded=True))
+    world.slots[0].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
     assert world.slots[0].engine.route(CHAT, "work").more_groups
     world.run_for(0.2)
     route = world.slots[0].engine.route(CHAT, "work")

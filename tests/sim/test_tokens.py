@@ -18,15 +18,15 @@ from crdtpubsub.config import Config
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.engine.effects import Deliver
-from crdtpubsub.engine.events import AskSeen, Flush
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.tokens import NO_LINK, SeenTokens
+from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import Ask, Publication
-from tests.internals import cluster_of
+from crdtpubsub.wire.messages import Ask
+from tests.support.internals import cluster_of
 
 WAIT_S: Final = 60.0
 CHANNELS: Final = ("room", "hall", "lobby")
@@ -43,6 +43,11 @@ class Question:
     removed: list[tuple[NodeId, int]]  # memberships that this node removed
 
 
+def ask_seen(process: Process, token: Token, number: int = 0) -> int:
+    """Ask the peers whether they have the token's writes; return the number of the question."""
+    return process.feed(lambda _: process.engine.seen_tokens.ask(token, number))
+
+
 class Script:
     """Random writes, with a note of each."""
 
@@ -56,7 +61,7 @@ class Script:
         process = world.slots[i]
         channel = rng.choice(CHANNELS)
         client = f"c{rng.randrange(4)}"
-        members = process.engine.set_of(DEFAULT_SCOPE)
+        members = process.engine.member_set(DEFAULT_SCOPE)
         note = self.removed.setdefault(process.node, [])
         match rng.randrange(6):
             case 0 | 1 | 2:
@@ -79,11 +84,11 @@ class Script:
 
     def ask(self, i: int) -> Question:
         process = self.world.slots[i]
-        members = process.engine.set_of(DEFAULT_SCOPE)
+        members = process.engine.member_set(DEFAULT_SCOPE)
         seqs = members.live(process.node, members.seen(process.node))[1]
         token = process.engine.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
-        number = process.feed(AskSeen(Token.parse(str(token))))
+        number = ask_seen(process, Token.parse(str(token)))
         removed = list(self.removed.get(process.node, ()))
         return Question(process, token, number, seqs, removed)
 
@@ -103,7 +108,7 @@ class Script:
                 if self.answered(question):
                     break
             else:
-                question.process.feed(AskSeen(question.token, question.number))
+                ask_seen(question.process, question.token, question.number)
                 if busy:
                     self.step(self.rng.choice([p.index for p in self.world.running()]))
 
@@ -115,7 +120,7 @@ class Script:
         for peer in self.world.running():
             if peer.node not in up:
                 continue
-            held = peer.engine.set_of(DEFAULT_SCOPE)
+            held = peer.engine.member_set(DEFAULT_SCOPE)
             live = held.live(me, held.seen(me))[1]
             for seq, version in question.joined.items():
                 if not gone >> seq & 1:
@@ -264,7 +269,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
         if self.index == 2:
             delivered += 1
             there, gone = known[int.from_bytes(effect.publication.payload) - 1]
-            held = self.engine.set_of(DEFAULT_SCOPE).clients(world.slots[0].node, "news")
+            held = self.engine.member_set(DEFAULT_SCOPE).clients(world.slots[0].node, "news")
             assert there <= held.keys()
             assert gone.isdisjoint(held)
 
@@ -278,13 +283,12 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
         assert token is not None
         process = world.slots[1]
         world.run_until(partial(ears.seen, token), within=60.0, what="seen there")
-        own = set(world.slots[0].engine.set_of(DEFAULT_SCOPE).clients(world.slots[0].node, "news"))
+        own = set(
+            world.slots[0].engine.member_set(DEFAULT_SCOPE).clients(world.slots[0].node, "news")
+        )
         known.append((own, {f"c{m}" for m in range(n)} - own))
-        process.feed(Flush(DEFAULT_SCOPE))
-        ahead = process.engine.seen_tokens.deltas(token)
-        route = process.engine.route(DEFAULT_SCOPE, "ears")
         payload = len(known).to_bytes(2)
-        process.publish(route, Publication(DEFAULT_SCOPE, "ears", payload, after=ahead))
+        process.publish(Outgoing(DEFAULT_SCOPE, "ears", payload, after=token))
         if script.rng.random() < 0.2:
             world.reset(1, 2)
     world.run_for(5.0)
@@ -336,7 +340,7 @@ def always_yes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SeenTokens, "on_ask", on_ask)
 
 
-def confirmed_by_anybody(patch: pytest.MonkeyPatch) -> None:
+def confirmed_by_any_peer(patch: pytest.MonkeyPatch) -> None:
     real = Ledger.equal
 
     def equal(self: Ledger, peer: NodeId, held: Any, compared: Any) -> None:
@@ -360,7 +364,7 @@ def test_a_planted_bug_is_noticed(
 def test_planted_bug_in_the_ledger_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    confirmed_by_anybody(monkeypatch)
+    confirmed_by_any_peer(monkeypatch)
     with pytest.raises(AssertionError):
         test_token_keeps_changes_that_a_dead_peer_has_not_confirmed(0)
 

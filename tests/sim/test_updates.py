@@ -28,9 +28,9 @@ def test_update_changes_one_channel_only() -> None:
     world.run_until_quiet()
     world.update(0, "one", "ann", b"\x02")
     world.run_until_quiet()
-    set_there, owner = world.slots[1].engine.set_of("default"), world.slots[0].node
+    set_there, owner = world.slots[1].engine.member_set("default"), world.slots[0].node
     metas = {
-        channel: set_there.extra(owner, seq)[2]
+        channel: set_there.attributes(owner, seq)[2]
         for channel in ("one", "two")
         for _, _, seq in world.slots[1].engine.members("default", channel)
     }

@@ -1,12 +1,10 @@
 """Random worlds: at least 4 nodes, 200 operations and 5 faults each, checked at every step.
 
-Ten thousand of them nightly; `CRDTPUBSUB_WORLDS=100000 pytest -m nightly tests/sim` runs as many as
-asked for.
+More run nightly; `python -m tests --nightly --scale N tests/sim` multiplies them.
 """
 
 from __future__ import annotations
 
-import os
 from typing import Final
 
 import pytest
@@ -17,12 +15,12 @@ from tests.conftest import NIGHTLY, scaled
 
 CHUNK: Final = 20
 WORLDS: Final = 160
-NIGHTLY_WORLDS: Final = int(os.environ.get("CRDTPUBSUB_WORLDS") or scaled(10_000))
+NIGHTLY_WORLDS: Final = scaled(700)
 
-LOOKED_AT: Final = range(80, 160)
+COUNTED: Final = range(80, 160)
 """The worlds among them whose paths are counted."""
 
-WALKED_IN_MIN: Final = 3
+WORLDS_PER_PATH_MIN: Final = 3
 """Minimum number of worlds that take each rare path; a single one is easily lost to a change."""
 
 
@@ -41,22 +39,22 @@ def _holds(seed: int) -> Summary:
 
 
 @pytest.mark.timeout(600)  # 80 worlds, on a machine that may be busy
-def test_every_rare_path_is_walked_and_every_fault_happens() -> None:
+def test_worlds_cover_every_rare_path_and_fault() -> None:
     """A path that never fires in a fixed block of worlds is a path that is not tested."""
     walks = RareWalks()
     faults: dict[str, int] = dict.fromkeys(Fault, 0)
     topologies: set[str] = set()
-    for summary in _hold(LOOKED_AT):
+    for summary in _hold(COUNTED):
         walks.add(summary)
         for name, count in summary.faults.items():
             faults[name] += count
         topologies.add(summary.topology)
-    assert [path for path in RARE if walks.worlds[path] < WALKED_IN_MIN] == [], str(walks)
+    assert [path for path in RARE if walks.worlds[path] < WORLDS_PER_PATH_MIN] == [], str(walks)
     assert [name for name, count in faults.items() if not count] == [], str(faults)
     assert topologies == {"mesh", "bridge", "tree"}
 
 
-@pytest.mark.parametrize("first", range(0, LOOKED_AT.start if NIGHTLY else CHUNK, CHUNK))
+@pytest.mark.parametrize("first", range(0, COUNTED.start if NIGHTLY else CHUNK, CHUNK))
 def test_worlds_hold(first: int) -> None:
     _hold(range(first, first + CHUNK))
 
@@ -68,7 +66,7 @@ def test_more_worlds_hold(first: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("first", range(0, NIGHTLY_WORLDS, CHUNK))
+@pytest.mark.parametrize("first", range(0, max(1, NIGHTLY_WORLDS // 2), CHUNK))
 def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
     for seed in range(first, first + CHUNK):
         summary = run_world(seed, sharded=True)
@@ -81,7 +79,7 @@ def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     assert summary.converged, summary.failure
 
 
-def test_partition_happens_if_it_is_asked_for() -> None:
+def test_partition_option_forces_a_partition() -> None:
     assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1
 
 

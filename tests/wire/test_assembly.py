@@ -12,7 +12,10 @@ from hypothesis import strategies as st
 from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import assembly
-from crdtpubsub.wire.codec import Assemblies, Decoder, Encoder, chunk, cluster_tag, frame
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder, chunk, frame
+from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import Chunk, Frame, Header, Message, Probe, Publication
 
 CLUSTER = cluster_tag("test")

@@ -19,24 +19,18 @@ from crdtpubsub.crdt.delta import HIDDEN, PATTERN, Delta
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.codec import (
+from crdtpubsub.wire.decode import Decoder, decode
+from crdtpubsub.wire.encode import Encoder, chunk, frame
+from crdtpubsub.wire.errors import FrameError
+from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, peek
+from crdtpubsub.wire.limits import (
     CHUNK,
     FRAME_BYTES_MAX,
-    HEADER_BYTES,
     HEADER_TEXT_BYTES_MAX,
     PAYLOAD_BYTES_MAX,
     RECORD_BYTES_MAX,
     RECORDS_MAX,
     SEQ_MAX,
-    Decoder,
-    Encoder,
-    FrameError,
-    Kind,
-    chunk,
-    cluster_tag,
-    decode,
-    frame,
-    peek,
 )
 from crdtpubsub.wire.messages import (
     ANYBODY,
@@ -50,20 +44,23 @@ from crdtpubsub.wire.messages import (
     Chunk,
     Deltas,
     Departed,
+    Digest,
     DigestEntry,
     Echo,
-    Facts,
     Follow,
     Frame,
+    FrameAck,
     Goodbye,
     Header,
     Hello,
     Invite,
+    Kind,
     Live,
     Marks,
     Members,
     Message,
     NodeInfo,
+    NodeInfos,
     Opinion,
     Probe,
     ProbeFor,
@@ -73,16 +70,14 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Request,
-    Rows,
     Seen,
-    Sums,
-    Taken,
+    SegmentHashes,
     Terms,
     Welcome,
 )
 from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
-from tests.strategies import frames, headers, messages, messages_by_kind
+from tests.support.strategies import frames, headers, messages, messages_by_kind
 
 GOLDEN = Path(__file__).with_name("golden.json")
 CLUSTER = cluster_tag("test")
@@ -101,14 +96,14 @@ EXAMPLES: tuple[Message, ...] = (
     Ack(4, INFO),
     ProbeFor(5, B, (A,)),
     RelayedAck(5, B, None, refused=True),
-    Facts((INFO, INFO)),
+    NodeInfos((INFO, INFO)),
     Accuse(B, 2, Opinion.DOWN),
     Departed((A, B)),
-    Taken(7, 2**40),
+    FrameAck(7, 2**40),
     Deltas("default", (DELTA,), 6, more=True),
-    Rows("default", 2**63, (DigestEntry(A, (1, 4), 3, 77),), reply=False, stamp=8),
+    Digest("default", 2**63, (DigestEntry(A, (1, 4), 3, 77),), reply=False, stamp=8),
     Pull("default", A, (2, 3, 5, 6), 11),
-    Sums("default", A, (1, 5000), (1, 2**64 - 1)),
+    SegmentHashes("default", A, (1, 5000), (1, 2**64 - 1)),
     Live("default", A, (1, 9), {2: 0, 5: 3}),
     Marks("chat", 7, 2**40, b"\0\0\0\1\xff\0\0\0", b"\0\0\0\2"),
     Follow("chat", "room", DigestEntry(B, (1, 4), 3, 77), groups_only=True),
@@ -217,10 +212,10 @@ def test_lists_longer_than_a_chunk(n: int) -> None:
     extras = {i + 1: (i, "g", b"m") for i in range(n)}
     ranges = tuple(range(1, 2 * n + 1))
     said: tuple[Message, ...] = (
-        Facts((INFO,) * n),
+        NodeInfos((INFO,) * n),
         Deltas("s", (Delta(A, (1, n + 1), entries, extras),)),
         Deltas("s", (Delta(A, (1, 2), {}),) * n),
-        Rows("s", 0, (DigestEntry(A, (1, 2), 1, 1),) * n, reply=True),
+        Digest("s", 0, (DigestEntry(A, (1, 2), 1, 1),) * n, reply=True),
         Pull("s", A, ranges, 1),
         Live("s", A, (1, n + 1), {i + 1: i % 3 for i in range(n)}),
     )
@@ -512,20 +507,20 @@ def test_a_delta_that_cannot_be(lie: str) -> None:
         [K.LIVE, "s", NODE_ID, q(1, 9), q(2), q(2, 2**32)],
         [K.LIVE, "s", NODE_ID, q(1, 9), q(2), q(2)],
         [K.LIVE, "s", NODE_ID, q(1, 9), q(2), q(2, 1, 2, 1)],
-        [K.ROWS, "s", 0, [[[NODE_ID, q(1, 3), 3, 0]]], True, 0],
-        [K.ROWS, "s", 0, None, 1, 0],
-        [K.ROWS, "s", 0, None, True, 2**32],
+        [K.DIGEST, "s", 0, [[[NODE_ID, q(1, 3), 3, 0]]], True, 0],
+        [K.DIGEST, "s", 0, None, 1, 0],
+        [K.DIGEST, "s", 0, None, True, 2**32],
         [K.ACCUSE, NODE_ID, 2**32, 0],
         [K.ACCUSE, NODE_ID, 0, 3],
         [K.ECHO, True],
         [K.ECHO, -1],
         [True],
-        [K.FACTS, [[[NODE_ID, "n", "tcp://x", 0, ["b", "a"]]]]],
-        [K.FACTS, [[[NODE_ID, "n", "tcp://x", 0, ["a", "a"]]]]],
-        [K.FACTS, [[[NODE_ID, "n", "tcp://x", 0, [f"{i:03}" for i in range(65)]]]]],
-        [K.FACTS, [[[NODE_ID, "n", "", 0, []]]]],
-        [K.FACTS, [[[NODE_ID, "n", "x" * 256, 0, []]]]],
-        [K.FACTS, [[[NODE_ID, "n", "tcp://\x07", 0, []]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "tcp://x", 0, ["b", "a"]]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "tcp://x", 0, ["a", "a"]]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "tcp://x", 0, [f"{i:03}" for i in range(65)]]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "", 0, []]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "x" * 256, 0, []]]]],
+        [K.NODE_INFOS, [[[NODE_ID, "n", "tcp://\x07", 0, []]]]],
         [K.ADDRESSED, 1, "s", "", "", b"", {}, None],
         [K.ADDRESSED, -1, "s", "c", "", b"", {}, None],
         [K.ADDRESSED, 1, "s", "c", "", "text", {}, None],

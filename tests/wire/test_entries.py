@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from crdtpubsub.wire import entries as module
-from crdtpubsub.wire.entries import flat_entries, read_entries
+from crdtpubsub.wire import fields as module
+from crdtpubsub.wire.fields import flat_entries, read_entries
 
 
 def read(*clients: str) -> dict[str, dict[str, int]]:

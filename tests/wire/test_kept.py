@@ -11,19 +11,12 @@ from hypothesis import given
 
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.codec import (
-    HEADER_BYTES,
-    Decoder,
-    Encoder,
-    FrameError,
-    Kind,
-    cluster_tag,
-    decode,
-    frame,
-)
-from crdtpubsub.wire.decode import Bodies
-from crdtpubsub.wire.messages import DigestEntry, Echo, Facts, Frame, Header, NodeInfo
-from tests.strategies import frames
+from crdtpubsub.wire.decode import Bodies, Decoder, decode
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.errors import FrameError
+from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
+from crdtpubsub.wire.messages import DigestEntry, Echo, Frame, Header, Kind, NodeInfo, NodeInfos
+from tests.support.strategies import frames
 
 CLUSTER = cluster_tag("test")
 A, B = NodeId("0a" * 16), NodeId("0b" * 16)
@@ -82,11 +75,11 @@ def test_bodies_are_kept_up_to_a_limit() -> None:
 def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -> None:
     """Known node infos are found by their values, and for Python True and 1.0 equal 1."""
     info = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 1, ("default",))
-    known = _encode(Frame(HEADER, (Facts((info,)),)))
-    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (Facts((info,)),))
+    known = _encode(Frame(HEADER, (NodeInfos((info,)),)))
+    assert decode(known, CLUSTER) == decode(known, CLUSTER) == Frame(HEADER, (NodeInfos((info,)),))
     told: list[Any] = [bytes.fromhex(A), "web-1", "tcp://10.0.0.1:5555", 1, ["default"]]
     told[at] = stranger
-    record = msgpack.packb([Kind.FACTS, [[told]]], use_bin_type=True)
+    record = msgpack.packb([Kind.NODE_INFOS, [[told]]], use_bin_type=True)
     with pytest.raises(FrameError):
         decode(frame(Encoder().header(HEADER), [record]), CLUSTER)
 

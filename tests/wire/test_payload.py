@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from crdtpubsub.errors import PayloadError, PayloadTooLargeError
 from crdtpubsub.wire import payload as module
 from crdtpubsub.wire.payload import PayloadPacker, pack, unpack, unpack_many
-from tests.strategies import plain_data
+from tests.support.strategies import plain_data
 
 
 @given(plain_data)

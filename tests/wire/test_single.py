@@ -8,8 +8,10 @@ from hypothesis import strategies as st
 
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import decode as decoding
-from crdtpubsub.wire.codec import Decoder, Encoder, FrameError, cluster_tag, frame
-from crdtpubsub.wire.fast import PrefixCache
+from crdtpubsub.wire.decode import Decoder, PrefixCache
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.errors import FrameError
+from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import Frame, Header, Publications
 
 CLUSTER = cluster_tag("here")

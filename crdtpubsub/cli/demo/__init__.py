@@ -6,22 +6,17 @@ import argparse
 import asyncio
 import io
 import sys
-from typing import TYPE_CHECKING
 
 from crdtpubsub.cli.demo.narrator import JsonNarrator, Narrator, StoryNarrator
 from crdtpubsub.cli.demo.process import Cluster
 from crdtpubsub.cli.demo.stage import NODES, PATIENCE_S
 from crdtpubsub.cli.demo.story import Story
-from crdtpubsub.cli.options import verb_parser
-
-if TYPE_CHECKING:
-    Subparsers = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
+from crdtpubsub.cli.options import Subparsers, verb_parser
 
 __all__ = ["add_parser", "run"]
 
 
 def add_parser(subparsers: Subparsers) -> None:
-    """Register this command."""
     parser = verb_parser(
         subparsers,
         "demo",

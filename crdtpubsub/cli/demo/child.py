@@ -58,7 +58,6 @@ class Child:
         await self._clients[client].join(channel)
 
     async def add_channel(self, channel: str) -> None:
-        """Declare the channel."""
         await self._node.add_channel(channel)
 
     async def del_channel(self, channel: str) -> int:
@@ -79,7 +78,6 @@ class Child:
         await self._node.converged(timeout=CONVERGED_WITHIN_S)
 
     def emit(self, report: dict[str, object]) -> None:
-        """Send a report to the parent."""
         for line in self._inject_fault(report) if self._fault else (report,):
             print(json.dumps(line), flush=True)
 

@@ -17,7 +17,6 @@ except ImportError:  # the extra `cli` is not installed
 else:
     _HAS_RICH = True
 
-__all__ = ["JsonNarrator", "Narrator", "StoryNarrator"]
 
 Spans = Iterable[tuple[str, str]]
 """(style, text), in order. Styles are words that rich knows; `_ANSI` has those we use."""
@@ -80,7 +79,6 @@ class JsonNarrator:
         """Print nothing: the step's record contains the view."""
 
     def end(self, record: Mapping[str, object]) -> None:
-        """Print the record."""
         print(json.dumps(record), flush=True)
 
 
@@ -95,7 +93,6 @@ class StoryNarrator:
         self._paint = _RichPainter() if _HAS_RICH else _AnsiPainter()
 
     def begin(self, title: str) -> None:
-        """Print the headline."""
         self._chapter += 1
         self._paint.line([("bold", f"\n{self._chapter:2}  {title}")])
 

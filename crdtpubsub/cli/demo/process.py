@@ -17,8 +17,6 @@ from typing import Any, Final
 
 from crdtpubsub.cli.demo.proxy import HOST, Network, Proxy
 
-__all__ = ["Cluster", "NodeProcess", "ProcessFailedError"]
-
 ANSWER_WITHIN_S: Final = 20.0
 LEAVE_WITHIN_S: Final = 0.5
 """Time for a clean exit; short, so that Ctrl-C ends the demo within a second."""
@@ -58,7 +56,6 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """The id of the current process."""
         assert self._process is not None
         return self._process.pid
 

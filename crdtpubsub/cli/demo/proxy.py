@@ -12,8 +12,6 @@ import contextlib
 from collections.abc import Collection, Iterable
 from typing import Final
 
-__all__ = ["HOST", "Network", "Proxy"]
-
 HOST: Final = "127.0.0.1"
 CHUNK_BYTES: Final = 65_536
 SNIFFED_BYTES_MAX: Final = 16_384
@@ -65,7 +63,6 @@ class Network:
         return min(found)[1] if found else ""
 
     async def close(self) -> None:
-        """Drop everything."""
         await asyncio.gather(*(proxy.close() for proxy in self._proxies.values()))
 
 
@@ -105,7 +102,6 @@ class Proxy:
         await _cancel_all([task for task, who in self._links.items() if who in wanted])
 
     async def close(self) -> None:
-        """Refuse, and drop everything."""
         self.refuse()
         await asyncio.sleep(0)  # what was accepted just now gets its task
         await _cancel_all(list(self._links))

@@ -16,18 +16,6 @@ from typing import Final
 from crdtpubsub.cli.demo.narrator import Narrator
 from crdtpubsub.cli.demo.process import Cluster
 
-__all__ = [
-    "CLIENTS",
-    "NODES",
-    "PATIENCE_S",
-    "NotSeenError",
-    "Stage",
-    "all_of",
-    "client_of",
-    "ms_since",
-    "node_of",
-]
-
 NODES: Final = ("athens", "berlin", "cairo", "delhi", "essen")
 CLIENTS: Final = {
     "lobby": ("ann@athens", "bob@berlin", "cat@cairo", "dan@delhi", "eve@essen"),
@@ -78,7 +66,6 @@ class Stage:
         )
 
     async def joins(self, channel: str, member: str) -> None:
-        """Let this client join on its node."""
         client, _, name = member.partition("@")
         await self.cluster.nodes[name].ask("join", channel=channel, client=client)
         self.members.setdefault(channel, set()).add(member)
@@ -193,7 +180,6 @@ class Stage:
             raise NotSeenError(what, expected, seen()) from None
 
     def views(self, names: Collection[str]) -> dict[str, dict[str, list[str]]]:
-        """Return the members that each node lists."""
         return {name: _printable(self.cluster.view(name)) for name in names}
 
     def arrived(self) -> Counter[tuple[str, str]]:
@@ -258,7 +244,6 @@ def node_of(member: str) -> str:
 
 
 def ms_since(at: float) -> float:
-    """Milliseconds since then."""
     return 1000 * (monotonic() - at)
 
 

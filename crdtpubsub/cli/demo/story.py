@@ -25,8 +25,6 @@ from crdtpubsub.cli.demo.stage import (
     node_of,
 )
 
-__all__ = ["Story"]
-
 SIDES: Final = (("athens", "berlin", "cairo"), ("delhi", "essen"))
 NEWCOMERS: Final = ("nia@cairo", "noa@essen")
 """They join during the cut, one on each side."""

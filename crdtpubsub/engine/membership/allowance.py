@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from crdtpubsub.wire.messages import Deltas, Live, Message, Rows, Sums
-
-__all__ = ["BURST", "PER_S", "PROBE_FOR_COST", "Allowance", "cost"]
+from crdtpubsub.wire.messages import Deltas, Digest, Live, Message, SegmentHashes
 
 PER_S: Final = 100_000
 """Refill rate. A unit is one member, digest entry or hash sent, about 2 us of work, so one peer can
@@ -42,7 +40,6 @@ class Allowance:
         return self._left > 0
 
     def spend(self, units: int) -> None:
-        """Charge an answer."""
         self._left -= units
 
 
@@ -57,9 +54,9 @@ def cost(messages: Iterable[Message]) -> int:
                     units += sum(map(len, delta.entries.values())) + len(delta.ranges)
             case Live():
                 units += len(message.seqs) + len(message.ranges)
-            case Rows():
+            case Digest():
                 units += 1 if message.rows is None else 2 * len(message.rows)
-            case Sums():
+            case SegmentHashes():
                 units += 4 * len(message.sums)
             case _:
                 pass

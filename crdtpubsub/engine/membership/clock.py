@@ -15,8 +15,6 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-__all__ = ["LocalClock"]
-
 PULSE_S: Final = 0.5
 """The longest interval between two ticks whose punctuality is measured."""
 LATE_S: Final = 0.1
@@ -60,7 +58,7 @@ class LocalClock:
         at = local + self._behind_s
         return at if at <= self._ticked_at else at + (at - self._ticked_at) * (self.slowdown - 1)
 
-    def overloaded(self) -> None:
+    def record_overload(self) -> None:
         """Record a sign of overload. The clock slows down from the next tick on."""
         self._overloads += 1
 

@@ -1,6 +1,6 @@
 """The tables of peers and links, with admission and state changes.
 
-`Introduction` and `Liveness` update the tables; observers are notified of the changes. Times in
+`Handshake` and `Liveness` update the tables; observers are notified of the changes. Times in
 this package are those of `LocalClock`, but observers get the monotonic time.
 """
 
@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import replace
 from math import inf
+from typing import Protocol
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import (
@@ -18,32 +19,28 @@ from crdtpubsub.engine.effects import (
     Disconnect,
     Effect,
     Greet,
-    Limited,
-    Noted,
     PeerChanged,
     Redial,
+    Report,
     Send,
 )
-from crdtpubsub.engine.membership.addresses import is_local
 from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.detector import Detector
-from crdtpubsub.engine.membership.observer import LinkObserver, MembershipObserver
 from crdtpubsub.engine.membership.peers import (
     AddressBook,
     Candidate,
     Directory,
     Link,
     Peer,
+    PeerEvent,
     PeerState,
-    Sign,
+    is_local,
 )
 from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
-from crdtpubsub.wire.messages import Departed, Facts, Message, NodeInfo
-
-__all__ = ["Cluster"]
+from crdtpubsub.wire.messages import Departed, Message, NodeInfo, NodeInfos
 
 INTRODUCED_TO = 4
 """Fan-out for announcing a new peer. Each recipient names its own peers to the newcomer."""
@@ -76,6 +73,8 @@ class Cluster:
         rng: Rng,
         listener: MembershipObserver,
         now: float,
+        *,
+        counters: Counter[str],
     ) -> None:
         self.me = info
         self.seeds = seeds
@@ -84,7 +83,7 @@ class Cluster:
         self.listener = listener
         self.watchers: tuple[LinkObserver, ...] = ()
         self.out: list[Effect] = []
-        self.counters: Counter[str] = Counter()
+        self.counters = counters
         self.clock = LocalClock(now)
         self.detector = Detector(config, rng, self.clock)
         self.peers: dict[NodeId, Peer] = {}  # in the order in which they were admitted
@@ -109,8 +108,7 @@ class Cluster:
 
     # ---------------------------------------------------------------- queries
 
-    def listed(self, node_id: NodeId) -> bool:
-        """Return whether the members of `node_id` are visible."""
+    def is_visible(self, node_id: NodeId) -> bool:
         if node_id == self.me.node:
             return True
         peer = self.peers.get(node_id)
@@ -131,7 +129,7 @@ class Cluster:
             self._up = tuple(sorted(node_id for node_id, peer in self.peers.items() if peer.up))
         return self._up
 
-    def recount(self) -> None:
+    def clear_up_cache(self) -> None:
         """Invalidate the cache of `up`, which an interrupt may have left stale."""
         self._up = None
 
@@ -173,22 +171,20 @@ class Cluster:
         self.send((peer.node for peer in self.reachable()), message)
 
     def greet(self, endpoint: str, to: NodeId, message: Message) -> None:
-        """Send a message in a frame of its own."""
         self.out.append(Greet(endpoint, to, message))
 
     def count(self, path: str) -> None:
-        """Increment the counter named `path`."""
         self.counters[path] += 1
 
-    def limit(self, what: str, *, whom: str) -> None:
-        """Count and report that `whom`, a node id or an endpoint, hit a limit."""
-        self.counters[what] += 1
-        self.out.append(Limited(what, whom))
+    def report(self, kind: str, text: str = "", *, subject: str) -> None:
+        """Count and report an anomaly or a reached limit; `subject` is a node id or an endpoint."""
+        self.counters[kind] += 1
+        self.out.append(Report(kind, subject, 1, text))
 
-    def noted(self, what: str, about: str, *, whom: str) -> None:
-        """Count and report an anomaly; `whom` is a node id or an endpoint."""
-        self.counters[what] += 1
-        self.out.append(Noted(what, about, whom))
+    def start(self, name: str, endpoint: str, seeds: tuple[str, ...]) -> None:
+        """Set what is known only once the socket is bound. Call before the first event."""
+        self.me = replace(self.me, name=name, endpoint=endpoint)
+        self.seeds, self.mine, self._local = seeds, {endpoint}, is_local(endpoint)
 
     def raise_incarnation(self, *, scopes: tuple[str, ...] | None = None) -> None:
         """Increment this node's incarnation, and broadcast the changed node info."""
@@ -197,10 +193,9 @@ class Cluster:
             incarnation=self.me.incarnation + 1,
             scopes=self.me.scopes if scopes is None else scopes,
         )
-        self.broadcast(Facts((self.me,)))
+        self.broadcast(NodeInfos((self.me,)))
 
     def change_endpoint(self, endpoint: str) -> None:
-        """Advertise `endpoint` as the new address of this node."""
         self.mine.discard(self.me.endpoint)  # another machine may get that address
         self.mine.add(endpoint)
         self.disconnect(endpoint)
@@ -223,17 +218,17 @@ class Cluster:
             self.out.append(Connect(endpoint))
         return link
 
-    def awaited(self) -> frozenset[str]:
+    def unanswered_dials(self) -> frozenset[str]:
         """Return the dialled endpoints that have neither answered nor refused yet."""
-        unmet = [
+        unanswered = [
             endpoint
             for endpoint, link in self.links.items()
             if not (link.up or link.refused or link.spare)
             and all(self.peers[node_id].up for node_id in self._directory.at(endpoint))
         ]
         known = self.links.keys() | self.aliases.keys() | self.mine
-        unmet += [c.info.endpoint for c in self.candidates.values() if c.info and c.undialled]
-        return frozenset(unmet).union([seed for seed in self.seeds if seed not in known])
+        unanswered += [c.info.endpoint for c in self.candidates.values() if c.info and c.undialled]
+        return frozenset(unanswered).union([seed for seed in self.seeds if seed not in known])
 
     def disconnect(self, endpoint: str) -> None:
         """Drop the link, unless it is to a seed: those are dialled for ever."""
@@ -262,7 +257,7 @@ class Cluster:
         down, `endpoint` waits until one goes down.
         """
         down = [peer for peer in self.peers.values() if peer.state is PeerState.DOWN]
-        ends = [(p.down_since, p.endpoint) for p in down if self._gives_way(p.endpoint)]
+        ends = [(p.down_since, p.endpoint) for p in down if self._may_drop_link(p.endpoint)]
         self.unopened[endpoint] = now + FILES_CLOSED_S if ends else inf
         if not ends:
             return False
@@ -270,12 +265,11 @@ class Cluster:
         self._drop_link(min(ends)[1])
         return True
 
-    def _gives_way(self, endpoint: str) -> bool:
+    def _may_drop_link(self, endpoint: str) -> bool:
         opened = endpoint in self.links and endpoint not in self.unopened
         return opened and not any(peer.up for peer in self.at(endpoint))
 
     def take_proof(self) -> NodeId | None:
-        """Return and clear the id of the last peer that echoed a nonce."""
         proved_by, self.proved_by = self.proved_by, None
         return proved_by
 
@@ -286,7 +280,7 @@ class Cluster:
         """
         allowed = self.peers[node_id].allowance.allows(now)
         if not allowed:
-            self.limit("over_budget", whom=node_id)
+            self.report("over_budget", subject=node_id)
         return allowed
 
     def may_dial(self, endpoint: str) -> bool:
@@ -324,7 +318,7 @@ class Cluster:
                 self.dial_candidates(now)
             return
         if self._candidates_full(reported_by):
-            self.limit("candidates_refused", whom=reported_by)
+            self.report("candidates_refused", subject=reported_by)
             return
         if info is not None and not self.may_dial(info.endpoint):
             info = None
@@ -393,7 +387,7 @@ class Cluster:
         peer.refused_by.clear()
         peer.replaced = peer.replaced and relayed_by is not None
         self.detector.clear(peer.node)
-        self.move(peer, Sign.VERIFIED, now)
+        self.transition(peer, PeerEvent.VERIFIED, now)
         if candidate is not None:
             self.dial_candidates(now)
 
@@ -434,7 +428,7 @@ class Cluster:
         same = [peer for peer in same if peer.linked and peer.state is PeerState.ALIVE]
         if same or new.name == self.me.name:
             other = min([peer.node for peer in same], default=self.me.node)
-            self.noted("same_name", f"node {other} is also named {new.name}", whom=new.node)
+            self.report("same_name", f"node {other} is also named {new.name}", subject=new.node)
 
     def _room_for(self, info: NodeInfo) -> bool:
         """Return whether another peer can be admitted, purging a down peer if necessary."""
@@ -443,14 +437,14 @@ class Cluster:
         down = [peer for peer in self.peers.values() if peer.state is PeerState.DOWN]
         if down:
             longest = min(down, key=lambda peer: (peer.down_since, peer.node))
-            self.limit("peers_replaced", whom=longest.node)
+            self.report("peers_replaced", subject=longest.node)
             self.purge(longest, remember=True)
             return True
         about = (
             f"node {info.name} at {info.endpoint} is not admitted: this node knows "
             f"{len(self.peers)} others, the limit of Config.peers_max"
         )
-        self.noted("peers_full", about, whom=info.node)
+        self.report("peers_full", about, subject=info.node)
         self.disconnect_if_idle(info.endpoint)
         return False
 
@@ -469,7 +463,7 @@ class Cluster:
                 others.append(other.node)
         if others:
             some = self.rng.sample(others, min(INTRODUCED_TO, len(others)))
-            self.send(some, Facts((peer.info,)))
+            self.send(some, NodeInfos((peer.info,)))
 
     def _reconcile(self, peer: Peer, info: NodeInfo, now: float, *, relayed: bool) -> None:
         """Update the stored node info from an ack, which is fresh and authoritative.
@@ -482,7 +476,7 @@ class Cluster:
                 peer.denied = 0
             if relayed:
                 self.learn(peer, info, now)
-            elif info.incarnation > peer.info.incarnation:
+            elif info != peer.info:  # at an equal incarnation, the stored info was corrupted
                 self._adopt(peer, info, now)
             return
         if relayed and peer.linked:
@@ -515,12 +509,12 @@ class Cluster:
                 self.link_changed(peer, now)
             self.connect(info.endpoint)
             self.disconnect_if_idle(old.endpoint)
-        self.listener.info_changed(peer, old, self.clock.monotonic)
+        self.listener.info_changed(peer, self.clock.monotonic)
 
-    def move(self, peer: Peer, sign: Sign, now: float) -> None:
-        """Apply `sign` to the state of a peer, and notify the observers of a change."""
+    def transition(self, peer: Peer, event: PeerEvent, now: float) -> None:
+        """Apply `event` to the state of a peer, and notify the observers of a change."""
         was_up, before = peer.up, peer.state
-        if not peer.sign(sign):
+        if not peer.apply(event):
             return
         self._up = None
         self.news_at = now
@@ -552,13 +546,11 @@ class Cluster:
         self._forget_aliases(peer.node)  # the seed may now lead to the peer's successor
 
     def unlink(self, peer: Peer, now: float) -> None:
-        """Mark the link to `peer` as broken."""
         if peer.linked:
             peer.linked = False
             self.link_changed(peer, now)
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """Notify the observers that `peer.linked` changed."""
         if not peer.linked:
             peer.unlinked_at = now
         self.listener.link_changed(peer, self.clock.monotonic)
@@ -568,7 +560,7 @@ class Cluster:
     def replaced(self, peer: Peer, now: float) -> None:
         """Mark `peer` down because another process answers at its endpoint."""
         peer.replaced = True
-        self.move(peer, Sign.REPLACED, now)
+        self.transition(peer, PeerEvent.REPLACED, now)
         for watcher in self.watchers:
             watcher.replaced(peer.node)
 
@@ -585,12 +577,12 @@ class Cluster:
             self.departed[node_id] = now
             if len(self.departed) > LEFT_MAX:
                 del self.departed[next(iter(self.departed))]
-            self.move(peer, Sign.GOODBYE, now)
+            self.transition(peer, PeerEvent.GOODBYE, now)
             self.purge(peer, remember=False)
         elif candidate is not None and candidate.info is not None:
             self.disconnect_if_idle(candidate.info.endpoint)
 
-    def tell_departed(self, peer: Peer) -> None:
+    def relay_goodbyes(self, peer: Peer) -> None:
         """Send `peer` the goodbyes received since shortly before its link broke."""
         since = peer.unlinked_at - self.config.goodbye_kept_s
         gone = [node_id for node_id, at in self.departed.items() if at >= since]
@@ -639,3 +631,35 @@ class Cluster:
         self.listener.purged(peer.node, cause)
         for watcher in self.watchers:
             watcher.purged(peer.node, cause)
+
+
+class MembershipObserver(Protocol):
+    """The part that keeps the members of peers: `Replication`."""
+
+    def admitted(self, peer: Peer) -> None:
+        """A peer was admitted; its members are visible from now on."""
+
+    def state_changed(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
+        """The state of a peer changed; its members may be visible now, or hidden."""
+
+    def link_changed(self, peer: Peer, now: float) -> None:
+        """The link to a peer came up, or broke."""
+
+    def info_changed(self, peer: Peer, now: float) -> None:
+        """A peer announced new node info."""
+
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
+        """A node is forgotten, as if it had never been met."""
+
+
+class LinkObserver(Protocol):
+    """A part that waits for answers of peers: probes and confirmed messages."""
+
+    def link_changed(self, peer: Peer, now: float) -> None:
+        """The link to a peer came up, or broke."""
+
+    def replaced(self, node_id: NodeId) -> None:
+        """Another process answers at the endpoint of a node."""
+
+    def purged(self, node_id: NodeId, cause: Cause) -> None:
+        """A node is forgotten, as if it had never been met."""

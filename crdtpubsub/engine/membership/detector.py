@@ -14,10 +14,8 @@ from typing import Final
 from crdtpubsub.config import Config
 from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.rng import Rng
-from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
-
-__all__ = ["Detector", "Due", "Suspicion", "suspicion_s"]
+from crdtpubsub.support.dataclass import fast_dataclass
 
 UNANSWERED_MAX: Final = 16
 """A late ack counts if it answers one of this many latest probes of its sender."""
@@ -67,7 +65,7 @@ class _Probing:
     helpers: set[NodeId] = field(default_factory=set)  # asked to probe the target, and still linked
 
 
-@light
+@fast_dataclass
 class Due:
     """The timeouts that have fired, each kind in order of start time."""
 
@@ -134,7 +132,6 @@ class Detector:
         return nonce
 
     def is_probing(self, target: NodeId) -> bool:
-        """Return whether a probe of `target` is in flight."""
         return target in self._by_target
 
     def is_late(self, target: NodeId) -> bool:
@@ -155,8 +152,7 @@ class Detector:
             self._deadline = None
             self._probing[nonce].indirect_at, self._probing[nonce].indirect_sent = now, False
 
-    def asked(self, nonce: int, helpers: Iterable[NodeId]) -> None:
-        """Record the helpers of an indirect probe."""
+    def record_helpers(self, nonce: int, helpers: Iterable[NodeId]) -> None:
         if (probing := self._probing.get(nonce)) is not None:
             probing.helpers = set(helpers)
 
@@ -203,7 +199,7 @@ class Detector:
             self._rtt_s[target] = 0.8 * self._rtt_s.get(target, rtt_s) + 0.2 * rtt_s
             return
         if target not in self._late_s:  # if many peers are late, the cause is probably here
-            self._clock.overloaded()
+            self._clock.record_overload()
         self._late_s[target] = rtt_s
 
     def suspect(self, target: NodeId, now: float, *, nodes: int) -> None:
@@ -236,7 +232,7 @@ class Detector:
         else:
             self._accusers.setdefault(target, {})[by] = now
 
-    def acquit(self, target: NodeId) -> None:
+    def cancel_suspicion(self, target: NodeId) -> None:
         """Cancel the suspicion of `target`, and the accusations against it."""
         self._deadline = None
         self._suspicions.pop(target, None)
@@ -244,12 +240,11 @@ class Detector:
 
     def clear(self, target: NodeId) -> None:
         """Cancel the suspicion and the probes of a peer that answered or is down."""
-        self.acquit(target)
+        self.cancel_suspicion(target)
         self.waiting.pop(target, None)
         self._cancel_probe(target)
 
     def ignore_acks(self, target: NodeId) -> None:
-        """Ignore the acks to all probes of `target` so far."""
         self._unanswered.pop(target, None)
         self._cancel_probe(target)
 
@@ -259,7 +254,6 @@ class Detector:
             del self._probing[nonce]
 
     def forget(self, target: NodeId) -> None:
-        """Drop all state of a purged peer."""
         self.clear(target)
         for table in (self._unanswered, self._rtt_s, self._late_s):
             table.pop(target, None)
@@ -288,7 +282,6 @@ class Detector:
         return Due(tuple(indirect), tuple(failed), tuple(to_announce), tuple(expired))
 
     def next_deadline(self) -> float:
-        """Return the time of the earliest timeout."""
         if self._deadline is None:
             probes = self._probing.values()
             times = [p.fails_at if p.indirect_sent else p.indirect_at for p in probes]

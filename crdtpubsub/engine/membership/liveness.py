@@ -23,25 +23,24 @@ from heapq import nsmallest
 from math import inf
 from typing import Final
 
-from crdtpubsub.engine.effects import Cause, Release
+from crdtpubsub.engine.effects import Cause, FramesAcked
 from crdtpubsub.engine.membership.cluster import INCARNATION_JUMP_MAX, Cluster
-from crdtpubsub.engine.membership.peers import Candidate, Peer, PeerState, Sign
+from crdtpubsub.engine.membership.peers import Candidate, Peer, PeerEvent, PeerState
 from crdtpubsub.engine.membership.relays import Relays
 from crdtpubsub.engine.membership.rumours import FAN_OUT, Rumours, opinion_of
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
+    ACK_REQUEST,
     Accuse,
     Ack,
     Departed,
-    Facts,
+    FrameAck,
     NodeInfo,
+    NodeInfos,
     Probe,
     ProbeFor,
     RelayedAck,
-    Taken,
 )
-
-__all__ = ["Liveness"]
 
 EXTRA_PROBES: Final = 8
 """The budget of one round for suspects, accused peers, doubtful links and unverified peers."""
@@ -100,6 +99,13 @@ class Liveness:
     def check_link(self, endpoint: str, now: float) -> None:
         """Probe the peer at `endpoint`, whose link may be dead."""
         for peer in self._cluster.at(endpoint):
+            self.check(peer, now)
+
+    def check_overdue(self, endpoint: str, now: float) -> None:
+        """Probe a peer that owes a `FrameAck`. If it answers probes, that ack may be lost."""
+        for peer in self._cluster.at(endpoint):
+            if not peer.backoff_s and not self._detector.is_late(peer.node):
+                self._cluster.send([peer.node], ACK_REQUEST)
             self.check(peer, now)
 
     def _probe(self, peer: Peer, now: float) -> None:
@@ -175,21 +181,19 @@ class Liveness:
             helpers = helpers[: cluster.config.indirect_probes]
         if helpers:
             cluster.counters["indirect"] += 1
-            self._detector.asked(nonce, helpers)
+            self._detector.record_helpers(nonce, helpers)
             if cluster.has_refused(target.node):
                 # The helpers may never have met it. A newer incarnation would be a sign of life.
-                cluster.send(helpers, Facts((replace(target.info, incarnation=0),)))
+                cluster.send(helpers, NodeInfos((replace(target.info, incarnation=0),)))
             cluster.send(helpers, ProbeFor(nonce, target.node))
 
     # ---------------------------------------------------------------- incoming messages
 
     def heard(self, peer: Peer, now: float) -> None:
-        """End the suspicion of a peer that has shown a sign of life."""
-        self._detector.acquit(peer.node)
-        self._cluster.move(peer, Sign.HEARD, now)
+        self._detector.cancel_suspicion(peer.node)
+        self._cluster.transition(peer, PeerEvent.HEARD, now)
 
     def on_probe(self, probe: Probe, sender: NodeId, now: float) -> None:
-        """Acknowledge a probe and learn the piggybacked node infos."""
         if self._cluster.clock.stopped:  # this ack is late, and the sender may have spread that
             self._raise_incarnation()
         self._cluster.send([sender], Ack(probe.nonce, self._cluster.me))
@@ -238,7 +242,7 @@ class Liveness:
         elif answer.refused and (peer := cluster.peers.get(target)) is not None:
             peer.refused_by.add(sender)
             if cluster.has_refused(target) and not peer.refusal_exempt:
-                self._declare_down(peer, Sign.REFUSED_TWICE, now)
+                self._declare_down(peer, PeerEvent.REFUSED_TWICE, now)
         elif cluster.has_refused(target) and detector.ask_again(answer.nonce, sender):
             cluster.send([sender], ProbeFor(answer.nonce, target))
 
@@ -266,11 +270,11 @@ class Liveness:
         self._raise_incarnation()
         if now - accuser.refuted_at >= REFUTE_S:
             accuser.refuted_at = now
-            cluster.send([accuser.node], Facts((cluster.me,)))
+            cluster.send([accuser.node], NodeInfos((cluster.me,)))
         if now - self._accused_at >= REFUTE_S:
             self._accused_at = now
             cluster.counters["refuted"] += 1
-            cluster.clock.overloaded()
+            cluster.clock.record_overload()
 
     def _raise_incarnation(self) -> None:
         cluster = self._cluster
@@ -286,7 +290,7 @@ class Liveness:
         if peer.incarnation > peer.accused_incarnation:
             self._rumours.spread(peer, at_once=True)
 
-    def on_facts(self, facts: Facts, sender: NodeId, now: float) -> None:
+    def on_node_infos(self, facts: NodeInfos, sender: NodeId, now: float) -> None:
         """Adopt the sender's own node info. Of other nodes, take a higher incarnation as life."""
         cluster = self._cluster
         for info in facts.infos:
@@ -313,14 +317,14 @@ class Liveness:
                 cluster.counters["goodbye_relayed"] += 1
                 cluster.goodbye(node_id, now)
 
-    def on_taken(self, taken: Taken, sender: NodeId, now: float) -> None:
-        """Release link credit, and treat TAKEN as an ack: a probe may be queued behind data."""
+    def on_frame_ack(self, taken: FrameAck, sender: NodeId, now: float) -> None:
+        """Release link credit, and treat FRAME_ACK as an ack: a probe may be queued behind data."""
         cluster = self._cluster
         peer = cluster.peers[sender]
         link = cluster.links.get(peer.endpoint)
         if link is None or not peer.linked or link.link != taken.link:
             return
-        cluster.out.append(Release(peer.endpoint, taken.link, taken.seq))
+        cluster.out.append(FramesAcked(peer.endpoint, taken.link, taken.seq))
         cluster.verified(peer.info, now)
 
     # ---------------------------------------------------------------- connection events
@@ -342,9 +346,9 @@ class Liveness:
             peer.refused_by.add(cluster.me.node)
             if peer.new:
                 continue  # never linked: the advertised endpoint may be wrong
-            cluster.move(peer, Sign.REFUSED, now)
+            cluster.transition(peer, PeerEvent.REFUSED, now)
             if len(peer.refused_by) > 1:
-                self._declare_down(peer, Sign.REFUSED_TWICE, now)
+                self._declare_down(peer, PeerEvent.REFUSED_TWICE, now)
             else:  # outside the budget: the request shares the frames of its batch
                 self._probe(peer, now)
                 self._detector.ask_others_now(peer.node, now)
@@ -363,11 +367,11 @@ class Liveness:
             return
         for peer in up:
             if cluster.has_refused(peer.node) and not peer.refusal_exempt:
-                cluster.move(peer, Sign.REFUSED_TWICE, now)
+                cluster.transition(peer, PeerEvent.REFUSED_TWICE, now)
 
-    def _declare_down(self, peer: Peer, sign: Sign, now: float) -> None:
+    def _declare_down(self, peer: Peer, event: PeerEvent, now: float) -> None:
         if peer.up:
-            self._cluster.move(peer, sign, now)
+            self._cluster.transition(peer, event, now)
             self._rumours.spread(peer, at_once=False)
 
     # ---------------------------------------------------------------- as a `LinkObserver`
@@ -405,7 +409,6 @@ class Liveness:
             self.round_at = now
 
     def tick(self, now: float) -> None:
-        """Send the periodic probes, handle timeouts, and purge long-down peers."""
         if now >= self._timeouts_at:
             self._fire_timeouts(now)
         if now >= self.round_at:
@@ -428,16 +431,15 @@ class Liveness:
             if peer.state is not PeerState.ALIVE:
                 continue
             if peer.heard:
-                self._detector.acquit(peer.node)
+                self._detector.cancel_suspicion(peer.node)
             else:
-                cluster.move(peer, Sign.PROBE_FAILED, now)
+                cluster.transition(peer, PeerEvent.PROBE_FAILED, now)
         for target in due.to_announce:
             self._rumours.spread(cluster.peers[target], at_once=True)
         for target in due.expired:
-            self._declare_down(cluster.peers[target], Sign.EXPIRED, now)
+            self._declare_down(cluster.peers[target], PeerEvent.EXPIRED, now)
 
     def next_deadline(self) -> float:
-        """Return when `tick` is next due."""
         if self._fewer_to_ask:
             return -inf
         timeouts_at = max(self._detector.next_deadline(), self._timeouts_at)

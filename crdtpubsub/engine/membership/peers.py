@@ -5,22 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from ipaddress import ip_address
 from typing import Final
 
 from crdtpubsub.engine.membership.allowance import Allowance
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import NodeInfo
-
-__all__ = [
-    "TRANSITIONS",
-    "AddressBook",
-    "Candidate",
-    "Directory",
-    "Link",
-    "Peer",
-    "PeerState",
-    "Sign",
-]
 
 
 class PeerState(StrEnum):
@@ -32,7 +22,7 @@ class PeerState(StrEnum):
     LEFT = "left"
 
 
-class Sign(StrEnum):
+class PeerEvent(StrEnum):
     """An input to the peer state machine."""
 
     VERIFIED = "verified"  # the peer acknowledged a message, directly or through a relay
@@ -45,24 +35,24 @@ class Sign(StrEnum):
     GOODBYE = "goodbye"
 
 
-TRANSITIONS: Final[Mapping[PeerState, Mapping[Sign, PeerState]]] = {
+TRANSITIONS: Final[Mapping[PeerState, Mapping[PeerEvent, PeerState]]] = {
     PeerState.ALIVE: {
-        Sign.VERIFIED: PeerState.ALIVE,
-        Sign.PROBE_FAILED: PeerState.SUSPECT,
-        Sign.REFUSED: PeerState.SUSPECT,
-        Sign.REFUSED_TWICE: PeerState.DOWN,
-        Sign.REPLACED: PeerState.DOWN,
-        Sign.GOODBYE: PeerState.LEFT,
+        PeerEvent.VERIFIED: PeerState.ALIVE,
+        PeerEvent.PROBE_FAILED: PeerState.SUSPECT,
+        PeerEvent.REFUSED: PeerState.SUSPECT,
+        PeerEvent.REFUSED_TWICE: PeerState.DOWN,
+        PeerEvent.REPLACED: PeerState.DOWN,
+        PeerEvent.GOODBYE: PeerState.LEFT,
     },
     PeerState.SUSPECT: {
-        Sign.VERIFIED: PeerState.ALIVE,
-        Sign.HEARD: PeerState.ALIVE,
-        Sign.EXPIRED: PeerState.DOWN,
-        Sign.REFUSED_TWICE: PeerState.DOWN,
-        Sign.REPLACED: PeerState.DOWN,
-        Sign.GOODBYE: PeerState.LEFT,
+        PeerEvent.VERIFIED: PeerState.ALIVE,
+        PeerEvent.HEARD: PeerState.ALIVE,
+        PeerEvent.EXPIRED: PeerState.DOWN,
+        PeerEvent.REFUSED_TWICE: PeerState.DOWN,
+        PeerEvent.REPLACED: PeerState.DOWN,
+        PeerEvent.GOODBYE: PeerState.LEFT,
     },
-    PeerState.DOWN: {Sign.VERIFIED: PeerState.ALIVE, Sign.GOODBYE: PeerState.LEFT},
+    PeerState.DOWN: {PeerEvent.VERIFIED: PeerState.ALIVE, PeerEvent.GOODBYE: PeerState.LEFT},
     PeerState.LEFT: {},  # final; a restarted process has a new node id
 }
 """docs/dev/protocol.md draws this table; tests/project/test_protocol.py keeps the drawing true."""
@@ -89,7 +79,7 @@ class Peer:
     down_since: float = 0.0
     dialled_at: float = float("-inf")  # the last trial dial after the link was dropped
     greeted_at: float = -1e9
-    gap_rows_at: float = -1e9  # when lost frames last made this node send its digest
+    gap_digest_at: float = -1e9  # when lost frames last made this node send its digest
     relayed_by: NodeId | None = None  # the helper that relayed the latest indirect ack
     indirect_acks: int = 0  # indirect acks since the last direct one
     relayed_since: float = 0.0  # time of the first of them
@@ -110,12 +100,10 @@ class Peer:
 
     @property
     def name(self) -> str:
-        """The human-readable name of the peer."""
         return self.info.name
 
     @property
     def endpoint(self) -> str:
-        """The endpoint that the peer advertises."""
         return self.info.endpoint
 
     @property
@@ -150,10 +138,10 @@ class Peer:
         """Allow the next PROBE frame at once: the peer has answered, or has a new link."""
         self.backoff_s, self.backoff_until = 0.0, float("-inf")
 
-    def sign(self, sign: Sign) -> bool:
-        """Apply `sign` according to `TRANSITIONS`; return whether the state changed."""
+    def apply(self, event: PeerEvent) -> bool:
+        """Apply `event` according to `TRANSITIONS`; return whether the state changed."""
         before = self.state
-        self.state = TRANSITIONS[before].get(sign, before)
+        self.state = TRANSITIONS[before].get(event, before)
         return self.state is not before
 
 
@@ -178,7 +166,7 @@ class Link:
     guest: NodeId | None = None  # the recipient of the last WELCOME
     hello_at: float = 0.0
     greeted_since: float = 0.0  # the first HELLO of this handshake
-    complained: bool = False
+    warned: bool = False
     owed: dict[NodeId, int] = field(default_factory=dict)  # pending WELCOMEs: node id -> nonce
     until: float | None = None  # the deadline of a trial dial
     spare: bool = False  # dialled speculatively, in case a node has returned
@@ -234,16 +222,13 @@ class Directory:
         return self._at.get(endpoint, ())
 
     def named(self, name: str) -> tuple[NodeId, ...]:
-        """Return the peers called `name`."""
         return self._named.get(name, ())
 
     def put(self, info: NodeInfo) -> None:
-        """Add a peer to the index."""
         self._at[info.endpoint] = (*self.at(info.endpoint), info.node)
         self._named[info.name] = (*self.named(info.name), info.node)
 
     def drop(self, info: NodeInfo) -> None:
-        """Remove a peer from the index."""
         for node_ids, key in ((self._at, info.endpoint), (self._named, info.name)):
             if left := tuple(
                 [node_id for node_id in node_ids.get(key, ()) if node_id != info.node]
@@ -286,12 +271,10 @@ class AddressBook:
         self._refused.pop(endpoint, None)
 
     def refused(self, endpoint: str) -> None:
-        """Record that `endpoint` refused a connection."""
         if endpoint in self._refused:
             self._refused[endpoint] = True
 
     def next(self) -> str | None:
-        """Return the next endpoint to dial, if there is any."""
         if not self._refused:
             return None
         self._turn = (self._turn + 1) % len(self._refused)
@@ -300,3 +283,22 @@ class AddressBook:
     def _evict(self, among: list[str]) -> None:
         worst = next((e for e in among if self._refused[e]), among[0])
         del self._refused[worst]
+
+
+def is_local(endpoint: str) -> bool:
+    """Return whether `endpoint` always means the local machine: loopback, ipc or unspecified.
+
+    Non-standard numeric hosts (`127.1`, `0x7f000001`) count as local: resolvers accept them, and no
+    honest node advertises one. A host name may resolve to anything.
+    """
+    if not endpoint.startswith("tcp://"):
+        return True
+    host = endpoint[len("tcp://") :].rpartition(":")[0].strip("[]").partition("%")[0].lower()
+    try:
+        address = ip_address(host)
+    except ValueError:
+        last = host.rstrip(".").rpartition(".")[2]
+        return not last or last[0].isdigit() or last in ("localhost", "localdomain", "*")
+    mapped = getattr(address, "ipv4_mapped", None)
+    address = address if mapped is None else mapped
+    return address.is_loopback or address.is_unspecified

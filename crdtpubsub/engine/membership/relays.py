@@ -22,8 +22,6 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
 from crdtpubsub.wire.messages import Departed, NodeInfo, Probe, ProbeFor, RelayedAck
 
-__all__ = ["Relays"]
-
 RELAYING_MAX: Final = 1024
 """The limit of open relays, and that of overdue ones."""
 LATE_PEER_HELPERS: Final = 8
@@ -152,5 +150,4 @@ class Relays:
                     del self._overdue[nonce]
 
     def next_deadline(self) -> float:
-        """Return when the next relay times out."""
         return min([relay.ends for relay in self._open.values()]) if self._open else inf

@@ -4,7 +4,7 @@ A rumour goes to a few random nodes at once, and then rides on probes and acks f
 
 - ACCUSE(T, incarnation): the sender's probe of T failed. The receiver probes T too, and spreads the
   accusation only if that probe fails.
-- FACTS(T with a higher incarnation): T has run since it was accused, because only T raises its
+- NODE_INFOS(T with a higher incarnation): T has run since it was accused, because only T raises its
   incarnation. The receiver ends its suspicion and passes the news on, at once only if it had heard
   the accusation. So a slow node need not answer every other node itself.
 """
@@ -20,9 +20,7 @@ from typing import Final
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer, PeerState
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Accuse, Facts, Opinion
-
-__all__ = ["FAN_OUT", "Rumours", "opinion_of"]
+from crdtpubsub.wire.messages import Accuse, NodeInfos, Opinion
 
 FAN_OUT: Final = 6
 """The number of nodes that get a new rumour at once."""
@@ -34,14 +32,14 @@ RETRANSMIT_MULT: Final = 4
 
 @dataclass(slots=True)
 class _Rumour:
-    message: Accuse | Facts
+    message: Accuse | NodeInfos
     frames_left: int
 
 
-def opinion_of(peer: Peer) -> Accuse | Facts:
+def opinion_of(peer: Peer) -> Accuse | NodeInfos:
     """Return an accusation of a peer that is suspect or down, or else a refutation."""
     if peer.state is PeerState.ALIVE:
-        return Facts((replace(peer.info, incarnation=peer.incarnation),))
+        return NodeInfos((replace(peer.info, incarnation=peer.incarnation),))
     return Accuse(peer.node, peer.incarnation, Opinion.SUSPECT if peer.up else Opinion.DOWN)
 
 
@@ -51,7 +49,7 @@ class Rumours:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._riding: dict[NodeId, _Rumour] = {}  # by subject; next in turn first
-        self.new: dict[NodeId, Accuse | Facts] = {}  # for the next `fan_out`
+        self.new: dict[NodeId, Accuse | NodeInfos] = {}  # for the next `fan_out`
 
     def spread(self, subject: Peer, *, at_once: bool) -> None:
         """Spread this node's present opinion of `subject`, in place of an earlier one."""
@@ -63,7 +61,6 @@ class Rumours:
             self.new[subject.node] = message
 
     def drop(self, subject: NodeId) -> None:
-        """Stop spreading news of a peer."""
         self._riding.pop(subject, None)
         self.new.pop(subject, None)
 
@@ -84,5 +81,7 @@ class Rumours:
                 if rumour.frames_left:
                     self._riding[subject] = rumour
 
-    def _holds(self, subject: NodeId, message: Accuse | Facts) -> bool:
-        return isinstance(message, Facts) == (self._cluster.peers[subject].state is PeerState.ALIVE)
+    def _holds(self, subject: NodeId, message: Accuse | NodeInfos) -> bool:
+        return isinstance(message, NodeInfos) == (
+            self._cluster.peers[subject].state is PeerState.ALIVE
+        )

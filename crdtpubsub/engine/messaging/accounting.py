@@ -9,8 +9,6 @@ from typing import Final
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Age, Header
 
-__all__ = ["ACK_LATEST_S", "STRANGERS_MAX", "Inbound"]
-
 STRANGERS_MAX: Final = 1024
 """Maximum number of unadmitted senders tracked; the oldest are evicted."""
 
@@ -51,7 +49,7 @@ class Inbound:
         self._accounted: dict[NodeId, int] = {}  # publications taken, or known to be lost
         self._owed: dict[NodeId, float] = {}  # sender -> acknowledgement deadline
         self._due: deque[tuple[float, NodeId]] = deque()  # by deadline; some are stale
-        self._unacked: dict[NodeId, int] = {}  # bytes since the last Taken
+        self._unacked: dict[NodeId, int] = {}  # bytes since the last FrameAck
         self._last: dict[NodeId, tuple[int, int, bool]] = {}
         self._greeted: dict[NodeId, tuple[int, int]] = {}  # a link not yet in use: link, next seq
         # late link with valid acks, and since when
@@ -61,7 +59,7 @@ class Inbound:
         known = self._last.keys() | self._greeted.keys() | self._unacked.keys()
         return len(known | self._accounted.keys())
 
-    def taken(self, sender: NodeId) -> tuple[int, int] | None:
+    def last_frame(self, sender: NodeId) -> tuple[int, int] | None:
         """Return the sender's current link and last frame number, for an acknowledgement."""
         link, expected, _ = self._last.get(sender, (-1, 0, False))
         return (link, expected - 1) if expected else None
@@ -145,11 +143,9 @@ class Inbound:
         return published - before if published >= before else published
 
     def owes(self, sender: NodeId) -> bool:
-        """Return whether an acknowledgement to `sender` is pending."""
         return sender in self._owed
 
     def owe(self, sender: NodeId, now: float) -> None:
-        """Schedule an acknowledgement to `sender`."""
         if sender not in self._owed:
             self._owed[sender] = now + ACK_LATEST_S
             self._due.append((now + ACK_LATEST_S, sender))
@@ -184,7 +180,6 @@ class Inbound:
                 yield sender
 
     def next_due(self) -> float:
-        """Return when the next acknowledgement is due."""
         while self._due and self._owed.get(self._due[0][1]) != self._due[0][0]:
             self._due.popleft()
         return self._due[0][0] if self._due else float("inf")

@@ -19,8 +19,6 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import REFUSALS, Answers, Counted, Terms
 
-__all__ = ["ConfirmedReceiver"]
-
 NOBODY = REFUSALS
 FULL = REFUSALS + 1
 UNDECIDED = -1
@@ -47,7 +45,7 @@ class ConfirmedReceiver:
         self._cluster = cluster
         self._rng = rng
         self._tables: dict[NodeId, _Table] = {}
-        self._due: dict[NodeId, None] = {}
+        self.due: dict[NodeId, None] = {}
         self._current: _Table | None = None  # the table that the current frame refers to
 
     def frame(self) -> None:
@@ -67,7 +65,7 @@ class ConfirmedReceiver:
         table = self._table(sender)
         if terms.table != table.id:
             self._cluster.count("terms_of_no_table")
-            self._due[sender] = None
+            self.due[sender] = None
             return
         self._current = table
         if terms.lowest > table.lowest:
@@ -79,7 +77,7 @@ class ConfirmedReceiver:
             self._cluster.peers[sender].allowance.spend(len(table.answers))
             table.stamp = terms.stamp
             table.reply = True
-            self._due[sender] = None
+            self.due[sender] = None
 
     def take(self, message: Counted, sender: NodeId) -> bool:
         """Return whether to deliver the message; if so, the caller must call `answered`."""
@@ -93,10 +91,10 @@ class ConfirmedReceiver:
         if counter in table.answers:
             self._cluster.count("confirmed_repeated")
             table.unsent.append(counter)
-            self._due[sender] = None
+            self.due[sender] = None
             return False
         if len(table.answers) >= ANSWERS_MAX:
-            self._cluster.limit("confirmed_beyond_limit", whom=sender)
+            self._cluster.report("confirmed_beyond_limit", subject=sender)
             return False
         table.answers[counter] = UNDECIDED
         table.order.append(counter)
@@ -109,18 +107,12 @@ class ConfirmedReceiver:
             return
         table.answers[counter] = took or (FULL if full else NOBODY)
         table.unsent.append(counter)
-        self._due[sender] = None
+        self.due[sender] = None
 
     # ---------------------------------------------------------------- answers
 
-    @property
-    def due(self) -> bool:
-        """Whether answers wait to be sent."""
-        return bool(self._due)
-
     def tick(self) -> None:
-        """Send the pending answers."""
-        due, self._due = self._due, {}
+        due, self.due = self.due, {}
         for sender in due:
             if (table := self._tables.get(sender)) is not None:
                 self._send_answers(sender, table)
@@ -145,10 +137,9 @@ class ConfirmedReceiver:
         """Keep the table, because the replaced node may return."""
 
     def purged(self, node_id: NodeId, cause: Cause) -> None:
-        """Drop the table of a purged peer."""
         del cause
         self._tables.pop(node_id, None)
-        self._due.pop(node_id, None)
+        self.due.pop(node_id, None)
 
 
 def _ranges(counters: list[int], answers: dict[int, int]) -> tuple[tuple[int, int, int], ...]:

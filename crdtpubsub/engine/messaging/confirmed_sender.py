@@ -23,8 +23,6 @@ from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import REFUSALS, Answers, Counted, Invite, Request, Terms
 
-__all__ = ["OPEN_MAX", "ConfirmedSender"]
-
 OPEN_MAX: Final = 4096
 """Window per owner, in messages, counted from the oldest unanswered one."""
 
@@ -65,8 +63,14 @@ class _Owner:
 class ConfirmedSender:
     """The unanswered confirmed messages of this node. Counters are never reused."""
 
-    def __init__(self, cluster: Cluster, bytes_max: int, all_bytes_max: int) -> None:
-        """Limit unanswered payloads to `bytes_max` per owner and `all_bytes_max` in total."""
+    def __init__(
+        self,
+        cluster: Cluster,
+        bytes_max: int,
+        all_bytes_max: int,
+        intercept: Callable[[Settled], bool],
+    ) -> None:
+        """`intercept` sees each outcome first, and returns True to suppress its effect."""
         self._cluster = cluster
         self._bytes_max = bytes_max
         self._all_bytes_max = all_bytes_max
@@ -76,13 +80,11 @@ class ConfirmedSender:
         self._next = 1
         self._deadline = NEVER  # a lower bound of all open deadlines
         self._poll_at = NEVER
-        # True suppresses the effect
-        self.on_settled: Callable[[Settled], bool] = lambda _settled: False
+        self._intercept = intercept
 
     # ---------------------------------------------------------------- sending
 
     def next_counter(self) -> int:
-        """Allocate a unique counter."""
         self._next += 1
         return self._next - 1
 
@@ -218,7 +220,7 @@ class ConfirmedSender:
             owner.asked.popleft()
         self._cluster.count(_COUNTERS[outcome])
         settled = Settled(counter, node_id, outcome, clients)
-        if not self.on_settled(settled):
+        if not self._intercept(settled):
             self._cluster.out.append(settled)
 
     def _settle_all(self, node_id: NodeId, sent: Outcome, unsent: Outcome) -> None:
@@ -229,7 +231,6 @@ class ConfirmedSender:
     # ---------------------------------------------------------------- time
 
     def next_deadline(self) -> float:
-        """Return when `tick` is next due."""
         return min(self._deadline, self._poll_at)
 
     def tick(self, now: float) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-__all__ = ["Outcome"]
-
 
 class Outcome(StrEnum):
     """What happened to a message at one node, as far as the publisher can know.
@@ -47,3 +45,10 @@ class Outcome(StrEnum):
     def reason(self) -> str:
         """The reason for a refusal, such as `no link`; '' if the message was not refused."""
         return self.removeprefix("refused: ") if self.refused else ""
+
+
+def outcome_of(took: int, full: int) -> Outcome:
+    """Return the outcome of a delivery that `took` clients accepted, while `full` had no space."""
+    if took:
+        return Outcome.DELIVERED
+    return Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY

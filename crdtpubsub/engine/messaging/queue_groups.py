@@ -7,7 +7,7 @@ another local member of the group.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from itertools import chain
 from typing import Final
@@ -15,9 +15,7 @@ from typing import Final
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 
-__all__ = ["NO_GROUP", "Grade", "InGroup", "Turns", "rotated"]
-
-InGroup = tuple[str, NodeId]
+GroupMember = tuple[str, NodeId]
 """`(client id, owner)` of a group member. Sorting by client id first interleaves the nodes."""
 
 
@@ -33,7 +31,7 @@ class Grade(IntEnum):
     UNLINKED = 2  # this node has no link to the owner
 
 
-class Turns:
+class RoundRobin:
     """This publisher's round-robin positions in one scope, by channel and group.
 
     The start is random, or all one-shot publishers would pick the same member. Each later pick
@@ -47,17 +45,17 @@ class Turns:
         """Create empty positions. `grade` returns how reachable an owner is."""
         self._rng = rng
         self._grade = grade
-        self._last: dict[tuple[str, str], InGroup] = {}
+        self._last: dict[tuple[str, str], GroupMember] = {}
 
     def order(
         self,
         channel: str,
         group: str,
-        members: tuple[InGroup, ...],
+        members: Sequence[GroupMember],
         *,
-        slow: Callable[[InGroup], bool] = lambda _member: False,
+        slow: Callable[[GroupMember], bool] = lambda _member: False,
         unlinked: bool = False,
-    ) -> Iterator[InGroup]:
+    ) -> Iterator[GroupMember]:
         """Yield the members to try in round-robin order, doubtful ones last.
 
         Args:
@@ -72,7 +70,7 @@ class Turns:
             start = bisect_right(members, last)
         else:
             start = int(self._rng.random() * len(members))
-        worse: tuple[list[InGroup], list[InGroup]] = ([], [])
+        worse: tuple[list[GroupMember], list[GroupMember]] = ([], [])
         for at in chain(range(start, len(members)), range(start)):
             member = members[at]
             grade = self._grade(member[1])
@@ -86,7 +84,7 @@ class Turns:
         if unlinked:
             yield from worse[1]
 
-    def took(self, channel: str, group: str, member: InGroup) -> None:
+    def took(self, channel: str, group: str, member: GroupMember) -> None:
         """Advance the round-robin position past `member`."""
         if len(self._last) >= self.TURNS_MAX and (channel, group) not in self._last:
             self._last.clear()

@@ -6,15 +6,14 @@ stays unknown.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub.engine.effects import Deliver, Settled
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
-from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import InGroup, Turns
+from crdtpubsub.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Addressed
@@ -22,7 +21,6 @@ from crdtpubsub.wire.messages import Addressed
 if TYPE_CHECKING:
     from crdtpubsub.engine.replication.scopes import ScopeState
 
-__all__ = ["ConfirmedGroups"]
 
 NEVER: Final = float("inf")
 
@@ -41,28 +39,13 @@ class ConfirmedGroups:
     """Sends confirmed publications to queue groups, trying another owner after a refusal."""
 
     def __init__(
-        self,
-        cluster: Cluster,
-        sender: ConfirmedSender,
-        scopes: Mapping[str, ScopeState],
-        clock: Callable[[], float],
+        self, cluster: Cluster, scopes: Mapping[str, ScopeState], limits_bytes: tuple[int, int]
     ) -> None:
-        """Register for the sender's outcomes. `clock` returns the engine's current time."""
         self._cluster = cluster
-        self._sender = sender
+        self.sender = ConfirmedSender(cluster, *limits_bytes, self._settled)
         self._scopes = scopes
-        self._clock = clock
         self._asked: dict[int, _Pick] = {}  # by the counter of the current attempt
         self._mine: dict[int, _Pick] = {}  # by number: handed to a local client
-        sender.on_settled = self._settled
-
-    def turns(self, scope: str) -> Turns:
-        """Return the round-robin positions of `scope`."""
-        return self._scopes[scope].router.turns
-
-    def all_members(self, scope: str, channel: str) -> tuple[InGroup, ...]:
-        """Return the members of `NO_GROUP`, from which a request picks one."""
-        return self._scopes[scope].router.all_members(channel)
 
     def ask(self, message: Addressed, deadline: float, now: float) -> int:
         """Send to one member of `message.group`; return the number that `Settled` will carry.
@@ -70,19 +53,19 @@ class ConfirmedGroups:
         Raises:
             QueueFullError: the windows of all eligible owners are full; nothing was sent.
         """
-        pick = _Pick(self._sender.next_counter(), message, deadline)
-        full = self._try(pick, now)
+        pick = _Pick(self.sender.next_counter(), message, deadline)
+        full = self._try_next_owner(pick, now)
         if full is not None:
             raise full
         return pick.number
 
-    def _try(self, pick: _Pick, now: float) -> QueueFullError | None:
+    def _try_next_owner(self, pick: _Pick, now: float) -> QueueFullError | None:
         """Try the next owner; return the error if the windows of all remaining owners are full."""
         message, full = pick.message, None
         state, me = self._scopes[message.scope], self._cluster.me.node
         members = dict(state.router.route(message.channel).groups).get(message.group, ())
-        turns, channel, group = state.router.turns, message.channel, message.group
-        for member in turns.order(channel, group, members, unlinked=True):
+        round_robin, channel, group = state.router.round_robin, message.channel, message.group
+        for member in round_robin.order(channel, group, members, unlinked=True):
             client, owner = member
             if owner in pick.tried or (owner, client) == message.exclude:
                 continue
@@ -94,12 +77,12 @@ class ConfirmedGroups:
                 self._cluster.out.append(Deliver(me, addressed, state.clients_for(addressed)))
             else:
                 try:
-                    counter = self._sender.ask(addressed, (owner,), pick.deadline, now)
+                    counter = self.sender.ask(addressed, (owner,), pick.deadline, now)
                 except QueueFullError as error:
                     full = error
                     continue
                 self._asked[counter] = pick
-            turns.took(channel, group, member)
+            round_robin.took(channel, group, member)
             return None
         if full is None:
             self._report(pick, me, Outcome.REFUSED_NOBODY)
@@ -119,15 +102,13 @@ class ConfirmedGroups:
         """Record the result of a delivery to a local client."""
         pick = self._mine.pop(number, None)
         if pick is not None:
-            none = Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
-            outcome = Outcome.DELIVERED if took else none
-            self._answer(pick, self._cluster.me.node, outcome, took)
+            self._answer(pick, self._cluster.me.node, outcome_of(took, full), took)
 
     def _answer(self, pick: _Pick, owner: NodeId, outcome: Outcome, clients: int) -> None:
-        now = self._clock()
+        now = self._cluster.clock.monotonic
         if outcome.refused and now < pick.deadline and self._has_untried(pick):
             self._cluster.count("picked_again")
-            if self._try(pick, now) is None:
+            if self._try_next_owner(pick, now) is None:
                 return
         self._report(pick, owner, outcome, clients)
 
@@ -142,7 +123,6 @@ class ConfirmedGroups:
         )
 
     def next_deadline(self) -> float:
-        """Return when `tick` is next due."""
         if not self._mine:  # the usual case; this method runs after every event
             return NEVER
         return min([pick.deadline for pick in self._mine.values()])
@@ -158,7 +138,7 @@ class ConfirmedGroups:
 
     def is_open(self, number: int) -> bool:
         """Return whether a confirmed message, to a group or not, is still unsettled."""
-        if number in self._mine or self._sender.is_open(number):
+        if number in self._mine or self.sender.is_open(number):
             return True
         return any(pick.number == number for pick in self._asked.values())
 
@@ -166,4 +146,4 @@ class ConfirmedGroups:
         """Settle interrupted local deliveries as unknown, then recover the `ConfirmedSender`."""
         for number in list(self._mine):
             self._report(self._mine.pop(number), self._cluster.me.node, Outcome.UNKNOWN)
-        self._sender.recover(now)
+        self.sender.recover(now)

@@ -7,14 +7,12 @@ from collections.abc import Callable, Mapping
 from crdtpubsub.crdt.delta import Change
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import NO_CLIENTS
-from crdtpubsub.engine.messaging.queue_groups import InGroup, Turns
-from crdtpubsub.light import light
+from crdtpubsub.engine.messaging.queue_groups import GroupMember, RoundRobin
 from crdtpubsub.names import DECLARATION, NodeId
+from crdtpubsub.support.dataclass import fast_dataclass
 
-__all__ = ["Route", "Router"]
 
-
-@light
+@fast_dataclass
 class Route:
     """The receivers of one channel's publications. Cached until they may have changed."""
 
@@ -23,7 +21,7 @@ class Route:
     clients: tuple[str, ...]  # local members, sorted
     counts: tuple[tuple[NodeId, int], ...]  # members by owner that is up, sorted
     # The fields above exclude queue groups. These hold all members, and the local ones, by group.
-    groups: tuple[tuple[str, tuple[InGroup, ...]], ...] = ()
+    groups: tuple[tuple[str, tuple[GroupMember, ...]], ...] = ()
     mine: tuple[tuple[str, tuple[str, ...]], ...] = ()
     # In a sharded scope: owners whose number of members is unknown, and may be zero.
     maybe: frozenset[NodeId] = frozenset()
@@ -33,11 +31,6 @@ class Route:
     def members(self) -> int:
         """The number of members on all nodes."""
         return sum([n for _, n in self.counts]) + sum([len(group) for _, group in self.groups])
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The endpoints of `links`."""
-        return tuple(endpoint for _, endpoint in self.links)
 
 
 class Router:
@@ -49,16 +42,16 @@ class Router:
     def __init__(
         self,
         members: MemberSet,
-        listed: Callable[[NodeId], bool],
+        is_visible: Callable[[NodeId], bool],
         link_of: Callable[[NodeId], str | None],
-        turns: Turns,
+        round_robin: RoundRobin,
     ) -> None:
         self._members = members
-        self._listed = listed
+        self._is_visible = is_visible
         self._link_of = link_of
-        self.turns = turns
+        self.round_robin = round_robin
         self._routes: dict[str, Route] = {}
-        self._all_members: dict[str, tuple[Route, tuple[InGroup, ...]]] = {}
+        self._all_members: dict[str, tuple[Route, tuple[GroupMember, ...]]] = {}
         members.patterns.changed = self._routes.clear  # a pattern may affect any route
 
     @property
@@ -82,7 +75,7 @@ class Router:
             return clients
         return tuple(client for client in clients if client != exclude)
 
-    def all_members(self, channel: str) -> tuple[InGroup, ...]:
+    def all_members(self, channel: str) -> tuple[GroupMember, ...]:
         """Return all visible members, grouped or not, sorted. Cached as long as the route."""
         route = self.route(channel)
         known = self._all_members.get(channel)
@@ -93,7 +86,7 @@ class Router:
         found = [
             (client, owner)
             for owner, clients in self._members.by_owner(channel).items()
-            if self._listed(owner)
+            if self._is_visible(owner)
             for hidden in (self._members.unlisted(owner, channel),)
             for client in clients
             if client != DECLARATION and client not in hidden
@@ -103,7 +96,6 @@ class Router:
         return all_members
 
     def forget(self, channel: str) -> None:
-        """Invalidate the route of `channel`."""
         self._routes.pop(channel, None)
 
     def changed(self, change: Change) -> None:
@@ -127,14 +119,14 @@ class Router:
         unlinked: list[NodeId] = []
         clients: tuple[str, ...] = ()
         counts: list[tuple[NodeId, int]] = []
-        groups: dict[str, list[InGroup]] = {}
+        groups: dict[str, list[GroupMember]] = {}
         by_owner, by_pattern = self._members.by_owner(channel), self._members.subscribers(channel)
         for owner in {**by_owner, **by_pattern}:
             theirs = by_owner.get(owner, NO_CLIENTS)
             also = by_pattern.get(owner, set()) - theirs.keys()
             grouped = self._members.grouped(owner, channel)
             count = len(theirs) - (DECLARATION in theirs) - len(grouped) + len(also)
-            if not (count or grouped) or not self._listed(owner):
+            if not (count or grouped) or not self._is_visible(owner):
                 continue
             for client, group in grouped.items():
                 groups.setdefault(group, []).append((client, owner))

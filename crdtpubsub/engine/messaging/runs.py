@@ -6,8 +6,6 @@ from collections.abc import Sequence
 
 from crdtpubsub.wire.messages import Addressed, Message, Publication, Publications
 
-__all__ = ["runs", "unconfirmed"]
-
 
 def runs(messages: Sequence[Message]) -> list[Message | list[Publication]]:
     """Group consecutive publications to the same members into lists, keeping the order."""

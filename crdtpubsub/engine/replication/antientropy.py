@@ -7,7 +7,7 @@ docs/dev/protocol.md draws the exchanges.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
@@ -26,14 +26,12 @@ from crdtpubsub.crdt.intervals import (
 )
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.rng import Rng
-from crdtpubsub.light import light
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Deltas, DigestEntry, Live, Message, Pull, Rows, Sums
-
-__all__ = ["SEGMENT_SEQS", "AntiEntropy", "Compared", "segments"]
+from crdtpubsub.support.dataclass import fast_dataclass
+from crdtpubsub.wire.messages import Deltas, Digest, DigestEntry, Live, Message, Pull, SegmentHashes
 
 SEGMENT_SEQS: Final = 4096
-"""Sequence numbers per segment hash in SUMS. This is part of the wire protocol."""
+"""Sequence numbers per segment hash in SEGMENT_HASHES. This is part of the wire protocol."""
 
 PULL_FRAMES: Final = 4
 """Frames in one answer to a PULL. The peer pulls the rest again."""
@@ -45,7 +43,7 @@ INDIRECT_DELAY_S: Final = 1.0
 """A third party's difference is acted on when it is seen again at least this much later."""
 
 SEGMENTS_MAX: Final = 8192
-"""Segment hashes per SUMS. Of wider ranges, a random part is compared each time."""
+"""Segment hashes per SEGMENT_HASHES. Of wider ranges, a random part is compared each time."""
 
 DIFFERING_MAX: Final = 64
 """Segments queued for LIVE per peer: a quarter of a million sequence numbers."""
@@ -87,7 +85,7 @@ class _PendingPull:
     progress_at: float
 
 
-@light
+@fast_dataclass
 class Compared:
     """The result of comparing a peer's digest with the local state."""
 
@@ -113,7 +111,7 @@ class AntiEntropy:
         self._config = config
         self._rng = rng
         self._count_path = count_path
-        self._pending: dict[NodeId, Ranges] = {}
+        self.unpushed: dict[NodeId, Ranges] = {}
         self._pulls: dict[NodeId, _PendingPull] = {}
         self._next_pull = 1
         # owner -> (difference, time first seen): indirect information must be seen twice
@@ -131,19 +129,8 @@ class AntiEntropy:
     # ---------------------------------------------------------------- pushing
 
     @property
-    def pending(self) -> bool:
-        """Whether something waits to be pushed."""
-        return bool(self._pending)
-
-    @property
     def pending_seqs(self) -> int:
-        """The number of sequence numbers that wait to be pushed."""
-        return sum(map(count, self._pending.values()))
-
-    @property
-    def unpushed(self) -> Mapping[NodeId, Ranges]:
-        """A live view of the pending ranges by owner."""
-        return self._pending
+        return sum(map(count, self.unpushed.values()))
 
     @property
     def pulling(self) -> bool:
@@ -153,13 +140,13 @@ class AntiEntropy:
     def push(self, owner: NodeId, ranges: Ranges) -> None:
         """Queue ranges that a local write changed. `flush` reads their members later."""
         if ranges:
-            self._pending[owner] = union(self._pending.get(owner, EMPTY), ranges)
+            self.unpushed[owner] = union(self.unpushed.get(owner, EMPTY), ranges)
 
     def flush(self) -> list[Message]:
         """Drain the pending ranges into bounded messages; a join that has ended is only a range."""
         messages: list[Message] = []
         small: list[Delta] = []
-        for owner, ranges in sorted(self._pending.items()):
+        for owner, ranges in sorted(self.unpushed.items()):
             for delta in self._deltas(owner, ranges):
                 if len(small) >= 64:
                     messages.append(Deltas(self.scope, tuple(small)))
@@ -170,15 +157,14 @@ class AntiEntropy:
                     small = []
         if small:
             messages.append(Deltas(self.scope, tuple(small)))
-        self._pending.clear()
+        self.unpushed.clear()
         return messages
 
     def skip(self) -> None:
         """Discard the pending ranges, because no peer can receive them."""
-        self._pending.clear()
+        self.unpushed.clear()
 
     def own_deltas(self) -> list[Message]:
-        """Return deltas with the whole state of this node's own members."""
         me = self.members.me
         return [Deltas(self.scope, (d,)) for d in self._deltas(me, self.members.seen(me))]
 
@@ -194,7 +180,6 @@ class AntiEntropy:
     # ---------------------------------------------------------------- digests
 
     def entry(self, owner: NodeId) -> DigestEntry:
-        """Return the digest entry of an owner."""
         ranges, count, total = self.members.tally(owner)
         entry = self._entries.get(owner)
         if entry is None or entry.ranges != ranges or entry.count != count or entry.sum != total:
@@ -215,30 +200,29 @@ class AntiEntropy:
         del peer
         return root == self.root(covered)
 
-    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Rows:
+    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Digest:
         """Return this round's message: the root hash, or a whole digest if an owner is dirty."""
         dirty = self.dirty_for(peer)
         if dirty:
             return self.digest(covered, also=dirty, reply=False)
-        return Rows(self.scope, self.root(covered), None, reply=False)
+        return Digest(self.scope, self.root(covered), None, reply=False)
 
-    def reply(self, covered: Sequence[NodeId], rows: Rows, peer: NodeId) -> Rows:
-        """Return this node's digest in reply to the peer's."""
+    def reply(self, covered: Sequence[NodeId], rows: Digest, peer: NodeId) -> Digest:
         del peer
         named = [entry.owner for entry in rows.rows or ()]
         return self.digest(covered, also=named, reply=True, stamp=rows.stamp)
 
     def digest(
         self, covered: Sequence[NodeId], *, also: Iterable[NodeId] = (), reply: bool, stamp: int = 0
-    ) -> Rows:
+    ) -> Digest:
         """Return a digest of the `covered` owners and of the known owners in `also`."""
         more = [o for o in also if self.members.holds(o)]
         owners = sorted({*covered, *more})
         rows = tuple(map(self.entry, owners))
-        return Rows(self.scope, self.root(covered), rows, reply, stamp)
+        return Digest(self.scope, self.root(covered), rows, reply, stamp)
 
     def compare(
-        self, rows: Rows, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
+        self, rows: Digest, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
     ) -> Compared:
         """Compare a peer's digest with the local state, and request the missing changes."""
         messages: list[Message] = []
@@ -311,13 +295,13 @@ class AntiEntropy:
                 # A differing member is live on one side, so each side starts at a member that it
                 # holds. Uniform sampling would be too slow after 2**32 skipped numbers.
                 width = SEGMENTS_MAX * SEGMENT_SEQS
-                seq = self.members.hold(owner).seqs.sample(self._rng.random()) or ranges[0]
+                seq = self.members.add_owner(owner).seqs.sample(self._rng.random()) or ranges[0]
                 start = seq - seq % SEGMENT_SEQS
                 ranges = intersection(ranges, (max(start, 1), start + width)) or intersection(
                     ranges, (ranges[0], ranges[0] + width - SEGMENT_SEQS)
                 )
             sums = tuple(self.members.sum_within(owner, part) for part in segments(ranges))
-            return [Sums(self.scope, owner, ranges, sums)]
+            return [SegmentHashes(self.scope, owner, ranges, sums)]
         return [self._live(owner, ranges)]
 
     def _live(self, owner: NodeId, ranges: Ranges) -> Live:
@@ -371,7 +355,9 @@ class AntiEntropy:
             return self._pull(owner, left, sender, now)
         return []
 
-    def moved(self, now: float, live: Sequence[NodeId]) -> list[tuple[NodeId, Message]]:
+    def retry_stalled_pulls(
+        self, now: float, live: Sequence[NodeId]
+    ) -> list[tuple[NodeId, Message]]:
         """Move stalled pulls to another peer in `live`, or drop them if there is none."""
         messages: list[tuple[NodeId, Message]] = []
         for owner, pulling in list(self._pulls.items()):
@@ -388,7 +374,7 @@ class AntiEntropy:
 
     # ---------------------------------------------------------------- comparing
 
-    def on_sums(self, sums: Sums, sender: NodeId) -> None:
+    def on_segment_hashes(self, sums: SegmentHashes, sender: NodeId) -> None:
         """Queue every segment whose hash differs here, for `next_live`."""
         if not segment_count(sums.ranges) == len(sums.sums) <= SEGMENTS_MAX:
             self._count_path("sums_misfit")
@@ -449,8 +435,7 @@ class AntiEntropy:
             if not waiting:
                 del self._dirty[owner]
 
-    def lost(self, node_id: NodeId) -> None:
-        """Cancel the exchanges with a peer that is down or gone."""
+    def cancel_exchanges(self, node_id: NodeId) -> None:
         self.differing.pop(node_id, None)
         for owner in list(self._dirty):
             self._dirty[owner].discard(node_id)
@@ -461,9 +446,8 @@ class AntiEntropy:
                 pulling.progress_at = float("-inf")
 
     def forget(self, owner: NodeId) -> None:
-        """Drop all gossip state of a purged node."""
-        self.lost(owner)
-        self._pending.pop(owner, None)
+        self.cancel_exchanges(owner)
+        self.unpushed.pop(owner, None)
         self._pulls.pop(owner, None)
         self._entries.pop(owner, None)
         self._differences.pop(owner, None)

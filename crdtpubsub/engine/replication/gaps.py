@@ -8,8 +8,6 @@ from typing import Final
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.names import NodeId
 
-__all__ = ["GAP_DIGEST_S", "Gaps"]
-
 GAP_DIGEST_S: Final = 0.25
 """The minimum interval between digests to a peer whose frames were lost.
 
@@ -28,8 +26,7 @@ class Gaps:
         self.send_digest = send_digest
         self._waiting: set[NodeId] = set()
 
-    def seen(self, peer: Peer, now: float) -> None:
-        """Record that a frame from the peer was lost."""
+    def record(self, peer: Peer, now: float) -> None:
         self._waiting.add(peer.node)
         self.tick(now)
 
@@ -39,15 +36,14 @@ class Gaps:
             peer = self._peer_of(node_id)
             if peer is None or not peer.linked:
                 self._waiting.discard(node_id)  # its next link is compared anyway
-            elif now >= peer.gap_rows_at + GAP_DIGEST_S:
+            elif now >= peer.gap_digest_at + GAP_DIGEST_S:
                 self._waiting.discard(node_id)
-                peer.gap_rows_at = now
+                peer.gap_digest_at = now
                 self.send_digest(peer)
 
     def next_deadline(self) -> float:
-        """Return when `tick` is next due."""
         due = float("inf")
         for node_id in self._waiting:
             peer = self._peer_of(node_id)
-            due = min(due, 0.0 if peer is None else peer.gap_rows_at + GAP_DIGEST_S)
+            due = min(due, 0.0 if peer is None else peer.gap_digest_at + GAP_DIGEST_S)
         return due

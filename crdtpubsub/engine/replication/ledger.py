@@ -9,8 +9,6 @@ from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_seqs, unio
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes
 from crdtpubsub.names import NodeId
 
-__all__ = ["Ledger"]
-
 _LOOSE_MAX: Final = 256
 _PAGE_NUMBERS_MAX: Final = TOKEN_NUMBERS_MAX // 2 - 2 * _LOOSE_MAX
 """Chosen so that two pages fit into a token, including the writes not counted yet."""
@@ -87,7 +85,6 @@ class Ledger:
         return bool(self._fresh) or bool(self._sealed)
 
     def owners(self) -> set[NodeId]:
-        """Return the owners whose members have unconfirmed writes."""
         return self._fresh.owners() | self._sealed.owners()
 
     @property
@@ -96,7 +93,6 @@ class Ledger:
         return self._fresh.full or self._sealed.full
 
     def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool, version: int) -> None:
-        """Record a join, a removal, or an update to `version`."""
         page = self._fresh
         if page.full:
             return

@@ -15,7 +15,7 @@ from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Deliver, DeliverRun
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer, PeerState
-from crdtpubsub.engine.messaging.queue_groups import Grade, Turns, rotated
+from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.ledger import Ledger
@@ -25,16 +25,17 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import SCOPES_MAX
 from crdtpubsub.wire.messages import Addressed, Publication, Publications
 
-__all__ = ["OpenScopes", "ScopeState", "take_run"]
-
 SKIP_INTERVAL_S = 1.0
 
 LARGE: Final = 1_000_000
 """Above this many memberships (130 MB on each node), a scope should be sharded."""
 
 
+PushTargets = tuple[str, ...]
+"""The sorted endpoints of the full nodes that get each push."""
+
+
 def _grade_of(cluster: Cluster, owner: NodeId) -> Grade:
-    """Grade an owner for queue groups by the state of its link."""
     if owner == cluster.me.node:
         return Grade.GOOD
     peer = cluster.peers.get(owner)
@@ -51,56 +52,55 @@ class ScopeState:
         self.scope = scope
         self.members = members
         self.gossip = AntiEntropy(scope, members, cluster.config, rng, cluster.count)
-        turns = Turns(rng, partial(_grade_of, cluster))
-        self.router = Router(members, cluster.listed, cluster.link_of, turns)
+        round_robin = RoundRobin(rng, partial(_grade_of, cluster))
+        self.router = Router(members, cluster.is_visible, cluster.link_of, round_robin)
         self.ledger = Ledger()
-        # Local writes that `settle` has yet to record: the sequence number of the first join (or
+        # Local writes that wait for `record_deferred`: the sequence number of the first join (or
         # 0), and those of the members that left at their own request.
-        self.fresh = 0
+        self.first_unrecorded_seq = 0
         self.ended: list[int] = []
+        self.push_targets: PushTargets | None = None  # a cache; None after a peer has changed
         self.flush_at = float("-inf")
         self.departed: Listing | None = None  # the members of this node when it began to drain
         self._is_large = False
         self._cluster = cluster
         self._skipped_at = float("-inf")  # when falsely claimed numbers were last skipped
-        self.equal_stamp: dict[NodeId, int] = {}  # peer -> the last AskRows it answered equally
+        self.equal_stamp: dict[NodeId, int] = {}  # peer -> the last stamp that it answered equally
 
     def shares(self, peer: Peer) -> bool:
         """Return whether the peer is a full node of this scope."""
         return self.scope in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
-        """Return the ids of the full nodes among `peers`."""
         scope = self.scope
         return [peer.node for peer in peers if scope in peer.info.scopes]
 
-    def others(self) -> Sequence[NodeId]:
+    def sharded_peers(self) -> Sequence[NodeId]:
         """Return the linked peers that exchange marks with this node."""
         return ()
 
-    def concerned(self) -> Sequence[NodeId]:
-        """Return the peers in `others` that also need the pending deltas."""
+    def extra_push_targets(self) -> Sequence[NodeId]:
+        """Return the peers in `sharded_peers` that also need the pending deltas."""
         return ()
 
     def pushed(self, now: float) -> None:
         """React to a push of the pending deltas to the full nodes."""
 
     def announce(self, now: float) -> None:
-        """Send pending changes to the peers in `others` at once."""
+        """Send pending changes to the peers in `sharded_peers` at once."""
 
     def send_digest(self, peer: NodeId) -> None:
-        """Send a digest to a peer in `others`."""
+        """Send a digest to a peer in `sharded_peers`."""
 
     def request_digests(self, stamp: int, since: int, now: float) -> None:
-        """Request digests from the peers in `others` that have not agreed since stamp `since`."""
+        """Request digests from the `sharded_peers` that have not agreed since that stamp."""
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
-        """Return whether this node has seen all the writes."""
         return tokens.seen(writes, self.members)
 
     def token(self) -> tuple[Writes, ...] | None:
         """Return the unconfirmed writes, or None if they do not fit into a token."""
-        self.settle()
+        self.record_deferred()
         if self.ledger.full:
             return None
         return self.ledger.token(self.members.me, self.members.next_seq)
@@ -116,27 +116,27 @@ class ScopeState:
             version = 0 if removed else self.members.live(owner, seqs)[1].get(seqs[0], 0)
             self.ledger.wrote(owner, seqs, removed=removed, version=version)
 
-    def settle(self) -> None:
+    def record_deferred(self) -> None:
         """Record the deferred joins and leaves in the gossip and the ledger. This is idempotent.
 
         The first write of a series goes to `gossip` immediately, so that a push is scheduled.
         """
         me = self.members.me
-        if self.fresh:
-            ranges: Ranges = (self.fresh, self.members.next_seq)
+        if self.first_unrecorded_seq:
+            ranges: Ranges = (self.first_unrecorded_seq, self.members.next_seq)
             if ranges[0] < ranges[1]:
                 self.gossip.push(me, ranges)
                 self.ledger.wrote(me, ranges, removed=False, version=0)
-            self.fresh = 0
+            self.first_unrecorded_seq = 0
         if self.ended:
             ranges = from_seqs(self.ended)
             self.gossip.push(me, ranges)
             self.ledger.wrote(me, ranges, removed=True, version=0)
             self.ended = []
 
-    def agreed(self, peer: NodeId, peers: Iterable[Peer], covered: Sequence[NodeId]) -> None:
+    def record_match(self, peer: NodeId, peers: Iterable[Peer], covered: Sequence[NodeId]) -> None:
         """Record that the peer has all of this node's writes to the `covered` owners."""
-        self.settle()
+        self.record_deferred()
         if self.ledger:
             held = [p.node for p in peers if self.scope in p.info.scopes]
             node_ids = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
@@ -200,7 +200,7 @@ class ScopeState:
                 f"scope {self.scope!r} has more than {LARGE:,} memberships, and each of its nodes "
                 "holds all of them; open it with sharded=True"
             )
-            self._cluster.noted("scope_large", about, whom=self.scope)
+            self._cluster.report("scope_large", about, subject=self.scope)
 
     def skip_claimed(self, beyond: int, sender: NodeId, now: float) -> None:
         """Skip the local sequence numbers that a peer claims but this node never issued.
@@ -209,14 +209,14 @@ class ScopeState:
         that a hostile peer cannot exhaust the numbers; a misled honest peer repeats its claim.
         """
         about = f"node {sender} knows {beyond - 1} joins of this node, which has made fewer"
-        self._cluster.noted("claimed", about, whom=sender)
+        self._cluster.report("claimed", about, subject=sender)
         if now - self._skipped_at >= SKIP_INTERVAL_S:
             self._skipped_at = now
             self._cluster.count("births_skipped")
             self.gossip.push(self.members.me, self.members.skip(beyond))
 
 
-def take_run(
+def deliver_consecutive(
     scopes: OpenScopes,
     cluster: Cluster,
     run: Publications | Sequence[Publication],

@@ -8,12 +8,10 @@ from typing import Final
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import EMPTY, intersection
 from crdtpubsub.crdt.token import Token, Writes
-from crdtpubsub.engine.effects import Agreed
+from crdtpubsub.engine.effects import DigestMatched
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
-
-__all__ = ["NO_LINK", "SeenTokens"]
 
 NO_LINK: Final = "alive, but not connected, so it cannot be asked"
 
@@ -42,24 +40,26 @@ class SeenTokens:
 
     # ---------------------------------------------------------------- equal digests
 
-    def request_digests(self, scope: str, since: int, now: float) -> int:
+    def request_digests(self, scope: str, since: int = 0) -> int:
         """Request digests from peers that have not agreed since `since`; return the new stamp."""
         replication = self._replication
-        state = replication.scopes[scope]
+        state, now = replication.scopes[scope], replication.now
         self._last_stamp += 1
         replication.flush(state, now)
-        rows = state.gossip.digest(replication.covered(state), reply=False, stamp=self._last_stamp)
-        targets = replication.view(state)
+        rows = state.gossip.digest(
+            replication.hashed_owners(state), reply=False, stamp=self._last_stamp
+        )
+        targets = replication.gossip_peers(state)
         if since:
             targets = [node_id for node_id in targets if state.equal_stamp.get(node_id, -1) < since]
         replication.cluster.send(targets, rows)
         state.request_digests(self._last_stamp, since, now)
         return self._last_stamp
 
-    def unequal(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
+    def peers_out_of_sync(self, scope: str, since_stamp: int) -> tuple[NodeId, ...]:
         """Return the reachable peers that have not shown an equal digest since the stamp."""
         state = self._replication.scopes[scope]
-        node_ids = [*self._replication.view(state), *state.others()]
+        node_ids = [*self._replication.gossip_peers(state), *state.sharded_peers()]
         return tuple(x for x in node_ids if state.equal_stamp.get(x, -1) < since_stamp)
 
     # ---------------------------------------------------------------- tokens
@@ -78,12 +78,11 @@ class SeenTokens:
         if seq is None:
             return Token(scope, ())
         top = state.top(owner)
-        version = members.extra(owner, seq)[0]  # noqa: S610  (no Django)
+        version = members.attributes(owner, seq)[0]
         updates = ((seq, version),) if version else ()
         return Token(scope, (Writes(owner, top, (seq, seq + 1), EMPTY, updates),))
 
     def seen(self, token: Token) -> bool:
-        """Return whether this node has seen the token."""
         state = self._replication.scopes.get(token.scope)
         if state is None:
             return False
@@ -92,20 +91,19 @@ class SeenTokens:
         return state.seen(writes)
 
     def deltas(self, token: Token) -> tuple[Delta, ...]:
-        """Return deltas for the sequence numbers that the token names."""
         members = self._replication.scopes[token.scope].members
         deltas = [members.delta(part.owner, part.seqs) for part in token.writes]
         return tuple([delta for delta in deltas if delta.ranges])
 
     # ---------------------------------------------------------------- asking
 
-    def ask(self, token: Token, number: int, now: float) -> int:
+    def ask(self, token: Token, number: int = 0) -> int:
         """Query the live peers that have not confirmed the token; return the query's number.
 
         Pass 0 as `number` to start a new query.
         """
         replication = self._replication
-        state = replication.scopes.get(token.scope)
+        state, now = replication.scopes.get(token.scope), replication.now
         if not number:
             number = self._last_id = self._last_id % 0xFFFFFFFF + 1
         query = self._asked.get(number)
@@ -116,13 +114,12 @@ class SeenTokens:
         if state is not None:
             replication.flush(state, now)
             state.announce(now)
-            node_ids = [*replication.view(state), *state.others()]
+            node_ids = [*replication.gossip_peers(state), *state.sharded_peers()]
             node_ids = [x for x in node_ids if x not in query.seen_by]
             replication.cluster.send(node_ids, Ask(token.scope, number, token.writes))
         return number
 
     def forget(self, number: int) -> None:
-        """Drop a query for which no caller waits any more."""
         self._asked.pop(number, None)
 
     def answers(self, token: Token, number: int) -> tuple[list[NodeId], dict[NodeId, str]]:
@@ -139,7 +136,6 @@ class SeenTokens:
         return [node_id for node_id in up if node_id in seen_by], missing
 
     def on_ask(self, ask: Ask, sender: NodeId) -> None:
-        """Answer a peer's query."""
         if ask.scope in self._replication.scopes:
             seen = self.seen(Token(ask.scope, ask.writes))
             self._replication.cluster.send([sender], Seen(ask.scope, ask.id, seen))
@@ -152,7 +148,7 @@ class SeenTokens:
             return
         if answer.seen:
             query.seen_by.add(sender)
-            self._replication.cluster.out.append(Agreed(answer.scope, sender))
+            self._replication.cluster.out.append(DigestMatched(answer.scope, sender))
             return
         self._replication.cluster.counters["asked_too_early"] += 1
         if not self._replication.cluster.allows(sender, now):

@@ -16,8 +16,6 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import DigestEntry, Follow, Members
 
-__all__ = ["FOLLOWED_S", "REPEAT_S", "Followers", "Follows"]
-
 FOLLOWED_S: Final = 60.0
 """How long a follow lasts after its last use, and at the owner after its last renewal."""
 
@@ -41,7 +39,6 @@ class _Follow:
     complete: bool = False
 
     def forget(self, owner: NodeId) -> None:
-        """Drop the request state of an owner."""
         self.answered.discard(owner)
         self.awaited_since.pop(owner, None)
         self.ask_at.pop(owner, None)
@@ -128,7 +125,6 @@ class Follows:
                 self._schedule(channel, 0.0)
 
     def forget(self, owner: NodeId) -> None:
-        """Drop the request state of an owner that left the scope."""
         for follow in self._follows.values():
             follow.forget(owner)
 
@@ -154,7 +150,6 @@ class Follows:
     # ---------------------------------------------------------------- time
 
     def next_deadline(self) -> float:
-        """Return when `tick` has something to do."""
         heap = self._heap
         while heap and self._due.get(heap[0][1]) != heap[0][0]:
             heappop(heap)
@@ -201,7 +196,7 @@ class Follows:
         """Return a digest entry of the gap-free prefix, after which the owner resumes."""
         ranges = self._prefix(channel, owner)
         return DigestEntry(
-            owner, ranges, *tally_of(self._members.hold(owner), channel, top(ranges))
+            owner, ranges, *tally_of(self._members.add_owner(owner), channel, top(ranges))
         )
 
     def _schedule(self, channel: str, at: float) -> None:
@@ -251,7 +246,7 @@ class Followers:
         if channel not in self._until:
             self._unsent_from[channel] = members.next_seq
         self._until.setdefault(channel, {})[sender] = now + FOLLOWED_S
-        held = members.hold(members.me)
+        held = members.add_owner(members.me)
         first = row.ranges[1] if len(row.ranges) == 2 and row.ranges[0] == 1 else 1
         if first > members.next_seq or tally_of(held, channel, first) != (row.count, row.sum):
             first = 1  # the follower's copy is stale: send the whole list
@@ -279,7 +274,7 @@ class Followers:
             self._transfers += [self._transfer(peer, channel) for peer in followers]
 
     def _transfer(self, peer: NodeId, channel: str, first: int = 1) -> _Transfer:
-        held, end = self._members.hold(self._members.me), self._members.next_seq
+        held, end = self._members.add_owner(self._members.me), self._members.next_seq
         return _Transfer(peer, channel, end, parts_of(held, channel, first, end, self._part))
 
     def _cancel(self, peer: NodeId) -> None:
@@ -287,7 +282,6 @@ class Followers:
 
     @property
     def busy(self) -> bool:
-        """Whether `work` has something to do."""
         return bool(self._transfers)
 
     def work(self) -> None:
@@ -312,7 +306,6 @@ class Followers:
             self._send(followers, Members(self._scope, channel, narrowed(delta, channel, ranges)))
 
     def forget(self, peer: NodeId) -> None:
-        """Remove the peer as a follower of all channels."""
         self._cancel(peer)
         for channel, followers in [*self._until.items()]:
             followers.pop(peer, None)

@@ -12,8 +12,6 @@ from crdtpubsub.crdt.marks import ARRAYS, NUMBERS_MAX, MarkTable, read_marks
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import DigestEntry, Marks
 
-__all__ = ["Interests", "PeerMarks"]
-
 SLICE_MARKS: Final = 1000
 """Marks loaded per slice: about a millisecond."""
 
@@ -213,7 +211,6 @@ class Interests:
 
     @property
     def busy(self) -> bool:
-        """Whether `work` has something to do."""
         return bool(self._loading or self._gone or self._sweeping)
 
     def work(self) -> None:

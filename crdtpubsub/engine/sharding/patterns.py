@@ -16,8 +16,6 @@ from crdtpubsub.engine.sharding.follows import Followers, Follows
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Follow, Members
 
-__all__ = ["SharedPatterns"]
-
 
 class SharedPatterns:
     """The patterns of this node and of its sharded peers."""
@@ -106,7 +104,6 @@ class SharedPatterns:
         return was_unknown or bool(change)
 
     def forget(self, node_id: NodeId) -> None:
-        """Drop the patterns and the follow of a peer that left the scope."""
         theirs = [*self._theirs.clients(node_id, self._scope)]
         self._followers.forget(node_id)
         self._follows.forget(node_id)
@@ -127,7 +124,6 @@ class SharedPatterns:
         return self._followers.busy
 
     def next_deadline(self) -> float:
-        """Return when `tick` has something to do."""
         return self._follows.next_deadline()
 
     def tick(self, now: float) -> None:

@@ -7,14 +7,13 @@ from collections.abc import Callable, Iterable
 from crdtpubsub.crdt.delta import Change
 from crdtpubsub.crdt.marks import PATTERNS, mark_of
 from crdtpubsub.crdt.memberset import MemberSet
-from crdtpubsub.engine.messaging.queue_groups import Turns
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.messaging.queue_groups import RoundRobin
 from crdtpubsub.engine.messaging.routes import Route, Router
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.names import NodeId
-
-__all__ = ["ShardedRouter"]
 
 
 class ShardedRouter(Router):
@@ -28,13 +27,13 @@ class ShardedRouter(Router):
     def __init__(
         self,
         members: MemberSet,
-        listed: Callable[[NodeId], bool],
+        is_visible: Callable[[NodeId], bool],
         link_of: Callable[[NodeId], str | None],
-        turns: Turns,
+        round_robin: RoundRobin,
         unsynced: Iterable[NodeId],
     ) -> None:
         """`unsynced` is a live view of the full nodes whose members have not arrived yet."""
-        super().__init__(members, listed, link_of, turns)
+        super().__init__(members, is_visible, link_of, round_robin)
         self._unsynced = unsynced
         self._of_mark: dict[int, tuple[str, ...]] = {}  # channels with a route
         self.touched: dict[str, None] = {}
@@ -48,11 +47,9 @@ class ShardedRouter(Router):
         super().forget(channel)
 
     def forget_route(self, channel: str) -> None:
-        """Drop the route of a channel whose remote members changed."""
         super().forget(channel)
 
     def changed(self, change: Change) -> None:
-        """As `Router.changed`."""
         super().changed(change)
         if change.owner == self._members.me:
             for rows in (change.joined, change.removed, change.updated):
@@ -73,7 +70,6 @@ class ShardedRouter(Router):
                 self._routes.pop(channel, None)
 
     def clear(self) -> None:
-        """As `Router.clear`."""
         super().clear()
         self._of_mark.clear()
 
@@ -101,7 +97,7 @@ class ShardedRouter(Router):
         unknown -= held | marked
         # Choosing a member of a queue group needs the members, which only a follow brings.
         grouped = {*self.interests.owners(marks[1]), *self.interests.unknown, *self._unsynced}
-        more_groups = any(map(self._listed, grouped - self.follows.answered(channel)))
+        more_groups = any(map(self._is_visible, grouped - self.follows.answered(channel)))
         if not marked and not unknown and not more_groups:
             return route
         return self._extended(route, marked, unknown, more_groups=more_groups)
@@ -110,7 +106,7 @@ class ShardedRouter(Router):
         self, route: Route, marked: set[NodeId], unknown: set[NodeId], *, more_groups: bool
     ) -> Route:
         links, unlinked, counts = [*route.links], [*route.unlinked], [*route.counts]
-        maybe = sorted(filter(self._listed, [*unknown, *marked]))
+        maybe = sorted(filter(self._is_visible, [*unknown, *marked]))
         for owner in maybe:
             if owner in marked:
                 counts.append((owner, 1))  # a lower bound
@@ -128,3 +124,62 @@ class ShardedRouter(Router):
             maybe=frozenset(maybe),
             more_groups=more_groups,
         )
+
+
+# What a publisher in a sharded scope waits for, so that it misses no queue group.
+#
+# The publisher picks the member of each group, so sending to every possible owner is not enough.
+# It needs the marks of all peers, and then the members of the peers that may have groups.
+
+
+class GroupLookup:
+    """The questions behind `Route.more_groups`.
+
+    A peer that is not known to have a reachable group delays publishers only once, for up to
+    `publish_wait_max_s`.
+    """
+
+    def __init__(
+        self, cluster: Cluster, interests: Interests, follows: Follows, unsynced: Iterable[NodeId]
+    ) -> None:
+        """`unsynced` is a live view of the full nodes whose members have not arrived yet."""
+        self._cluster = cluster
+        self._interests = interests
+        self._follows = follows
+        self._unsynced = unsynced
+        self._wait_s = cluster.config.publish_wait_max_s
+        self._awaited_since: dict[NodeId, float] = {}
+
+    def forget(self, peer: NodeId) -> None:
+        self._awaited_since.pop(peer, None)
+
+    def awaits_marks(self, now: float) -> bool:
+        """Return whether to wait for a peer's first marks, or for a full node's members."""
+        peers = self._interests.peers
+        unknown = [peer for peer in self._interests.unknown if not peers[peer].too_many]
+        since = [
+            self._awaited_since.setdefault(peer, now)
+            for peer in filter(self._cluster.is_visible, [*unknown, *self._unsynced])
+        ]
+        loading = any(peers[peer].loading is not None for peer in unknown)
+        return loading or any(now - at < self._wait_s for at in since)
+
+    def awaits_members(self, channel: str, now: float) -> bool:
+        """Return whether to follow the channel and wait for a peer that may have groups in it."""
+        peers = self._interests.peers
+        refused = [peer for peer in self._interests.unknown if peers[peer].too_many]
+        owners = self._unanswered(channel, refused)
+        waited_s = [self._follows.awaited_s(channel, owner, now) for owner in owners]
+        return any(seconds < self._wait_s for seconds in waited_s) or self.misses_group(channel)
+
+    def misses_group(self, channel: str) -> bool:
+        """Return whether the first member list still lacks a linked peer that has a group."""
+        linked = any(map(self._cluster.link_of, self._unanswered(channel)))
+        return linked and not self._follows.complete(channel)
+
+    def _unanswered(self, channel: str, also: Iterable[NodeId] = ()) -> list[NodeId]:
+        owners = [*self._interests.owners(mark_of(channel, grouped=True)), *also]
+        answered = self._follows.answered(channel)
+        return [
+            owner for owner in owners if owner not in answered and self._cluster.is_visible(owner)
+        ]

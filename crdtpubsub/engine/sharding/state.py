@@ -18,21 +18,18 @@ from crdtpubsub.crdt.followed import ShardedMembers
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, union
 from crdtpubsub.crdt.marks import PATTERNS, OwnMarks, mark_of
 from crdtpubsub.crdt.token import Writes
-from crdtpubsub.engine.effects import Agreed, Cause, Changed
+from crdtpubsub.engine.effects import Cause, Changed, DigestMatched
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.engine.replication.antientropy import AntiEntropy, Compared
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.engine.sharding.follows import Followers, Follows
-from crdtpubsub.engine.sharding.groups import GroupLookup
 from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
-from crdtpubsub.engine.sharding.router import ShardedRouter
+from crdtpubsub.engine.sharding.router import GroupLookup, ShardedRouter
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import DigestEntry, Follow, Marks, Members, Message, Pull, Rows
-
-__all__ = ["ShardedState", "marks_scope"]
+from crdtpubsub.wire.messages import Digest, DigestEntry, Follow, Marks, Members, Message, Pull
 
 FRAMES_PER_S: Final = 2000
 """The maximum rate of outgoing frames with changed marks."""
@@ -80,33 +77,28 @@ class _FullNodes(AntiEntropy):
         self._equal: dict[NodeId, tuple[int, int]] = {}  # full node -> its root, and this node's
 
     def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
-        """As `AntiEntropy.agrees`."""
         return self._equal.get(peer) == (root, self.root(covered))
 
     def compare(
-        self, rows: Rows, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
+        self, rows: Digest, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
     ) -> Compared:
-        """As `AntiEntropy.compare`."""
         compared = super().compare(rows, sender, covered, now, gap_free=gap_free)
         self._equal.pop(sender, None)
         if compared.equal:
             self._equal[sender] = rows.root, self.root(covered)
         return compared
 
-    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Rows:
-        """As `AntiEntropy.round`."""
+    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Digest:
         return self._translated(super().round(covered, peer), peer)
 
-    def reply(self, covered: Sequence[NodeId], rows: Rows, peer: NodeId) -> Rows:
-        """As `AntiEntropy.reply`."""
+    def reply(self, covered: Sequence[NodeId], rows: Digest, peer: NodeId) -> Digest:
         return self._translated(super().reply(covered, rows, peer), peer)
 
-    def _translated(self, rows: Rows, peer: NodeId) -> Rows:
+    def _translated(self, rows: Digest, peer: NodeId) -> Digest:
         theirs, mine = self._equal.get(peer, (0, 0))
         return replace(rows, root=theirs) if mine == rows.root else rows
 
     def forget(self, owner: NodeId) -> None:
-        """As `AntiEntropy.forget`."""
         super().forget(owner)
         self._equal.pop(owner, None)
 
@@ -121,15 +113,22 @@ class ShardedState(ScopeState):
 
     members: ShardedMembers
 
-    def __init__(self, scope: str, members: ShardedMembers, cluster: Cluster, rng: Rng) -> None:
+    def __init__(
+        self,
+        scope: str,
+        members: ShardedMembers,
+        cluster: Cluster,
+        rng: Rng,
+        is_observed: Callable[[str], bool],
+    ) -> None:
         super().__init__(scope, members, cluster, rng)
-        self.second = marks_scope(scope)
+        self.marks_scope_name = marks_scope(scope)
         self._rng = rng
         self._full: set[NodeId] = set()
         self.unsynced: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
         self._sync_at, self._sync_pause_s = _NEVER, SYNC_S
         self.router = self._routes = ShardedRouter(
-            members, cluster.listed, cluster.link_of, self.router.turns, self.unsynced
+            members, cluster.is_visible, cluster.link_of, self.router.round_robin, self.unsynced
         )
         config = cluster.config
         self.interests = Interests(config.owner_members_max, self._routes.marks_changed)
@@ -143,20 +142,20 @@ class ShardedState(ScopeState):
             str, float
         ] = {}  # channels without members: when they lose their mark
         self._asked_at: dict[NodeId, float] = {}
-        self.wanted: Callable[[str], bool] = lambda _channel: False
+        self._is_observed = is_observed
         """Whether a local caller still reads the members of a channel."""
         followed = members.followed
-        self.follows = Follows(self.second, followed, self._owners_of, self._ask_members)
+        self.follows = Follows(self.marks_scope_name, followed, self._owners_of, self._ask_members)
         self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced)
         part, send = config.transfer_births, cluster.send
-        self._followers = Followers(self.second, members, part, send)
+        self._followers = Followers(self.marks_scope_name, members, part, send)
         self._changed_channels: dict[
             str, None
         ] = {}  # channels with changes not yet sent to followers
         self._changed: Ranges = EMPTY  # the sequence numbers of those changes
         self._marked: dict[int, str] = {}  # the marks of followed channels
         self._patterns = self._routes.patterns = SharedPatterns(
-            members.me, self.second, part, self._pattern_owners, send
+            members.me, self.marks_scope_name, part, self._pattern_owners, send
         )
         self._routes.on_marks = self._marks_changed
         self._routes.follows = self.follows
@@ -164,26 +163,30 @@ class ShardedState(ScopeState):
     # ---------------------------------------------------------------- participants
 
     def shares(self, peer: Peer) -> bool:
-        """Return whether the peer is a full node of this scope."""
-        return self.scope in peer.info.scopes and self.second not in peer.info.scopes
+        return self.scope in peer.info.scopes and self.marks_scope_name not in peer.info.scopes
 
     def full_nodes(self, peers: Iterable[Peer]) -> list[NodeId]:
-        """As `ScopeState.full_nodes`."""
         return [peer.node for peer in peers if self.shares(peer)]
 
-    def others(self) -> list[NodeId]:
+    def sharded_peers(self) -> list[NodeId]:
         """Return the reachable sharded peers, sorted."""
         known = self.interests.peers
         return [peer.node for peer in self._cluster.reachable() if peer.node in known]
 
-    def concerned(self) -> Sequence[NodeId]:
+    def extra_push_targets(self) -> Sequence[NodeId]:
         """Return the sharded peers if this node removed a full node's members, which they hold."""
         mine = self.members.me
-        return self.others() if any(node_id != mine for node_id in self.gossip.unpushed) else ()
+        return (
+            self.sharded_peers() if any(node_id != mine for node_id in self.gossip.unpushed) else ()
+        )
 
     def meet(self, peer: Peer, now: float) -> None:
         """Update the role of a peer that was admitted, or that opened or closed scopes."""
-        node_id, full, sharded = peer.node, self.shares(peer), self.second in peer.info.scopes
+        node_id, full, sharded = (
+            peer.node,
+            self.shares(peer),
+            self.marks_scope_name in peer.info.scopes,
+        )
         if sharded == (node_id in self.interests.peers) and full == (node_id in self._full):
             return
         if peer.up:
@@ -199,7 +202,6 @@ class ShardedState(ScopeState):
             self._introduce(peer)
 
     def forget(self, node_id: NodeId) -> None:
-        """Drop all state of a peer that is gone or has closed the scope."""
         self.interests.forget(node_id)
         self._asked_at.pop(node_id, None)
         self.unsynced.pop(node_id, None)
@@ -235,7 +237,7 @@ class ShardedState(ScopeState):
 
     def _sync(self, now: float) -> None:
         """Ask unsynced full nodes for their digest entries, ahead of gossip: publishers wait."""
-        if self.gossip.pending:  # a digest must not overtake the deltas that it counts
+        if self.gossip.unpushed:  # a digest must not overtake the deltas that it counts
             self._sync_at = max(self.flush_at, now)
             return
         for peer in self.unsynced:
@@ -249,7 +251,7 @@ class ShardedState(ScopeState):
             del self.unsynced[peer]
             self._routes.clear()
 
-    def moved(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
+    def peer_state_changed(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
         """Show or hide the followed members of a peer that came up or went down."""
         self._routes.clear()
         if was_up:
@@ -270,9 +272,9 @@ class ShardedState(ScopeState):
 
     # ---------------------------------------------------------------- local marks
 
-    def settle(self) -> None:
-        """Extend `ScopeState.settle` to record the changes that followers need."""
-        super().settle()
+    def record_deferred(self) -> None:
+        """Extend `ScopeState.record_deferred` to record the changes that followers need."""
+        super().record_deferred()
         if self._followers:
             pending = self.gossip.unpushed.get(self.members.me, EMPTY)
             self._changed = union(self._changed, pending)
@@ -284,7 +286,7 @@ class ShardedState(ScopeState):
 
     def announce(self, now: float) -> None:
         """Send changed marks to all sharded peers, and changed members to followers."""
-        self.settle()
+        self.record_deferred()
         self.update(now)
         self._patterns.announce(now)
         peers, config = self._cluster.peers, self._cluster.config
@@ -295,13 +297,12 @@ class ShardedState(ScopeState):
         if self.marks.version == self._announced_version:
             return
         since, self._announced_version = self._announced_version, self.marks.version
-        targets = [node_id for node_id in self.others() if not peers[node_id].lagging]
+        targets = [node_id for node_id in self.sharded_peers() if not peers[node_id].lagging]
         self._announce_at = now + max(len(targets) / FRAMES_PER_S, config.push_interval_s)
         if targets:
             self._cluster.send(targets, self._marks_since(since))
 
     def update(self, now: float) -> None:
-        """Update the local marks from the local members."""
         self._now = now
         touched, marks = self._routes.touched, self.marks
         if ended := from_seqs(self._routes.ended):
@@ -360,7 +361,7 @@ class ShardedState(ScopeState):
 
     def _marks_since(self, version: int) -> Marks:
         since, present, absent = self.marks.since(version)
-        return Marks(self.second, since, self.marks.version, present, absent)
+        return Marks(self.marks_scope_name, since, self.marks.version, present, absent)
 
     def recover(self) -> None:
         """Recover from an interrupt: recheck all local channels and resynchronize with peers."""
@@ -376,14 +377,13 @@ class ShardedState(ScopeState):
             self.forget(node_id)
         self.follows.recover(anew=members.followed.recover())
         self._followers.recover()
-        for peer in self.others():
+        for peer in self.sharded_peers():
             self.send_digest(peer)
 
     # ---------------------------------------------------------------- time
 
     @property
     def busy(self) -> bool:
-        """Whether a slice of work waits to be done."""
         return (
             self.interests.busy
             or self._followers.busy
@@ -402,14 +402,13 @@ class ShardedState(ScopeState):
         if self._followers.busy:
             self._followers.work()
         if now >= self.follows.next_deadline():
-            for channel in self.follows.tick(now, self.wanted):
+            for channel in self.follows.tick(now, self._is_observed):
                 self._unfollowed(channel)
         self.members.followed.sweep_ended(SLICE_ENDED)
         self._followers.expire(now)
         self._patterns.tick(now)
 
     def next_deadline(self) -> float:
-        """Return when `tick` has something to do."""
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
         return min(self._next_announcement(), asked_at, self._sync_at)
 
@@ -427,10 +426,14 @@ class ShardedState(ScopeState):
     def round(self, now: float) -> None:
         """Compare versions with a random peer, and request missing mark lists again."""
         self.pushed(now)
-        others = [node_id for node_id in self.others() if not self._cluster.peers[node_id].lagging]
+        others = [
+            node_id for node_id in self.sharded_peers() if not self._cluster.peers[node_id].lagging
+        ]
         if others:
             peer = self._rng.choice(others)
-            self._cluster.send([peer], Rows(self.second, self._root(peer), None, reply=False))
+            self._cluster.send(
+                [peer], Digest(self.marks_scope_name, self._root(peer), None, reply=False)
+            )
         for peer in self.interests.unknown:
             self._ask(peer, now)
 
@@ -455,12 +458,14 @@ class ShardedState(ScopeState):
     def send_digest(self, peer: NodeId, *, reply: bool = False, stamp: int = 0) -> None:
         """Send the peer digest entries for this node's marks and for the copy of the peer's."""
         rows = tuple(self._digest_pair(peer))
-        self._cluster.send([peer], Rows(self.second, self._root(peer), rows, reply, stamp))
+        self._cluster.send(
+            [peer], Digest(self.marks_scope_name, self._root(peer), rows, reply, stamp)
+        )
 
     def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the peers that have not shown equal marks since stamp `since`."""
         self.announce(now)
-        for peer in self.others():
+        for peer in self.sharded_peers():
             if not since or self.equal_stamp.get(peer, -1) < since:
                 self.send_digest(peer, stamp=stamp)
 
@@ -474,7 +479,7 @@ class ShardedState(ScopeState):
             case Marks():
                 if not self.interests.take(sender, message):
                     self._ask(sender, now)
-            case Rows() if self._cluster.allows(sender, now):
+            case Digest() if self._cluster.allows(sender, now):
                 self._on_digest(message, sender, now)
             case Pull() if self._cluster.allows(sender, now):
                 self.update(now)
@@ -482,11 +487,11 @@ class ShardedState(ScopeState):
                 self._cluster.send([sender], self._marks_since(since))
             case Follow() if self._cluster.allows(sender, now):
                 self.pushed(now)
-                if message.channel == self.second:
+                if message.channel == self.marks_scope_name:
                     self._patterns.take_follow(message, sender, now)
                 else:
                     self._followers.take(message, sender, now)
-            case Members() if message.channel == self.second:
+            case Members() if message.channel == self.marks_scope_name:
                 if self._patterns.take(message, sender, now):
                     self._routes.clear()
             case Members():
@@ -494,7 +499,7 @@ class ShardedState(ScopeState):
             case _:
                 self._cluster.count("marks_misfit")
 
-    def _on_digest(self, rows: Rows, sender: NodeId, now: float) -> None:
+    def _on_digest(self, rows: Digest, sender: NodeId, now: float) -> None:
         self.pushed(now)
         for entry in rows.rows or ():
             if entry.owner == sender:
@@ -511,7 +516,7 @@ class ShardedState(ScopeState):
             self.send_digest(sender, reply=True, stamp=rows.stamp)
         elif equal and rows.stamp:
             self.equal_stamp[sender] = rows.stamp
-            self._cluster.out.append(Agreed(self.scope, sender))
+            self._cluster.out.append(DigestMatched(self.scope, sender))
 
     def _ask(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
         """Pull missing marks from a peer, unless a request or a load is in progress."""
@@ -523,7 +528,7 @@ class ShardedState(ScopeState):
             return
         self._asked_at[peer] = now
         version = 0 if whole or known.too_many else known.version
-        self._cluster.send([peer], Pull(self.second, peer, (version + 1, version + 2), 1))
+        self._cluster.send([peer], Pull(self.marks_scope_name, peer, (version + 1, version + 2), 1))
 
     # ---------------------------------------------------------------- followed channels
 
@@ -539,7 +544,7 @@ class ShardedState(ScopeState):
 
     def _owners_of(self, channel: str) -> set[NodeId]:
         """Return the peers that a complete member list needs: the alive ones, linked or not."""
-        return set(filter(self._cluster.listed, self._possible_owners(channel)))
+        return set(filter(self._cluster.is_visible, self._possible_owners(channel)))
 
     def _possible_owners(self, channel: str) -> set[NodeId]:
         interests = self.interests
@@ -571,11 +576,11 @@ class ShardedState(ScopeState):
         if change is None:
             return
         self._routes.forget_route(message.channel)
-        if change and self._cluster.listed(sender):
+        if change and self._cluster.is_visible(sender):
             rows = tuple(change.joined), tuple(change.removed), tuple(change.updated)
             self._cluster.out.append(Changed(self.scope, sender, *rows, Cause.OP))
         # A caller may be waiting for this owner's answer.
-        self._cluster.out.append(Agreed(self.scope, sender))
+        self._cluster.out.append(DigestMatched(self.scope, sender))
 
     def _unfollowed(self, channel: str) -> None:
         for grouped in (False, True):
@@ -598,7 +603,7 @@ class ShardedState(ScopeState):
         """Raise the version of the marks above all local sequence numbers, and return it."""
         self.update(self._now)
         if self.marks.version < self.members.next_seq:
-            self.marks.rise(self.members.next_seq)
+            self.marks.raise_version(self.members.next_seq)
         return self.marks.version
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:

@@ -1,0 +1,1 @@
+"""What all benchmarks share: processes, roles, questions, statistics and output."""

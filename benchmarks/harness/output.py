@@ -1,0 +1,90 @@
+"""Command-line help, JSON lines, progress messages, and the facts about the machine."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import platform
+import subprocess
+import sys
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import zmq
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+
+@cache
+def _fixed_facts() -> dict[str, object]:
+    return {
+        "commit": _commit(),
+        "python": platform.python_version(),
+        "pyzmq": zmq.__version__,
+        "libzmq": zmq.zmq_version(),
+        "cpu": _cpu(),
+        "cores": os.cpu_count(),
+        "date": f"{datetime.now(tz=UTC):%Y-%m-%d}",
+    }
+
+
+def facts() -> dict[str, object]:
+    """Return the machine, the software versions and the current load."""
+    return {**_fixed_facts(), "load": [round(x, 2) for x in os.getloadavg()]}
+
+
+def warn_if_busy() -> None:
+    """Log a warning if other processes used more than half a core before the run."""
+    if os.getloadavg()[0] > 0.5:
+        log("this machine has other work: trust ratios and CPU times, and no absolute figure")
+
+
+def _commit() -> str:
+    given = os.environ.get("BENCH_COMMIT")  # the tree under test was copied out of its repository
+    if given:
+        return given
+    try:
+        ran = subprocess.run(
+            ["git", "describe", "--always", "--dirty", "--abbrev=10", "--exclude=*"],
+            cwd=ROOT,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=10,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return "unknown"
+    return ran.stdout.strip()
+
+
+def _cpu() -> str:
+    try:
+        text = Path("/proc/cpuinfo").read_text(encoding="utf-8")
+    except OSError:
+        return platform.processor() or "unknown"
+    names = [line.split(":", 1)[1].strip() for line in text.splitlines() if "model name" in line]
+    return names[0] if names else platform.machine()
+
+
+def emit(benchmark: str, case: str, **values: object) -> None:
+    """Print the figures of one case, with the facts."""
+    print_line({"benchmark": benchmark, "case": case, **values, "facts": facts()})
+
+
+def print_line(line: Mapping[str, object]) -> None:
+    print(json.dumps(line), flush=True)
+
+
+def log(text: str) -> None:
+    print(f"benchmarks: {text}", file=sys.stderr, flush=True)
+
+
+def parser(doc: str | None) -> argparse.ArgumentParser:
+    """A parser whose help is the header of the benchmark."""
+    return argparse.ArgumentParser(
+        description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
+    )

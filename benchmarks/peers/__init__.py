@@ -1,1 +1,0 @@
-"""Benchmarks that compare crdtpubsub with its alternatives: see `__main__.py`."""

@@ -1,0 +1,89 @@
+"""The list of benchmarks, for `python -m benchmarks`, `.record`, `.peers` and the smoke tests."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from benchmarks.harness.output import ROOT, log
+
+LIMIT_S: Final = 3600
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """How to run one module."""
+
+    smallest: str
+    """The arguments of `--quick` and of the smoke test."""
+
+    full: str = ""
+    """The arguments of a full run."""
+
+    standard: bool = True
+    """Whether it runs without being named, and so is part of the recorded run."""
+
+    compared: bool = False
+    """Whether it has `QUESTIONS`, which `benchmarks.peers` runs on all systems."""
+
+
+# In the order of what a run that is cut short should have.
+BENCHMARKS: Final = {
+    "publish_throughput": Benchmark(
+        "--repeat 1 --messages 300 --receivers 1 --payload-bytes 100", "--repeat 1", compared=True
+    ),
+    "publish_latency": Benchmark("--repeat 1 --messages 50", compared=True),
+    "join_visible": Benchmark("--repeat 1 --rounds 3 --pace-ms 1", "--pace-ms 12", compared=True),
+    "joins_bulk": Benchmark("--joins 200", compared=True),
+    "members": Benchmark("--repeat 1 --seconds 0.01 --members 10 --reads 2", compared=True),
+    "fan_out": Benchmark("--repeat 1 --subscribers 3", compared=True),
+    "formation": Benchmark("--repeat 1 --nodes 2", "--nodes 2 8", compared=True),
+    "detection": Benchmark("--kills 1 --silences 0", "--kills 30 --silences 20", compared=True),
+    "idle": Benchmark(
+        "--nodes 2 --seconds 0.2 --settle-s 0", "--nodes 3 10 50 --seconds 10", compared=True
+    ),
+    "first_message": Benchmark("--repeat 1 --subscribers 1"),
+    "calls": Benchmark("--repeat 2"),
+    "micro": Benchmark("--repeat 1"),
+    "member_set": Benchmark("--channels 3 --clients 10"),
+    "join_under_load": Benchmark("--memberships 2000"),
+    "slow_reader": Benchmark("--messages 50"),
+    "confirmed_under_resets": Benchmark("--messages 300 --receivers 1", "--messages 50000"),
+    "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
+    "failure_traffic": Benchmark("--nodes 8", standard=False),
+    "growth": Benchmark("--quick --heal 0 --cut 0", standard=False),
+    "channel_layers": Benchmark(
+        "--repeat 1 --consumers 3 --messages 40 --calls 3 --layers ours", standard=False
+    ),
+    "browsers": Benchmark("--repeat 1 --browsers 3 --rounds 2 --connections 3", standard=False),
+    "socketio_managers": Benchmark("--repeat 1 --emits 50 --servers 2", standard=False),
+}
+STANDARD: Final = [name for name, benchmark in BENCHMARKS.items() if benchmark.standard]
+
+
+def run_benchmarks(names: Iterable[str], path: Path, *, quick: bool) -> bool:
+    """Run the benchmarks in turn, and write their lines to `path`; return whether all passed."""
+    passed = True
+    with path.open("w", encoding="utf-8") as out:
+        for name in names:
+            arguments = BENCHMARKS[name].smallest if quick else BENCHMARKS[name].full
+            passed &= run_module(name, *arguments.split(), out=out.fileno())
+    return passed
+
+
+def run_module(name: str, *arguments: str, out: int) -> bool:
+    """Run one module in a process of its own; return whether it passed."""
+    command, start = [sys.executable, "-m", f"benchmarks.{name}", *arguments], monotonic()
+    log(" ".join(command[2:]))
+    try:
+        subprocess.run(command, stdout=out, timeout=LIMIT_S, check=True, cwd=ROOT)
+    except subprocess.SubprocessError as error:
+        log(f"{name} FAILED: {error}")
+        return False
+    log(f"{name}: {monotonic() - start:.0f} s")
+    return True

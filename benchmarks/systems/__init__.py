@@ -1,0 +1,1 @@
+"""The systems under test: one driver for each, and the registry that lists them."""

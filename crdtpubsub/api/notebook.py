@@ -1,0 +1,66 @@
+"""Notebooks: a cell that is run again makes a new node in the place of the one before.
+
+IPython keeps the output of each cell, and `await node.start()` outputs the node. Without this
+module, the nodes of earlier runs would never be collected, and would keep running unseen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+import warnings
+from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+_KEPT: Final = re.compile(r"_{1,3}|_\d+")
+"""Names that IPython gives to what was displayed."""
+
+_started: Final = WeakValueDictionary[str, object]()  # by the variable that named it then
+
+
+class _Running(Protocol):
+    @property
+    def running(self) -> bool: ...
+
+
+_runs: Final = WeakKeyDictionary[_Running, tuple[str, int]]()  # the cell's text, and its number
+
+
+def _shell() -> Any:
+    """Return the running IPython shell, or None outside IPython."""
+    ipython = sys.modules.get("IPython")
+    return None if ipython is None else ipython.get_ipython()
+
+
+def warn_of_earlier_runs(runtime: _Running) -> None:
+    """Warn if the nodes of this cell pile up, because tasks or outputs refer to them."""
+    # IPython keeps the text of every cell that has run in `_ih`, the current one last.
+    if (shell := _shell()) is None or not (cells := shell.user_ns.get("_ih")):
+        return
+    _runs[runtime] = cells[-1], len(cells)
+    runs = {n for other, (cell, n) in [*_runs.items()] if cell == cells[-1] and other.running}
+    if len(runs) > 2:  # the node of the last run may end when later cells are run again
+        warnings.warn(
+            f"the nodes of {len(runs) - 1} earlier runs of this cell are still running, with their "
+            "members; close a node before you replace it, or use Node.shared()",
+            stacklevel=3,
+        )
+
+
+def forget_earlier_run(node: object) -> None:
+    """Have IPython forget the node that the variable of `node` named before, as an output.
+
+    It is collected, and so closed, unless something else refers to it. Outside IPython, and for a
+    node without a variable, this does nothing.
+    """
+    if (shell := _shell()) is None:
+        return
+    variables = {x: value for x, value in [*shell.user_ns.items()] if not _KEPT.fullmatch(x)}
+    for name in [name for name, value in variables.items() if value is node]:
+        before, _started[name] = _started.get(name), node
+        if before is None or any(value is before for value in variables.values()):
+            continue
+        if outputs := [name for name, value in shell.user_ns.items() if value is before]:
+            with contextlib.suppress(AttributeError):  # of a shell that has run nothing yet
+                shell.del_var(outputs[0])  # under all of its names

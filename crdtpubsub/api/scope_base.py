@@ -1,0 +1,1040 @@
+"""The channels of a scope: their members, and the clients of this node."""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+from abc import abstractmethod
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
+
+from crdtpubsub.api.addressing import addressed, excluded, in_ms
+from crdtpubsub.api.bulk import batch_seqs, in_batches
+from crdtpubsub.api.client import Client, Subscription
+from crdtpubsub.api.presence import Presence
+from crdtpubsub.api.requests import Requester
+from crdtpubsub.api.types import Address, Member, Peer, Stats, check_recipient, stats_of
+from crdtpubsub.api.validation import (
+    check_flag,
+    check_prefix,
+    check_queue,
+    check_seconds,
+    check_timeout,
+    check_token,
+    is_whole,
+)
+from crdtpubsub.api.waits import (
+    wait_for_outcome,
+    wait_for_room,
+    wait_until_seen,
+    wait_until_seen_here,
+)
+from crdtpubsub.api.watch import Events, Watch
+from crdtpubsub.codec import Codec
+from crdtpubsub.concurrency.waits import yield_gil
+from crdtpubsub.crdt.delta import HIDDEN, PATTERN, UNLISTED
+from crdtpubsub.crdt.intervals import count
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.errors import (
+    ClosedError,
+    ConfigError,
+    QueueFullError,
+    short_repr,
+)
+from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.names import NodeId, check_channel, check_client, check_group
+from crdtpubsub.runtime.clients.mailbox import MAX_PENDING_BYTES, Inbox, Overflow
+from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.runtime.operations.views import Views
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.wire.payload import PayloadPacker, check_headers, pack, unpack
+
+if TYPE_CHECKING:
+    from crdtpubsub.api.node import Node
+
+_BURST_BYTES: Final = 4 * 1024 * 1024
+"""A publishing loop yields after this much, a quarter of a default queue. Otherwise it would starve
+the I/O thread, and overrun the readers in its own event loop."""
+_MESSAGE_COST_BYTES: Final = _BURST_BYTES // 512
+_AHEAD_MAX: Final = 256
+
+
+def _not_a_member(client: Client, channel: str) -> ConfigError:
+    return ConfigError(f"client {client.id!r} is not a member of {channel!r}; join it first")
+
+
+class ScopeBase:
+    """A set of channels with their members and messages: the base of `Node` and `Scope`."""
+
+    def __init__(self, runtime: Runtime, scope: str, views: Views[Member]) -> None:
+        """Operate on the channels of `scope`, and read them through `views`."""
+        self._runtime = runtime
+        self._scope_name = scope
+        self._burst_bytes = 0
+        self._append = runtime.publisher.append
+        self._payload_max = runtime.config.payload_bytes_max
+        self._packers = packers_of(runtime.codec)
+        self._views = views
+        self._presence = Presence(runtime, scope, views)
+        self._requester = Requester(runtime, scope)
+
+    @property
+    @abstractmethod
+    def node(self) -> Node:
+        """The node to which these channels belong."""
+
+    # ---------------------------------------------------------------- channels and members
+
+    async def add_channel(self, channel: str) -> None:
+        """Keep `channel` in the list of channels while this node runs, also without members.
+
+        Members need no such call: `join` and `subscribe` create a channel. Idempotent.
+
+        Args:
+            channel: 1 to 255 bytes of UTF-8 without control characters.
+
+        Raises:
+            InvalidNameError, ClosedError, ForkedError: nothing was changed.
+        """
+        self._runtime.memberships.declare(self._scope_name, check_channel(channel))
+
+    async def del_channel(self, channel: str) -> int:
+        """Remove all members of `channel`, on all nodes, and the channel itself.
+
+        This ends every membership that this node knows, and every `add_channel`. Each of these
+        clients gets one `Exit`. Clients that join on other nodes at the same time stay members.
+
+        Args:
+            channel: the channel. If there is none of this name, nothing happens.
+
+        Returns:
+            The number of memberships that were ended. This node shows the change when the call
+            returns, and the others about a millisecond later.
+
+        With thousands of members, other tasks run in between. If cancelled, some clients are still
+        members: call it again.
+        """
+        observed = self._runtime.memberships.observed(self._scope_name, check_channel(channel))
+        return await self._delete(channel, observed)
+
+    async def _delete(self, channel: str, seqs: list[tuple[NodeId, list[int]]]) -> int:
+        runtime, ended = self._runtime, 0
+        for number, batch in enumerate(batch_seqs(seqs, runtime.config.transfer_births)):
+            if number:
+                await yield_gil()
+            ended += runtime.memberships.delete(self._scope_name, channel, batch)
+        return ended
+
+    async def join(
+        self,
+        channel: str,
+        client: Client | Member | Address,
+        *,
+        meta: object = None,
+        queue: str | None = None,
+        visible: bool = True,
+        wait: Literal["all"] | int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Make a client a member of `channel`. The client can be on this node or on another.
+
+        This node shows the new member when the call returns, and the others about a millisecond
+        later. If the client is a member already, `meta` replaces its metadata and `queue` its queue
+        group, and nothing else changes.
+
+        A client of another node is given as a `Member` of any channel or as a `Client.address`. Its
+        node is then asked to let it join, which takes about one round trip.
+
+        Args:
+            channel: 1 to 255 bytes of UTF-8 without control characters.
+            client: a `Client` of this node; or a `Member` from `members()`, or an `Address`.
+            meta: metadata that all nodes can read as `Member.meta`, up to 4 KiB packed: None, bool,
+                int, float, str, bytes, and lists and dicts of these.
+            queue: the name of a queue group. Each message goes to one member of the group, which is
+                chosen among all nodes so that each gets its share. Leave the channel to leave the
+                group. A message counts as delivered when it is in the queue of that member, not
+                when the work is done: for work that must be done, use `request` in a loop.
+            visible: if False, the client receives the messages of the channel, but is hidden: it is
+                not in `members`, `count` and `watch`, gets no `request` for the channel, and has no
+                metadata. To change this, leave the channel first.
+            wait: "all" returns when all live peers know the new member, about one round trip later,
+                and a number when so many peers do. None returns at once.
+            timeout: seconds to wait for these peers; None waits forever. Also the time for the node
+                of another node's client to answer, which is 10 s with None.
+
+        Raises:
+            InvalidNameError, PayloadError, PayloadTooLargeError: nothing was changed.
+            ConfigError: `client` is not a client, or one of another node; or another argument is
+                not valid.
+            NotSeenError: the client is a member, but not all of the peers in `wait` have confirmed
+                that they know.
+            ClosedError: the client or the node is closed.
+            UnreachableError: the node of the other client has no link to this one, and nothing was
+                changed; or it did not answer, and the client may have joined.
+            QueueFullError: the node of the other client has no room for it; nothing was changed.
+
+        If cancelled, the client may or may not be a member.
+        """
+        if (
+            meta is queue is wait is timeout is None
+            and visible is True
+            and isinstance(client, Client)
+        ):
+            self._join_plain(channel, client)  # nearly always
+            return
+        if isinstance(client, Member | Address):
+            check_recipient(client)
+        elif not isinstance(client, Client):
+            raise ConfigError(
+                "client must be a Client, an item of members() or an Address, got "
+                f"{short_repr(client)}"
+            )
+        else:
+            self._check_own(client)
+        packed = self._membership_meta(meta, visible=visible)
+        if wait is not None and wait != "all" and (wait is True or not is_whole(wait)):
+            raise ConfigError(
+                f"wait must be 'all', a positive number of peers or None, got {short_repr(wait)}"
+            )
+        group = "" if queue is None else check_group(queue)
+        check_timeout(timeout)
+        check_channel(channel)
+        runtime, owner = self._runtime, self._runtime.status.id
+        if isinstance(client, Address):
+            client = Member(channel, client.client, client.node)
+        if isinstance(client, Client):
+            runtime.memberships.join(channel, client._mailbox, group, packed)  # noqa: SLF001
+        elif client.node == owner:
+            mailbox = runtime.clients.mailbox_by_id(self._scope_name, client.id)
+            runtime.memberships.join(channel, mailbox, group, packed)
+        else:
+            owner = client.node
+            timeout = await self._requester.invite(channel, client, packed, group, timeout)
+        if wait is not None:
+            token = runtime.consistency.membership_token(
+                self._scope_name, channel, owner, client.id
+            )
+            enough = None if wait == "all" else wait
+            await wait_until_seen(runtime, token, timeout_s=timeout, enough=enough)
+
+    async def join_many(
+        self,
+        memberships: Iterable[tuple[str, Client]],
+        *,
+        meta: object = None,
+        queue: str | None = None,
+    ) -> int:
+        """Make many clients members at once, three times as fast as single calls of `join`.
+
+        `await node.join_many(("room", client) for client in clients)` lets them join in their
+        order, some hundred at a time. `watch` yields one change for each such step, and other tasks
+        and threads run in between. This node shows all new members when the call returns; use
+        `synced` to wait for the others.
+
+        Args:
+            memberships: an iterable of pairs `(channel, client)`. The clients must be on this node.
+                A client that is closed meanwhile is skipped.
+            meta: metadata for all of them, as for `join`.
+            queue: a queue group for all of them, as for `join`.
+
+        Returns:
+            The number of new memberships. Clients that are members already, or are listed twice,
+            are updated as by `join`.
+
+        Raises:
+            InvalidNameError, PayloadError, PayloadTooLargeError: as for `join`.
+            ConfigError: an item is not a pair, or its client is not a client of this node.
+            ClosedError: a client is closed, or the node was closed meanwhile.
+
+        All pairs are checked before the first client joins: after an error nothing was changed. If
+        cancelled, the first clients are members, and the others are not: call it again, or use
+        `leave_many`.
+        """
+        packed = None if meta is None else self._packed_meta(meta)
+        group = "" if queue is None else check_group(queue)
+        runtime = self._runtime
+        runtime.status.check()
+
+        def join(batch: Iterable[tuple[str, Client]]) -> int:
+            rows = [(channel, client._mailbox) for channel, client in batch]  # noqa: SLF001
+            return runtime.memberships.join_many(self._scope_name, rows, group, packed)
+
+        batch_size = runtime.config.transfer_births
+        return await in_batches(memberships, self._check_all_own, join, batch_size=batch_size)
+
+    async def leave(self, channel: str, member: Client | Member | Address) -> bool:
+        """End the membership of a client in `channel`. The client can be on any node.
+
+        Args:
+            channel: the channel.
+            member: a `Client` of this node, which gets no `Exit`; or a `Member` or an `Address`,
+                whose client gets an `Exit`. Its node need not be reachable.
+
+        Returns:
+            Whether the client was a member.
+        """
+        if isinstance(member, Client):
+            self._check_own(member)
+            check_channel(channel)
+            return self._runtime.memberships.leave(channel, member._mailbox)  # noqa: SLF001
+        self._check_members([member])
+        who = member.client if isinstance(member, Address) else member.id
+        row = member.node, check_channel(channel), who
+        return bool(self._runtime.memberships.remove(self._scope_name, [row]))
+
+    async def leave_many(self, memberships: Iterable[tuple[str, Client | Member | Address]]) -> int:
+        """End many memberships at once, some hundred at a time, as `join_many` begins them.
+
+        Args:
+            memberships: an iterable of pairs `(channel, member)`, with a `member` as for `leave`.
+
+        Returns:
+            The number of memberships that were ended.
+
+        Raises:
+            InvalidNameError, ConfigError, ClosedError: as for `leave`. All pairs are checked first,
+                so nothing was changed.
+
+        If cancelled, the first memberships have ended, and the others have not.
+        """
+        runtime, scope = self._runtime, self._scope_name
+        runtime.status.check()
+
+        def leave(batch: Iterable[tuple[str, Client | Member | Address]]) -> int:
+            local: list[tuple[str, Inbox]] = []
+            members: list[tuple[NodeId, str, str]] = []
+            for channel, who in batch:
+                if isinstance(who, Client):
+                    local.append((channel, who._mailbox))  # noqa: SLF001
+                elif isinstance(who, Address):
+                    members.append((who.node, channel, who.client))
+                else:
+                    members.append((who.node, channel, who.id))
+            left = runtime.memberships.leave_many(scope, local) if local else 0
+            if members:
+                left += runtime.memberships.remove(scope, members)
+            return left
+
+        batch_size = runtime.config.transfer_births // 2 or 1  # leaves cost twice as much
+        return await in_batches(memberships, self._check_members, leave, batch_size=batch_size)
+
+    def members(self, channel: str, *, include_down: bool = False) -> tuple[Member, ...]:
+        """Return the members of `channel` on all reachable nodes, sorted by node and id.
+
+        The list is cached, so reading it again is cheap, also after small changes.
+
+        Args:
+            channel: the channel. If there is none of this name, the list is empty.
+            include_down: also return members whose node cannot be reached, with `Member.down` set.
+                They are visible again as soon as their node is. Members that left, or whose node
+                was closed, are never returned.
+        """
+        if include_down:
+            return self._views.members_with_down(channel)
+        try:
+            return self._views.listed[channel]  # this cache is empty when reads must raise
+        except (KeyError, TypeError):
+            return self._views.members(channel)
+
+    def local_members(self, channel: str) -> tuple[Member, ...]:
+        """Return the members of `channel` that are clients of this node, sorted by id."""
+        return self._views.local_members(channel)
+
+    def count(self, channel: str) -> int:
+        """Return the number of members of `channel`, on all reachable nodes."""
+        return self._views.count(channel)
+
+    def channels(self, prefix: str = "") -> tuple[str, ...]:
+        """Return the names of all channels, sorted.
+
+        These are the channels that have a member on a reachable node, or that such a node keeps
+        with `add_channel`.
+
+        Args:
+            prefix: return only names that begin with this text.
+        """
+        check_prefix(prefix)
+        return self._views.channels(prefix)
+
+    def local_channels(self, prefix: str = "") -> tuple[str, ...]:
+        """Return the channels that this node keeps or in which it has members, sorted.
+
+        Args:
+            prefix: return only names that begin with this text.
+        """
+        check_prefix(prefix)
+        return self._views.local_channels(prefix)
+
+    # ---------------------------------------------------------------- messages
+
+    def client(
+        self,
+        id: str | None = None,
+        *,
+        max_pending: int | None = None,
+        max_pending_bytes: int = MAX_PENDING_BYTES,
+        overflow: Overflow = "drop_oldest",
+        replace: bool = False,
+        max_age_s: float | None = None,
+    ) -> Client:
+        """Create a client on this node: a queue of messages that can join channels.
+
+        Args:
+            id: the id of the client, unique on this node, 1 to 255 bytes. None: a random id.
+            max_pending: the number of messages in the queue at which `overflow` acts. None: 1 for
+                each 128 bytes of `max_pending_bytes`, which is 131,072 by default, and at least
+                1,024. 0: the client appears in the lists of members, and receives each `Exit`, but
+                no messages. It then takes half of the memory. A receipt counts it as if it had
+                received each message.
+            max_pending_bytes: the size of the messages in the queue, payloads and headers, at which
+                `overflow` acts, at least 1. An empty queue accepts a message of any size. Each
+                message takes up to 200 bytes of memory more.
+            overflow: what to do if the queue is full: `drop_oldest` or `drop_newest` message, or
+                `close` the client.
+            replace: replace an older client of the same id, for a user who reconnects. If it is
+                open on this node, it is closed. If it is on another node, its memberships end in
+                all channels that the new client joins. The old client gets an `Exit` for each. If
+                two clients join at the same time on different nodes, the one with the smaller node
+                id ends. Pass True for all clients of this id.
+            max_age_s: drop each message whose `Message.age_s` is greater when it is read, or when a
+                full queue needs its place. `dropped` counts them. None: no limit.
+
+        Raises:
+            ConfigError: a client of this id is open on this node, or a limit is not valid.
+            InvalidNameError, ClosedError, ForkedError: nothing was changed.
+        """
+        runtime = self._runtime
+        runtime.status.check()
+        check_queue(max_pending, max_pending_bytes, overflow)
+        if replace is not False:
+            check_flag("replace", replace)
+        if max_age_s is not None:
+            check_seconds("max_age_s", max_age_s)
+        client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
+        mailbox = runtime.clients.create_inbox(
+            self._scope_name, client_id, max_pending, max_pending_bytes, overflow, max_age_s
+        )
+        client = Client(self, client_id, mailbox)
+        runtime.clients.open(mailbox, replace=replace)
+        return client
+
+    def subscribe(  # noqa: PLR0913  (options, each with a default)
+        self,
+        *channels: str,
+        id: str | None = None,
+        meta: object = None,
+        queue: str | None = None,
+        pattern: str | None = None,
+        visible: bool = True,
+        max_pending: int | None = None,
+        max_pending_bytes: int = MAX_PENDING_BYTES,
+        overflow: Overflow = "drop_oldest",
+        replace: bool = False,
+        max_age_s: float | None = None,
+    ) -> Subscription:
+        """Create a client that joins `channels`, and return an iterator over their messages.
+
+        `async with node.subscribe("room") as messages: async for message in messages: ...` joins at
+        the beginning and closes the client at the end. `messages = await node.subscribe("room")`
+        joins at once; call `close` yourself.
+
+        Args:
+            channels: the channels to join, at least one unless there is a `pattern`. A `*` in a
+                name has no special meaning here, and a warning says so.
+            id: the id of the client, as for `client`.
+            meta: the metadata of the member, as for `join`.
+            queue: a queue group, as for `join`. A message counts as delivered when it is in the
+                queue of one member of the group, not when the work is done.
+            pattern: also receive the messages of all channels that match this text, and of those
+                that are created later. `*` stands for any text, dots included, and no other
+                character is special: `orders.*`. Each message is received once, and
+                `Message.channel` is its own channel. A subscriber is not a member of channels that
+                only match the pattern. A pattern cannot be combined with `queue`.
+            visible: whether others see the member, as for `join`.
+            max_pending: the length of the queue in messages, as for `client`, at least 1.
+            max_pending_bytes: the length of the queue in bytes, as for `client`.
+            overflow: what to do if the queue is full, as for `client`.
+            replace: replace an older client of this id, as for `client`.
+            max_age_s: the greatest age of a message in seconds, as for `client`.
+
+        Raises:
+            ConfigError: there is no channel and no pattern, or an argument is not valid.
+            InvalidNameError, ClosedError, ForkedError: nothing was changed.
+        """
+        if not channels and pattern is None:
+            raise ConfigError("subscribe needs at least one channel, or a pattern")
+        for channel in channels:
+            if "*" in check_channel(channel) and pattern is None:
+                warnings.warn(
+                    f"{channel!r} is subscribed to as one channel of that name; for all channels "
+                    f"that match, use subscribe(pattern={channel!r})",
+                    stacklevel=2,
+                )
+        if queue is not None:
+            check_group(queue)
+        if pattern is not None:
+            check_channel(pattern)
+            if queue is not None or pattern in channels:
+                raise ConfigError(
+                    f"pattern={short_repr(pattern)} cannot be combined with queue=, or with a "
+                    "channel of the same name"
+                )
+        self._membership_meta(None, visible=visible)
+        if max_pending == 0:
+            raise ConfigError("max_pending must be at least 1, got 0; only client() accepts 0")
+        client = self.client(
+            id,
+            max_pending=max_pending,
+            max_pending_bytes=max_pending_bytes,
+            overflow=overflow,
+            replace=replace,
+            max_age_s=max_age_s,
+        )
+        return Subscription(client, channels, meta, queue, pattern=pattern, visible=visible)
+
+    async def publish(
+        self,
+        channel: str,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        exclude: Client | Member | None = None,
+        confirm: float | None = None,
+        after: Token | None = None,
+        max_age_s: float | None = None,
+    ) -> Receipt:
+        """Send a message to all members of `channel`.
+
+        Each member receives the message at most once. Messages from one node to another arrive in
+        order while the connection between them lasts. If a healthy peer reads slowly, this waits,
+        for at most `Config.publish_wait_max_s`. If a peer has accepted nothing for
+        `Config.publish_stall_s`, messages to it are refused until its queue is empty, and the
+        receipt says so.
+
+        With `confirm`, the nodes of the members answer, and a message that is lost on the way is
+        sent again. No client receives it twice. A client whose queue is full does not receive it,
+        and loses no older message instead. The message may arrive after messages that are published
+        later.
+
+        Args:
+            channel: the channel, which need not have members.
+            data: None, bool, int, float, str, bytes, and lists and dicts of these; up to 16 MiB
+                packed. `Node(codec=...)` adds other types.
+            headers: a dict of str to str to send with the message: up to 64 pairs, each str up to
+                4,096 bytes. The W3C header `baggage` can be longer.
+            exclude: a member that does not get the message, usually the client that publishes.
+            confirm: seconds to wait for the answers of the members' nodes. To publish many such
+                messages, call this from many tasks: one node can have up to 4,096 unanswered.
+            after: a `Node.token` of this or another node. Members that receive the message then
+                already know the membership changes in the token. This node waits until it knows
+                them itself; with `confirm`, or with more than 256 changes, until all connected
+                peers do.
+            max_age_s: seconds after which the message is dropped, if no client has read it until
+                then; see `Message.age_s`. Nodes of the first release do not drop it from their
+                clients' queues.
+
+        Returns:
+            A `Receipt` with the number of members and the `Outcome` for each of their nodes. With
+            `confirm` this is `DELIVERED`, and `Receipt.clients` has the number of clients; or a
+            refusal with its reason; or `UNKNOWN` if the node did not answer in time, and may have
+            received the message. Delivered means that the message is in the queues of the clients.
+            To wait until a member has done its work, use `request`.
+
+        Raises:
+            PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
+            ClosedError, ForkedError: nothing was sent.
+            QueueFullError: a node has 4,096 confirmed messages unanswered, or as many bytes as its
+                queue can hold. Nothing was sent to any node: wait for some answers.
+            ConfigError: `confirm` or another argument is not valid.
+            NotSeenError: with `after` and `confirm`: some nodes did not know the changes in time.
+                Nothing was sent.
+
+        If cancelled while it waits, the message is already queued. A confirmed message is still
+        sent again until its time is over.
+        """
+        if after is not None:
+            check_token(after)
+            if confirm is not None:
+                check_seconds("confirm", confirm)
+            await wait_until_seen_here(self._runtime, after, confirm)
+            changes = sum([count(part.seqs) for part in after.writes])
+            if confirm is not None or changes > _AHEAD_MAX:
+                await wait_until_seen(self._runtime, after, timeout_s=confirm, linked_only=True)
+                after = None
+        payload, receipt = self._packers.packer.pack(data, self._payload_max), None
+        if headers is None and exclude is None and after is None and max_age_s is confirm is None:
+            receipt = self._append(self._scope_name, channel, payload)
+        if receipt is None:
+            message = self._outgoing(
+                check_channel(channel), payload, headers, exclude, max_age_s, after
+            )
+            if confirm is not None:
+                return await self._confirmed(message, confirm, max_age_s)
+            full: list[str] = []
+            receipt = self._runtime.publisher.publish(message, full)
+            for endpoint in full:
+                await wait_for_room(self._runtime, endpoint)
+        self._burst_bytes += len(payload) + _MESSAGE_COST_BYTES  # `_pace`, without a call
+        if self._burst_bytes >= _BURST_BYTES:
+            await self._pace(b"")
+        return receipt
+
+    async def send(
+        self,
+        to: Member | Address,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        confirm: float | None = None,
+        max_age_s: float | None = None,
+    ) -> Receipt:
+        """Send a message to one client, on any node.
+
+        Args:
+            to: a `Member`, which gets the message only while it is a member of that channel; or an
+                `Address`, which reaches the client in any case, with '' as `Message.channel`.
+                `Address.parse` reads an address from text.
+            data: the message, as for `publish`.
+            headers: a dict of str to str to send with the message, as for `publish`.
+            confirm: seconds to wait for the answer of the client's node, as for `publish`.
+            max_age_s: seconds after which the message is dropped, as for `publish`.
+
+        Returns:
+            A `Receipt` for the node of the client. The message is refused if that node is down or
+            not connected.
+
+        Raises:
+            PayloadError, PayloadTooLargeError, QueueFullError: as for `publish`.
+            ClosedError, ForkedError: nothing was sent.
+            ConfigError: `to` is not a `Member` or an `Address`, or another argument is not valid.
+
+        If cancelled while it waits, the message is already queued. A confirmed message is still
+        sent again until its time is over.
+        """
+        payload = self._packers.packer.pack(data, self._payload_max)
+        message = addressed(to, self._outgoing("", payload, headers, None, max_age_s))
+        if confirm is not None:
+            return await self._confirmed(message, confirm, max_age_s)
+        full: list[str] = []
+        receipt = self._runtime.publisher.publish(message, full)
+        for endpoint in full:
+            await wait_for_room(self._runtime, endpoint)
+        await self._pace(payload)
+        return receipt
+
+    def publish_nowait(
+        self,
+        channel: str,
+        data: object,
+        *,
+        headers: Mapping[str, str] | None = None,
+        exclude: Client | Member | None = None,
+    ) -> int:
+        """Send a message to all members of `channel`, without waiting for slow peers.
+
+        Args:
+            channel: the channel, which need not have members.
+            data: the message, as for `publish`.
+            headers: a dict of str to str to send with the message, as for `publish`.
+            exclude: a member that does not get the message, usually the client that publishes.
+
+        Returns:
+            The number of members to which the message was sent.
+
+        Raises:
+            QueueFullError: the message was refused for all nodes, because their queues are full or
+                they are not connected. `Stats` counts it.
+            PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
+            ClosedError, ForkedError: nothing was sent.
+        """
+        payload = self._packers.packer.pack(data, self._payload_max)
+        if headers is None and exclude is None:
+            fast_receipt = self._append(self._scope_name, channel, payload)
+            if fast_receipt is not None:
+                return fast_receipt.members
+        message = self._outgoing(check_channel(channel), payload, headers, exclude)
+        receipt = self._runtime.publisher.publish(message, [])
+        if (
+            receipt.owners
+            and not receipt.members
+            and all(outcome.refused for outcome in receipt.owners.values())
+        ):
+            outcomes = ", ".join(sorted(set(receipt.owners.values())))
+            raise QueueFullError(f"no node with members of {channel!r} got the message: {outcomes}")
+        return receipt.members
+
+    async def request(
+        self,
+        to: str | Member | Address,
+        data: object,
+        *,
+        timeout: float,
+        headers: Mapping[str, str] | None = None,
+        exclude: Client | Member | None = None,
+    ) -> Message:
+        """Send a request to one member, and return its answer, which is sent by `Message.reply`.
+
+        If `to` is a channel, its members take turns; members on a node that is suspected to be down
+        are asked only if there are no others. If a member certainly did not receive the request
+        (it left, its queue is full, its node was restarted or is closing), the next one is asked.
+        If it may have received the request, no other is asked: a request is never handled twice.
+
+        Args:
+            to: a channel; or a `Member` or an `Address`, as for `send`, to ask that client only.
+            data: the request, as for `publish`.
+            timeout: seconds to wait for the answer, above 0.
+            headers: a dict of str to str to send with the request, as for `publish`.
+            exclude: a member of the channel that is not asked, usually the client that asks.
+
+        Returns:
+            The answer. Its `Message.sender` is the node of the member that answered.
+
+        Raises:
+            NoMembersError: the channel has no member on a reachable node, except for `exclude`.
+                Nothing was sent.
+            UnreachableError: there is no connection to the members, or all refused the request, and
+                it was not carried out. Or the node of the member went down or left before it
+                answered, and the request may have been carried out; the message says which.
+            TimeoutError: no answer came in time; the message names the member. The request may have
+                been carried out, or may still be. A late answer is dropped, and counted as
+                `replies_late`.
+            QueueFullError: 16,384 requests of this node are open, or 4,096 messages are unanswered
+                by each node that could be asked. Nothing was sent.
+            ConfigError: `timeout`, `to` or `exclude` is not valid; `exclude` needs a channel.
+            PayloadError, PayloadTooLargeError, InvalidNameError: nothing was sent.
+            ClosedError: the node or the scope is closed, or the node was closed while this waited.
+            ForkedError: the node was created before `os.fork`, in the parent of this process.
+
+        If cancelled, the member may still carry out the request; its answer is dropped.
+        """
+        check_seconds("timeout", timeout)
+        self._runtime.status.check()
+        message = self._outgoing("", self._packers.packer.pack(data, self._payload_max), headers)
+        return await self._requester.request(to, message, exclude, timeout)
+
+    # ---------------------------------------------------------------- presence and consistency
+
+    def watch(
+        self, channel: str | None = None, *, prefix: str | None = None, interval: float = 0.0
+    ) -> Watch:
+        """Return an iterator over the members of a channel, and then over all changes.
+
+        `async for item in node.watch("room")` yields one `Snapshot` of the members at the first
+        read, and then a `Change` whenever members join, leave or are updated. No change is missing
+        or repeated. If a node dies, one `Change` has all its members.
+
+        A slow reader loses its backlog after 1,024 changes, and gets a fresh `Snapshot` instead.
+        `events` reports this as `SlowWatcher`, and `Stats` counts it as `watch_resyncs`. Channels
+        without members do not appear.
+
+        Args:
+            channel: watch this channel only. None: watch all channels that begin with `prefix`.
+            prefix: the beginning of the names of the channels to watch. None or "": all channels.
+            interval: after an item, collect changes for this many seconds, and yield them as one
+                `Change`, or as several if their causes differ. A member that joined and left in
+                between does not appear. The backlog can then have up to 65,536 members. 0: yield
+                each change at once.
+
+        Raises:
+            ConfigError: `channel` and `prefix` are both given, `prefix` is not a str, or `interval`
+                is not a number of seconds.
+            InvalidNameError: `channel` is not a valid name.
+        """
+        return self._presence.watch(channel, prefix=prefix, interval=interval)
+
+    async def wait_for(
+        self, channel: str, count: int = 1, *, timeout: float | None = None
+    ) -> tuple[Member, ...]:
+        """Wait until `channel` has at least `count` members, and return all its members.
+
+        Args:
+            channel: the channel, which need not exist yet.
+            count: the number of members to wait for.
+            timeout: seconds to wait; None waits forever.
+
+        Raises:
+            TimeoutError: the channel has fewer members; the message says how many.
+
+        Cancelling this call changes nothing.
+        """
+        return await self._presence.wait_for(channel, count, timeout=timeout)
+
+    def token(self) -> Token:
+        """Return a token for the membership changes of this node that peers may not know yet.
+
+        Send `str(token)` in a message, header or cookie to another node, and read it there with
+        `Token.parse`, for `publish(after=...)` or `synced`. The token has the joins, removals and
+        updates that were made here and that some peers have not confirmed. Peers confirm changes by
+        themselves within seconds.
+
+        Raises:
+            QueueFullError: there were too many changes since the last confirmation, about 250
+                removals or updates of members that joined at different times: `await synced()`
+                first.
+            ClosedError, ForkedError: the node is not running in this process.
+        """
+        return self._presence.token()
+
+    async def synced(self, token: Token | None = None, *, timeout: float | None = None) -> None:
+        """Wait until all live peers know the membership changes of this node, or those in `token`.
+
+        This takes about one round trip in a quiet cluster. Afterwards all these peers list the
+        members that joined, and no longer list those that were removed. The call covers one scope:
+        use `Scope.synced` for changes in another.
+
+        Peers that are down, or that this node has not met yet, are not waited for. A peer that is
+        alive but not connected cannot be asked, and one that accepts no more members of a node
+        (`Config.owner_members_max`) never knows the others: both lead to an error.
+
+        Args:
+            token: a `Node.token` of this or another node. This node then waits until it knows the
+                changes itself, too. None: all changes that this node has made so far.
+            timeout: seconds to wait; None waits forever.
+
+        Raises:
+            NotSeenError: some peers have not confirmed in time, or cannot be asked; `missing` names
+                them with the reasons.
+            TimeoutError: the same, if there were more changes than a `token` can have. The call
+                then waits like `converged`, and the message names the peers.
+            ClosedError, ForkedError: the node is not running in this process.
+
+        Cancelling this call changes nothing.
+        """
+        await self._presence.synced(token, timeout=timeout)
+
+    async def met(self, count: int = 1, *, timeout: float | None = None) -> tuple[Peer, ...]:
+        """Wait until this node has met the other nodes, and knows their members.
+
+        Right after `start` a node knows no others, so a script that publishes and ends should call
+        this first. On one host it takes some 20 ms. A node that does not answer holds it up for a
+        second; `peers` then lists that node with `linked=False` if other nodes know it.
+
+        Args:
+            count: wait for at least this many nodes. With 0 the call also returns if there are no
+                other nodes, as soon as each seed has refused the connection.
+            timeout: seconds to wait; None waits forever for `count` nodes.
+
+        Returns:
+            The peers to which this node is connected.
+
+        Raises:
+            TimeoutError: fewer nodes answered; or the memberships are not equal yet, as for
+                `converged`. `peers` tells the two apart.
+            ConfigError: `count` is not a whole number.
+            ClosedError, ForkedError: the node is not running in this process.
+
+        Cancelling this call changes nothing.
+        """
+        return await self._presence.met(count, timeout=timeout)
+
+    async def converged(self, *, timeout: float | None = None) -> tuple[Peer, ...]:
+        """Wait until all connected peers have the same members as this node, in all open scopes.
+
+        This takes about one round trip in a quiet cluster. While clients join and leave all the
+        time, it may take long: use `synced` to wait for your own changes. Memberships cannot become
+        equal while a node has more members than the others accept (`Config.owner_members_max`),
+        which `events` reports as `LimitReached`.
+
+        Args:
+            timeout: seconds to wait; None waits forever.
+
+        Returns:
+            The peers that are alive but not connected, so that they could not be asked.
+
+        Raises:
+            TimeoutError: some peers have other members. The message names them, the peers that
+                could not be asked, and nodes with as many members as
+                `Config.owner_members_max` allows.
+            ClosedError, ForkedError: the node is not running in this process.
+
+        Cancelling this call changes nothing.
+        """
+        return await self._presence.converged(timeout=timeout)
+
+    def events(self) -> Events:
+        """Return an iterator over notices for an operator: `async for notice in node.events()`.
+
+        It yields what happens from this call on: `PeerUp`, `PeerDown`, `PeerLeft`, `NameShared`,
+        `Unanswered`, `Rejected`, `Refused`, `Gap`, `Lost`, `SlowConsumer`, `SlowWatcher`,
+        `LimitReached` and `Claimed`. The docstring of each says what it means, and what to do.
+
+        Each iterator has a queue of 1,024 notices. If it is read too slowly, it drops the oldest,
+        and `Missed` has their number. The iterator ends when the node is closed. `events` can be
+        called before `start`.
+        """
+        return Events(self._runtime)
+
+    def stats(self) -> Stats:
+        """Return all counters, and the numbers of peers, channels and members, at this moment."""
+        return stats_of(self._runtime, self._scope_name)
+
+    # ---------------------------------------------------------------- internals
+
+    def _outgoing(
+        self,
+        channel: str,
+        payload: bytes,
+        headers: Mapping[str, str] | None,
+        exclude: Client | Member | None = None,
+        max_age_s: float | None = None,
+        after: Token | None = None,
+    ) -> Outgoing:
+        return Outgoing(
+            self._scope_name,
+            channel,
+            payload,
+            {} if headers is None else check_headers(headers),
+            None if exclude is None else excluded(exclude),
+            after,
+            0 if max_age_s is None else in_ms(max_age_s),
+        )
+
+    async def _confirmed(
+        self, message: Outgoing, confirm: float, max_age_s: float | None
+    ) -> Receipt:
+        check_seconds("confirm", confirm)
+        confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
+        ticket = self._runtime.confirmations.send(message, confirm_s)
+        if ticket.open:
+            await wait_for_outcome(ticket)
+        else:
+            await self._pace(message.payload)
+        return ticket.receipt(self._runtime.queries.names_of)
+
+    async def _pace(self, payload: bytes) -> None:
+        """Count a message that was sent without waiting, and yield at the end of a burst."""
+        self._burst_bytes += len(payload) + _MESSAGE_COST_BYTES
+        if self._burst_bytes >= _BURST_BYTES:
+            self._burst_bytes = 0
+            await yield_gil()
+
+    def _membership_meta(self, meta: object, *, visible: bool) -> bytes | None:
+        """Return the metadata to replicate: packed `meta`, None, or the `HIDDEN` marker."""
+        check_flag("visible", visible)
+        if visible:
+            return None if meta is None else self._packed_meta(meta)
+        if meta is not None:
+            raise ConfigError("meta cannot be combined with visible=False, which hides the member")
+        return HIDDEN
+
+    def _join_pattern(self, pattern: str, client: Client) -> None:
+        self._check_own(client)
+        self._runtime.memberships.join(pattern, client._mailbox, "", PATTERN)  # noqa: SLF001
+
+    def _packed_meta(self, meta: object) -> bytes:
+        codec = self._runtime.codec
+        default = None if codec is None else codec.default
+        return pack(meta, self._runtime.config.meta_bytes_max, "metadata", default)
+
+    def _meta(self, channel: str, client: Client) -> bytes:
+        self._check_own(client)
+        where = self._scope_name, check_channel(channel), self._runtime.status.id, client.id
+        membership = self._runtime.queries.membership(*where)
+        if membership is None:
+            raise _not_a_member(client, channel)
+        return membership[3]
+
+    def _update(self, channel: str, client: Client, meta: object) -> None:
+        self._check_own(client)
+        packed = b"" if meta is None else self._packed_meta(meta)
+        if not self._runtime.memberships.update(check_channel(channel), client._mailbox, packed):  # noqa: SLF001
+            raise _not_a_member(client, channel)
+
+    def _merge(self, channel: str, client: Client, meta: object) -> None:
+        """Merge `meta` into the metadata by compare-and-swap, so concurrent merges lose no keys."""
+        if not isinstance(meta, dict):
+            raise ConfigError(f"meta must be a dict with merge=True, got {short_repr(meta)}")
+        self._runtime.status.check_can_wait()  # a deferred update would compare stale metadata
+        done = False
+        while not done:
+            if (old := self._meta(channel, client)) in UNLISTED:
+                raise ConfigError(
+                    f"client {client.id!r} joined {channel!r} with visible=False, and so has no "
+                    "metadata"
+                )
+            known = unpack(old) if old else {}
+            if not isinstance(known, dict):
+                raise ConfigError(
+                    f"merge=True needs a dict as present metadata, which is {short_repr(known)}"
+                )
+            packed = self._packed_meta(known | meta)
+            done = self._runtime.memberships.update(channel, client._mailbox, packed, old)  # noqa: SLF001
+
+    def _join_plain(self, channel: str, client: Client) -> None:
+        """Join without options. This never waits, and so avoids the cost of a coroutine."""
+        mailbox = client._mailbox  # noqa: SLF001
+        if client._scope is not self or mailbox.closed:  # noqa: SLF001
+            self._check_own(client)
+        self._runtime.memberships.join(check_channel(channel), mailbox)
+
+    def _check_all_own(self, clients: Iterable[Client]) -> None:
+        for client in clients:
+            if (
+                client.__class__ is not Client
+                or client._scope is not self  # noqa: SLF001
+                or client._mailbox.closed  # noqa: SLF001
+            ):
+                self._check_own(client)
+
+    def _check_members(self, members: Iterable[Client | Member | Address]) -> None:
+        clients: list[Client] = []
+        for member in members:
+            if isinstance(member, Client):
+                clients.append(member)
+            elif isinstance(member, Member | Address):
+                check_recipient(member)
+            else:
+                raise ConfigError(
+                    "member must be a Client, an item of members() or an Address, got "
+                    f"{short_repr(member)}"
+                )
+        self._check_all_own(clients)
+
+    def _check_own(self, client: Client) -> None:
+        if not isinstance(client, Client):
+            raise ConfigError(f"client must be from node.client(), got {short_repr(client)}")
+        if client._scope._runtime is not self._runtime:  # noqa: SLF001
+            raise ConfigError(
+                f"client {client.id!r} is on node {client.node.name!r}; use join or leave of that "
+                "node, or pass client.address"
+            )
+        if client._scope._scope_name != self._scope_name:  # noqa: SLF001
+            raise ConfigError(
+                f"client {client.id!r} belongs to scope {client._scope._scope_name!r}, "  # noqa: SLF001
+                f"not to {self._scope_name!r}; create one with client() of this scope"
+            )
+        if client.closed:
+            raise ClosedError(f"client {client.id!r} is closed")
+
+
+class ThreadPacker(threading.local):
+    """The packer of each thread: making one costs as much as packing."""
+
+    def __init__(self) -> None:
+        self.packer = PayloadPacker()
+
+
+_THREAD_PACKER: Final = ThreadPacker()
+
+
+class CodecPacker:
+    """A thread-safe replacement for `ThreadPacker` on a node with a codec."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._default = codec.default
+
+    @property
+    def packer(self) -> Self:
+        """This object, to match the interface of `ThreadPacker`."""
+        return self
+
+    def pack(self, data: Any, limit_bytes: int) -> bytes:
+        """See `wire.payload.pack`."""
+        return pack(data, limit_bytes, default=self._default)
+
+
+def packers_of(codec: Codec | None) -> ThreadPacker | CodecPacker:
+    """Return the object whose `packer` attribute packs the payloads of a node."""
+    return _THREAD_PACKER if codec is None else CodecPacker(codec)

@@ -1,0 +1,160 @@
+"""Threads, locks and sockets of the operating system, also where gevent has replaced them.
+
+After `gevent.monkey.patch_all()` a `threading.Thread` is a greenlet, and one that blocks in ZeroMQ
+blocks all others. So a node runs in a real thread and takes real locks, whenever the patch came;
+only blocking calls that wait for the node yield to other greenlets.
+"""
+
+from __future__ import annotations
+
+import _socket
+import _thread
+import importlib.util
+import selectors
+import sys
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+__all__ = ["Lock", "RLock", "SimpleQueue", "socket"]  # beside the functions below
+
+if TYPE_CHECKING:
+    import socket
+    from queue import SimpleQueue
+    from threading import Lock, RLock
+
+
+def has_greenlets() -> bool:
+    """Whether gevent has replaced the threads of this process."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def can_yield() -> bool:
+    """Whether a wait can run other greenlets: not in gevent's hub, where signal handlers run."""
+    if not has_greenlets():
+        return False
+    hub = sys.modules["gevent.hub"]
+    return not isinstance(hub.getcurrent(), hub.Hub)
+
+
+def _original(module: str, name: str) -> Any:
+    monkey = sys.modules.get("gevent.monkey")
+    known = sys.modules.get(module) or importlib.import_module(module)
+    return getattr(known, name) if monkey is None else monkey.get_original(module, name)
+
+
+if not TYPE_CHECKING:
+    Lock = _original("_thread", "allocate_lock")
+    SimpleQueue = _original("queue", "SimpleQueue")
+
+    class _GuardedRLock(_thread.RLock):
+        """A lock that Ctrl-C cannot leave locked as a `with` begins.
+
+        CPython 3.14 handles signals after a C `__enter__`, before `__exit__` is due. It does not
+        after one in Python.
+        """
+
+        __slots__ = ()
+
+        def __enter__(self) -> None:
+            depth = self._recursion_count()
+            try:
+                self.acquire()
+            except BaseException:
+                if self._recursion_count() > depth:
+                    self.release()
+                raise
+
+    # gevent never replaces the C class.
+    RLock = _thread.RLock if sys.version_info < (3, 14) else _GuardedRLock
+get_ident: Final[Callable[[], int]] = _original("_thread", "get_ident")
+socketpair = _socket.socketpair
+close: Final[Callable[[int], None]] = _original("os", "close")
+"""gevent's `os.close` may run other greenlets. In the child of a fork, they would run twice."""
+_select: Final = _original("select", "select")
+
+
+def cooperative_rlock() -> RLock:
+    """Return a lock whose holder may yield to other greenlets; without gevent, an `RLock`."""
+    return threading.RLock() if has_greenlets() else RLock()
+
+
+def owner_check(lock: RLock) -> Callable[[], bool]:
+    """Return a function that tells whether the calling thread holds `lock`."""
+    check: Callable[[], bool] = lock._is_owned  # type: ignore[attr-defined]  # noqa: SLF001
+    return check
+
+
+def sleep(seconds: float) -> None:
+    """Block this thread. Unlike `time.sleep`, this does not fail with EINVAL under libfaketime."""
+    _select((), (), (), seconds)
+
+
+def selector() -> selectors.BaseSelector:
+    """Return an unpatched selector, for use in a native thread."""
+    made: selectors.BaseSelector = _original("selectors", "DefaultSelector")()
+    return made
+
+
+class Thread(Protocol):
+    """The subset of `threading.Thread` that results of `thread` support."""
+
+    @property
+    def ident(self) -> int | None:
+        """The value of `get_ident` inside the thread."""
+
+    def start(self) -> None:
+        """Start the thread; raise `RuntimeError` if the system cannot create one."""
+
+    def join(self, timeout: float | None = None) -> None: ...
+
+    def is_alive(self) -> bool: ...
+
+
+def thread(target: Callable[[], object], name: str) -> Thread:
+    """Return a native daemon thread that is not started yet."""
+    if has_greenlets():
+        return _RawThread(target)
+    return threading.Thread(target=target, name=name, daemon=True)
+
+
+class _RawThread:
+    """A thread that `threading` does not know."""
+
+    def __init__(self, target: Callable[[], object]) -> None:
+        self.ident: int | None = None
+        self._target = target
+        self._running = Lock()
+
+    def start(self) -> None:
+        self._running.acquire()
+        try:
+            self.ident = _original("_thread", "start_new_thread")(self._run, ())
+        except BaseException:
+            self._running.release()
+            raise
+
+    def _run(self) -> None:
+        try:
+            self._target()
+        finally:
+            self._running.release()
+
+    def join(self, timeout: float | None = None) -> None:
+        if self._running.acquire(timeout=-1 if timeout is None else timeout):
+            self._running.release()
+
+    def is_alive(self) -> bool:
+        return self._running.locked()
+
+
+class _Socket:
+    """The unpatched `socket` module, resolved lazily because gevent may patch later."""
+
+    def __getattr__(self, name: str) -> Any:
+        return _original("socket", name)
+
+
+if not TYPE_CHECKING:
+    socket = _Socket()

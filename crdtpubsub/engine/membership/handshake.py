@@ -1,0 +1,475 @@
+"""The HELLO, WELCOME, ECHO handshake, and the dialling of seeds and former peers.
+
+    A dials B's endpoint, the handshake is done
+    A -> B   HELLO(info A, nonce a)         to anybody, on A's link
+    B dials A's endpoint, as advertised in info A
+    B -> A   WELCOME(echo a, nonce b, info B, peers of B  )      on B's own link
+    A        its link to B is up: a came back
+    A -> B   WELCOME(echo b), to B's own HELLO; or, where that has not come, ECHO(b)
+    B        its link to A is up: b came back
+
+Nothing else is sent on a link before it is up. All times are those of `LocalClock`.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+from math import log
+
+from crdtpubsub.engine.effects import Bind, Redial
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import PATIENCE_MAX_S, PATIENCE_MIN_S, Link, Peer, PeerState
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import (
+    ANYBODY,
+    CAPABILITIES,
+    Echo,
+    FrameAck,
+    Goodbye,
+    Hello,
+    NodeInfo,
+    NodeInfos,
+    Welcome,
+)
+
+STRANGERS_MAX = 1024
+"""Maximum number of unadmitted nodes whose capabilities are stored."""
+KNOWN_MAX = 32
+"""Maximum number of peers named in a WELCOME. Without a limit, a node that joins a thousand others
+would receive a million entries."""
+KNOWN_OVERLOADED_MAX = 12
+"""The same for an overloaded node. A newcomer still misses a node with probability e**-12 only."""
+KNOWN_BYTES_MAX = 512 * 1024
+MINE_MAX = 256
+"""Maximum number of stored addresses of this node. Others are detected again on each dial."""
+SELF_DIAL_INTERVAL_S = 30.0
+"""Mean interval for redialling a seed that led to this node or to a node with another endpoint.
+
+Such a seed may be a load balancer, and nodes that it sent to different backends would otherwise
+never meet. The interval is exponentially distributed, because a round-robin balancer would send two
+nodes that dial alternately to the same backends for ever.
+"""
+HELLO_WAIT_PER_LINK_S = 0.05
+HELLO_WAIT_MAX_S = 1.5
+"""The more links a node has, the later it repeats a HELLO to a new peer, up to this limit. Dozens
+of nodes that start on a few cores answer late, and each repetition would delay them further."""
+HELLO_BACKOFF_PER_LINK_S = 0.25
+HELLO_BACKOFF_LINKS_MIN = 8
+"""Beyond this many links, the wait doubles with each unanswered HELLO, up to this much for each
+further link. All nodes greet a slow peer, and together they must not flood it."""
+UNANSWERED_WARNING_S = 3.0
+TRIAL_S = 3.0
+DOWN_LINK_SHARE = 20
+"""A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
+partitions have healed by then. A refusal nearly always means that the process is gone, so that
+link goes after `TRIAL_S`."""
+REFUSED_DIALS_PER_ROUND = 4
+"""Trial dials of peers that refused within that minute, in case a firewall did. Another refusal
+closes the link at once."""
+DOWN_GREETINGS_PER_S = 50
+REDIALS_PER_ROUND = 2  # per round of HELLOs: a dial costs the driver half a millisecond
+SLACK_S = 0.1
+"""Timers that are not urgent may fire this much early or late, to share a wake-up. The cost of an
+idle node is proportional to its wake-ups."""
+
+
+class Handshake:
+    """Chooses the endpoints to dial and runs the handshake on each link."""
+
+    def __init__(self, cluster: Cluster, now: float) -> None:
+        self._cluster = cluster
+        self._capabilities: dict[NodeId, int] = {}
+        self._redial_at = now - SLACK_S  # at once
+        self._links_at = now
+        self._self_dial_at = self._next_self_dial_at(now)
+        self._silent_first = False  # whether this round prefers down peers that did not refuse
+
+    # ---------------------------------------------------------------- links
+
+    def link_up(self, endpoint: str, number: int, now: float) -> None:
+        """Handle a new connection: send HELLO first, then the pending WELCOMEs."""
+        cluster = self._cluster
+        link = cluster.links.get(endpoint)
+        if link is None:
+            return  # dropped in the meantime
+        self._unlink(link, now)
+        link.handshaken, link.up, link.link = True, False, number
+        if link.refused and link.until is not None:  # a process has restarted there
+            link.until = now + 4 * TRIAL_S
+        link.refused, link.refusers = False, ()
+        cluster.unopened.pop(endpoint, None)
+        cluster.nonces.pop(link.nonce, None)
+        link.nonce = cluster.rng.getrandbits(63) | 1
+        cluster.nonces[link.nonce] = link
+        link.greeted_since = link.silent_since = now
+        link.warned = False
+        link.returned = 0  # messages on the old connection may be lost
+        self._hello(link, now)
+        for node_id, nonce in sorted(link.owed.items()):
+            self._welcome(link, node_id, nonce)
+        link.owed.clear()
+
+    def link_failed(self, endpoint: str, now: float) -> bool:
+        """Handle a lack of file descriptors; return False if the link has to wait for some."""
+        cluster = self._cluster
+        link = cluster.links.get(endpoint)
+        if link is None or link.spare:
+            cluster.disconnect(endpoint)
+            return True
+        return cluster.make_room(endpoint, now)
+
+    def link_down(self, endpoint: str, now: float) -> None:
+        if (link := self._cluster.links.get(endpoint)) is not None:
+            self._unlink(link, now)
+            link.handshaken = link.up = False
+
+    def reconnect(self, peer: Peer, now: float) -> None:
+        """Dial or greet a down peer at once, because a fresh frame from it has arrived."""
+        cluster = self._cluster
+        if now - peer.reconnected_at < PATIENCE_MIN_S or not cluster.may_dial(peer.endpoint):
+            return
+        peer.reconnected_at = now
+        link = cluster.links.get(peer.endpoint)
+        if link is None:
+            self._dial_on_trial(peer.endpoint, now)
+        elif not link.handshaken:  # the transport may be backing off for seconds
+            link.silent_since = now
+            cluster.out.append(Redial(link.endpoint))
+        elif not link.up:
+            self._hello(link, now)
+
+    def _unlink(self, link: Link, now: float) -> None:
+        peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
+        if peer is not None and peer.endpoint == link.endpoint:
+            self._cluster.unlink(peer, now)
+
+    def _hello(self, link: Link, now: float) -> None:
+        cluster = self._cluster
+        down = link.node_id is not None and not cluster.is_visible(link.node_id)
+        wait_s = cluster.config.redial_interval_s if down else cluster.config.hello_interval_s
+        if link.node_id is None:
+            wait_s = max(wait_s, min(HELLO_WAIT_PER_LINK_S * len(cluster.links), HELLO_WAIT_MAX_S))
+        backoff_max_s = HELLO_BACKOFF_PER_LINK_S * (len(cluster.links) - HELLO_BACKOFF_LINKS_MIN)
+        link.hello_at = now + max(wait_s, min(now - link.greeted_since, backoff_max_s))
+        self._links_at = min(self._links_at, link.hello_at)
+        cluster.greet(link.endpoint, ANYBODY, Hello(cluster.me, link.nonce, CAPABILITIES))
+
+    def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
+        cluster = self._cluster
+        known: list[NodeInfo] = []
+        size_bytes = 0  # a WELCOME must fit in one frame
+        # A HELLO is repeated while this node is busy. Gossip names the peers if a WELCOME is lost.
+        up: tuple[NodeId, ...] = ()
+        if (link.guest, link.returned) != (node_id, nonce):
+            up, link.met = cluster.up(), cluster.met
+        most = KNOWN_MAX if cluster.clock.slowdown == 1 else KNOWN_OVERLOADED_MAX
+        if len(up) > most:  # a sample is enough: each of these peers names others
+            up = tuple(cluster.rng.sample(up, most))
+        for other in up:
+            info = cluster.peers[other].info
+            letters = len(info.name) + len(info.endpoint) + sum(map(len, info.scopes))
+            size_bytes += 4 * letters + 64 + len(info.scopes)
+            if size_bytes > KNOWN_BYTES_MAX:
+                break
+            if other != node_id:
+                known.append(info)
+        link.guest, link.returned = node_id, nonce
+        link.announced = cluster.me
+        cluster.greet(link.endpoint, node_id, Welcome(nonce, link.nonce, cluster.me, tuple(known)))
+
+    def send_goodbyes(self) -> None:
+        """Send a goodbye to nodes in mid-handshake, which may have admitted this node already."""
+        for _, link in sorted(self._cluster.links.items()):
+            if link.handshaken and not link.up and link.guest is not None:
+                self._cluster.greet(link.endpoint, link.guest, Goodbye())
+
+    # ---------------------------------------------------------------- seeds
+
+    def seeds_changed(self, seeds: tuple[str, ...]) -> None:
+        """Dial the new seeds, and drop the links to removed seeds that no peer needs."""
+        cluster = self._cluster
+        gone = [seed for seed in cluster.seeds if seed not in seeds]
+        cluster.seeds = seeds
+        for seed in seeds:
+            if seed not in cluster.aliases:
+                cluster.connect(seed)
+        for seed in gone:
+            cluster.counters["seeds_gone"] += 1
+            cluster.aliases.pop(seed, None)
+            cluster.disconnect_if_idle(seed)
+
+    def _next_self_dial_at(self, now: float) -> float:
+        return now - SELF_DIAL_INTERVAL_S * log(1 - self._cluster.rng.random())
+
+    def _dial_seeds(self, now: float) -> None:
+        cluster = self._cluster
+        if now >= self._self_dial_at:
+            self._self_dial_at = self._next_self_dial_at(now)
+            cluster.mine -= {seed for seed in cluster.seeds if seed != cluster.me.endpoint}
+            cluster.aliases.clear()
+        for seed in cluster.seeds:
+            if seed not in cluster.aliases:
+                cluster.connect(seed)
+
+    # ---------------------------------------------------------------- incoming messages
+
+    def capabilities(self, node_id: NodeId) -> int:
+        """Return the capability bits from a node's `Hello`, or 0 if none has arrived."""
+        return self._capabilities.get(node_id, 0)
+
+    def _learn_capabilities(self, node_id: NodeId, capabilities: int) -> None:
+        known, peers = self._capabilities, self._cluster.peers
+        known.pop(node_id, None)
+        known[node_id] = capabilities  # reinserted, so the oldest entry comes first
+        if len(known) > len(peers) + STRANGERS_MAX:
+            del known[next(other for other in known if other not in peers)]
+
+    def hello(self, hello: Hello, sender: NodeId, now: float) -> None:
+        """Answer a HELLO with a WELCOME on this node's link to the advertised endpoint."""
+        cluster = self._cluster
+        if sender == cluster.me.node:
+            self._dialled_myself(hello.nonce)
+            return
+        if hello.info.node != sender or sender in cluster.left:
+            return
+        self._learn_capabilities(sender, hello.capabilities)
+        known = sender in cluster.peers or hello.info.endpoint in cluster.links
+        if not known and len(cluster.links) >= len(cluster.peers) + cluster.config.candidates_max:
+            cluster.report("strangers_refused", subject=sender)
+            return
+        if not cluster.may_dial(hello.info.endpoint):
+            return
+        link = cluster.connect(hello.info.endpoint)
+        if link is None:
+            cluster.report(
+                "foreign_claim",
+                f"node {sender} advertises the endpoint of this node",
+                subject=sender,
+            )
+            return
+        if link.until is None and not known:
+            link.until = now + 4 * TRIAL_S
+        if link.handshaken:
+            repeated = (link.guest, link.returned) == (sender, hello.nonce)
+            if not link.may_welcome(now, repeated=repeated):
+                cluster.counters["welcomes_refused"] += 1
+                return
+            self._welcome(link, sender, hello.nonce)
+            # The first HELLOs of two new nodes cross. Repeating each in reply to the other would
+            # bounce them for as long as the nodes are too busy to answer.
+            if not link.up and link.node_id is not None:
+                link.hello_at = now  # the sender is back, so it may answer now
+                self._links_at = now
+        elif len(link.owed) < 16 or sender in link.owed:
+            link.owed[sender] = hello.nonce
+
+    def welcome(self, welcome: Welcome, sender: NodeId, now: float) -> None:
+        """Handle a WELCOME, which proves that `sender` received this node's HELLO."""
+        cluster = self._cluster
+        link = self._by_nonce(welcome.echo, sender)
+        if link is None or welcome.info.node != sender or sender in cluster.left:
+            return
+        if welcome.info.endpoint in cluster.mine:
+            cluster.report(
+                "foreign_claim",
+                f"node {sender} advertises the endpoint of this node",
+                subject=sender,
+            )
+            return
+        if welcome.info.endpoint != link.endpoint:
+            if not cluster.may_dial(welcome.info.endpoint):
+                return
+            self._found_under_alias(link, welcome.info, now)
+        else:
+            first = link.node_id != sender  # a later WELCOME may have waited for a pause to end
+            self._bind_verified(link, welcome.info, now)
+            if first and sender in cluster.peers:
+                cluster.detector.took(sender, now - link.greeted_since)
+            if link.returned != welcome.nonce:  # otherwise a WELCOME has echoed the nonce
+                cluster.greet(link.endpoint, sender, Echo(welcome.nonce))
+        for info in welcome.known:
+            cluster.learn_indirectly(info, info.node, sender, now)
+
+    def echo(self, nonce: int, sender: NodeId, now: float) -> None:
+        """Handle an ECHO, which proves that `sender` received this node's WELCOME."""
+        peer = self._cluster.peers.get(sender)
+        link = self._by_nonce(nonce, sender)
+        if link is not None and peer is not None and peer.endpoint == link.endpoint:
+            self._bind_verified(link, peer.info, now)
+
+    def _by_nonce(self, nonce: int, sender: NodeId) -> Link | None:
+        """Return the link that carried `nonce`, or None if the answer must be ignored.
+
+        An answer proves nothing after the connection broke, or if another node has answered on it:
+        a connection leads to one node. Without that check, thousands of node ids could replace each
+        other at one endpoint and keep this node busy with a few bytes each.
+        """
+        link = self._cluster.nonces.get(nonce)
+        if link is None or not link.handshaken:
+            return None
+        if link.up and link.node_id != sender:
+            self._cluster.counters["answers_of_others"] += 1
+            return None
+        return link
+
+    def _bind_verified(self, link: Link, info: NodeInfo, now: float) -> None:
+        cluster = self._cluster
+        cluster.proved_by = info.node
+        link.until, link.spare = None, False
+        link.patience_s = PATIENCE_MIN_S
+        fresh = not link.up or link.node_id != info.node
+        for other in cluster.at(link.endpoint):
+            if other.node != info.node:
+                cluster.replaced(other, now)
+        link.up, link.node_id = True, info.node
+        if fresh:
+            cluster.out.append(Bind(link.endpoint, info.node))
+        cluster.verified(info, now)
+        peer = cluster.peers.get(info.node)
+        if peer is not None and peer.endpoint == link.endpoint and not peer.linked:
+            peer.linked = True
+            peer.refusal_exempt = False
+            if link.announced not in (None, cluster.me):  # say, a scope was opened since then
+                cluster.send([peer.node], NodeInfos((cluster.me,)))
+            new = peer.new
+            cluster.link_changed(peer, now)
+            if not new and (taken := cluster.inbound.last_frame(peer.node)) is not None:
+                # The last FRAME_ACK may be lost with the old link, leaving the peer without credit.
+                cluster.send([peer.node], FrameAck(*taken))
+            if not new:
+                cluster.relay_goodbyes(peer)
+
+    def _found_under_alias(self, link: Link, info: NodeInfo, now: float) -> None:
+        """Switch from the dialled address to the endpoint that the node advertises."""
+        cluster = self._cluster
+        cluster.verified(info, now)
+        if info.node in cluster.peers:
+            cluster.connect(info.endpoint)
+            if link.endpoint in cluster.seeds:  # only seeds are dialled for ever
+                cluster.aliases[link.endpoint] = info.node
+        cluster.disconnect_if_idle(link.endpoint)  # another peer may advertise this address
+
+    def _dialled_myself(self, nonce: int) -> None:
+        link = self._by_nonce(nonce, self._cluster.me.node)
+        if link is not None:  # None if a peer answered on the link and is reflecting the HELLO
+            if len(self._cluster.mine) < MINE_MAX:
+                self._cluster.mine.add(link.endpoint)
+            self._cluster.counters["self_dial"] += 1
+            self._cluster.disconnect(link.endpoint)
+
+    # ---------------------------------------------------------------- time
+
+    def tick(self, now: float) -> None:
+        """Repeat HELLOs, end trial dials, and dial seeds, former peers and down peers."""
+        cluster = self._cluster
+        for unopened in [e for e, again_at in cluster.unopened.items() if now >= again_at]:
+            del cluster.unopened[unopened]
+            cluster.out.append(Redial(unopened))
+        if now >= self._links_at - SLACK_S:
+            self._links_at = now + cluster.config.hello_interval_s
+            self._greet_links(now)
+        if now >= self._redial_at - SLACK_S:
+            self._redial_at = now + cluster.config.redial_interval_s
+            self._dial_seeds(now)
+            if (endpoint := cluster.book.next()) is not None:
+                self._dial_on_trial(endpoint, now)
+            self._dial_down(now)
+
+    def _dial_on_trial(self, endpoint: str, now: float) -> None:
+        if endpoint not in self._cluster.links:
+            link = self._cluster.connect(endpoint)
+            if link is not None:
+                link.until, link.spare = now + TRIAL_S, True
+
+    def _dial_down(self, now: float) -> None:
+        """Drop the links of refusing and long-down peers, and dial a few of them per round.
+
+        Most of these peers are dead, and a link costs file descriptors. Every second round prefers
+        peers that went silent: a partition heals, but a refusal means that the process is gone.
+        """
+        cluster = self._cluster
+        kept_s = cluster.config.forget_after_s / DOWN_LINK_SHARE
+        waiting: list[Peer] = []
+        recently_refused: list[Peer] = []
+        for peer in cluster.peers.values():
+            if peer.state is not PeerState.DOWN:
+                continue
+            dead = cluster.me.node in peer.refused_by
+            recent = now - peer.down_since < kept_s
+            if recent and not dead:
+                continue
+            link = cluster.links.get(peer.endpoint)
+            if link is None:
+                (recently_refused if recent else waiting).append(peer)
+            elif dead and not link.handshaken:
+                link.until = link.until or now + TRIAL_S  # time for a restart at the same port
+            elif link.until is None:
+                link.until = now + 4 * TRIAL_S  # the link may just have been redialled
+        self._silent_first = not self._silent_first
+        silent = [peer for peer in waiting if cluster.me.node not in peer.refused_by]
+        if self._silent_first and silent:
+            waiting = silent
+        self._dial_longest_untried(waiting, 1, now)
+        self._dial_longest_untried(recently_refused, REFUSED_DIALS_PER_ROUND, now)
+
+    def _dial_longest_untried(self, peers: list[Peer], count: int, now: float) -> None:
+        """Dial the `count` peers whose last trial is longest ago."""
+        for peer in nsmallest(count, peers, key=lambda peer: (peer.dialled_at, peer.number)):
+            peer.dialled_at = now
+            self._dial_on_trial(peer.endpoint, now)
+
+    def next_deadline(self) -> float:
+        soon = min(self._links_at, self._redial_at) + SLACK_S
+        return min([soon, *self._cluster.unopened.values()])
+
+    def _is_silent(self, link: Link, now: float) -> bool:
+        peer = None if link.node_id is None else self._cluster.peers.get(link.node_id)
+        if link.silent_since is None:
+            link.silent_since = now
+        if link.up and peer is not None and peer.linked:
+            if not peer.only_relayed:
+                return False
+            # A handshake costs a slow peer as much as ten probes.
+            waited_from = peer.relayed_since + self._cluster.detector.grace_s(peer.node)
+            link.silent_since = max(link.silent_since, waited_from)
+        return now - link.silent_since >= link.patience_s
+
+    def _redial(self, link: Link, now: float) -> None:
+        link.silent_since = now
+        link.patience_s = min(2 * link.patience_s, PATIENCE_MAX_S)
+        self._cluster.counters["redialled"] += 1
+        self._cluster.out.append(Redial(link.endpoint))
+
+    def _greet_links(self, now: float) -> None:
+        cluster = self._cluster
+        greeted_down = redialled = 0
+        for link in list(cluster.links.values()):
+            if link.until is not None and now >= link.until:
+                link.until = None
+                cluster.disconnect_if_idle(link.endpoint, down_is_idle=True)
+                continue
+            if redialled < REDIALS_PER_ROUND and self._is_silent(link, now):
+                self._redial(link, now)
+                redialled += 1
+                continue
+            if not link.handshaken or link.up or now < link.hello_at:
+                continue
+            peer = None if link.node_id is None else cluster.peers.get(link.node_id)
+            if peer is not None and peer.state is PeerState.DOWN:
+                greeted_down += 1
+                if greeted_down > DOWN_GREETINGS_PER_S * cluster.config.hello_interval_s / 2 + 1:
+                    continue  # a later round greets it: the others are not due for a second
+            self._hello(link, now)
+            if (
+                now - link.greeted_since >= UNANSWERED_WARNING_S
+                and not link.warned
+                and peer is None
+            ):
+                link.warned = True
+                cluster.report(
+                    "unanswered",
+                    f"{link.endpoint} accepts connections but never answers: it is overloaded, it "
+                    f"is not a node of this cluster, or it cannot connect to "
+                    f"{cluster.me.endpoint}, which this node advertises",
+                    subject=link.endpoint,
+                )

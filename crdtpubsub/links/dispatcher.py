@@ -1,0 +1,255 @@
+"""Routes an unconfirmed message to links, local clients and queue groups, for both drivers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import field
+from functools import partial
+from typing import Final, Protocol
+
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.links.batch import PublishBatch
+from crdtpubsub.links.performer import Driver
+from crdtpubsub.links.receipt import Receipt, receipt_of
+from crdtpubsub.links.sender import FrameSink, Sender
+from crdtpubsub.names import NodeId
+from crdtpubsub.support import speedups
+from crdtpubsub.support.dataclass import fast_dataclass
+from crdtpubsub.wire.messages import Addressed
+
+BATCHES_MAX: Final = 4096
+"""Maximum number of cached batches, one for each channel. The cache is cleared when it is full."""
+
+_REFUSALS: Final = {
+    Outcome.REFUSED_NO_LINK: "refused_no_link",
+    Outcome.REFUSED_LAGGING: "refused_lagging",
+}
+
+
+@fast_dataclass
+class Outgoing:
+    """A packed message of a local caller: for a channel, or with an `owner` for one client."""
+
+    scope: str
+    channel: str  # '' to reach `client` regardless of its channels
+    payload: bytes
+    headers: dict[str, str] = field(default_factory=dict)
+    exclude: tuple[NodeId, str] | None = None
+    after: Token | None = None  # changes that travel with the message
+    max_age_ms: int = 0
+    owner: NodeId | None = None
+    client: str = ""
+
+    def addressed(self, since: float = 0.0) -> Addressed:
+        """Return the message as a record for a queue group, one client, or confirmation."""
+        content = self.scope, self.channel, self.client, self.payload, self.headers, self.exclude
+        return Addressed(0, *content, since=since, max_age_ms=self.max_age_ms)
+
+
+class LocalDelivery(Driver, Protocol):
+    """How a driver queues a local caller's message for clients of the same node."""
+
+    def deliver_local(self, message: Outgoing, clients: tuple[str, ...]) -> None:
+        """Queue `message` for `clients`, except the one that it excludes."""
+
+    def deliver_to(self, message: Outgoing, client: str, group: str) -> bool:
+        """Queue `message` for one client; return False if that is not open."""
+
+    def has_room(self, client: str, size_bytes: int) -> bool:
+        """Return whether the client's queue would take a message without overflow."""
+
+
+class Dispatcher:
+    """The one way of unconfirmed messages out of a node. All methods require the lock.
+
+    Each sending method appends to `full` the endpoints that are above their high-water mark.
+    """
+
+    def __init__(
+        self, engine: Engine, sender: Sender, perform: Callable[[], object], driver: LocalDelivery
+    ) -> None:
+        self._engine = engine
+        self._scopes = engine.replication.scopes
+        self._sender = sender
+        self._perform = perform
+        self._driver = driver
+        self._batches: dict[tuple[str, str], PublishBatch] = {}
+        self.speedups = speedups.enabled
+
+    def push_pending_changes(self, scope: str) -> None:
+        """Queue the pending membership changes of `scope`, so that they precede a message."""
+        if self._scopes[scope].gossip.unpushed:
+            self._engine.writer(self._sender.clock()).push_pending_changes(scope)
+            self._perform()
+
+    def publish(self, message: Outgoing, full: list[str], direct: FrameSink | None) -> Receipt:
+        """Queue `message` for all members. `direct` is the transport while its thread sleeps."""
+        scope, channel, payload = message.scope, message.channel, message.payload
+        state, sender = self._scopes[scope], self._sender
+        if state.gossip.unpushed:
+            self.push_pending_changes(scope)
+        batch = self._batches.get((scope, channel))
+        if batch is None or batch.routes.get(channel) is not batch.route:
+            if len(self._batches) >= BATCHES_MAX:
+                self._batches.clear()
+            batch = self._batches[scope, channel] = PublishBatch(state, channel)
+        route = batch.route
+        plain = not (message.headers or message.exclude or message.after or message.max_age_ms)
+        # Encoding publications together takes 2.5 instead of 9 us for each.
+        batched = bool(plain and route.links and self.speedups) and (
+            (direct is not None and sender.publish_directly(direct, batch, payload))
+            or sender.gather(batch, payload)
+        )
+        if batched and batch.remote_only:
+            return batch.receipt
+        refused = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
+        ahead = () if message.after is None else self._engine.seen_tokens.deltas(message.after)
+        if route.links and not batched:
+            record = sender.encoder.publication(
+                scope,
+                channel,
+                payload,
+                headers=message.headers,
+                exclude=message.exclude,
+                after=ahead,
+            )
+            for owner, endpoint in route.links:
+                if not sender.publish(endpoint, record, full, message.max_age_ms):
+                    refused[owner] = Outcome.REFUSED_LAGGING
+        if route.clients:
+            self._driver.deliver_local(message, route.clients)
+        self._engine.counters["publications"] += not batched  # the sender counts the others
+        receipt = batch.receipt
+        if refused or message.exclude:
+            receipt = receipt_of(self._engine.me, route, refused, self.excluded_member(message))
+        if route.groups:
+            receipt = self._publish_to_groups(message, ahead, receipt, refused, full)
+        if refused:
+            self._count_refusals(refused)
+        return receipt
+
+    def send(self, message: Outgoing, full: list[str]) -> Receipt:
+        """Queue `message` for one client."""
+        owner = message.owner
+        assert owner is not None
+        if owner == self._engine.me:
+            took = any(self._driver.deliver_to(message, c, "") for c in self.local_client(message))
+            return Receipt(
+                int(took), {owner: Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY}
+            )
+        self.push_pending_changes(message.scope)
+        outcome = Outcome.REFUSED_NO_LINK
+        if (endpoint := self._engine.link_of(owner)) is not None:
+            record = self._sender.encoder.message(message.addressed())
+            if self._sender.publish(endpoint, record, full, message.max_age_ms):
+                return Receipt(1, {owner: Outcome.QUEUED})
+            outcome = Outcome.REFUSED_LAGGING
+        self._count_refusals({owner: outcome})
+        return Receipt(0, {owner: outcome})
+
+    def expected_receipt(self, message: Outgoing) -> Receipt:
+        """Return what `publish` or `send` would most likely return, and change nothing."""
+        me = self._engine.me
+        if (owner := message.owner) is not None:
+            linked = owner == me or self._engine.link_of(owner) is not None
+            return Receipt(
+                int(linked), {owner: Outcome.QUEUED if linked else Outcome.REFUSED_NO_LINK}
+            )
+        route = self._engine.route(message.scope, message.channel)
+        refused = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
+        ungrouped = receipt_of(me, route, refused, self.excluded_member(message))
+        owners = {members[0][1]: Outcome.QUEUED for _, members in route.groups}
+        groups = {group: Outcome.QUEUED for group, _ in route.groups}
+        return Receipt(ungrouped.members + len(groups), {**owners, **ungrouped.owners}, {}, groups)
+
+    def local_client(self, message: Outgoing) -> tuple[str, ...]:
+        """Return `(message.client,)`, or () if it names a channel that this client is not in."""
+        members = self._scopes[message.scope].members.clients(self._engine.me, message.channel)
+        return (message.client,) if not message.channel or message.client in members else ()
+
+    def excluded_member(self, message: Outgoing) -> tuple[NodeId, str] | None:
+        """Return `message.exclude` if it names an ungrouped recipient, else None."""
+        if message.exclude is None:
+            return None
+        (owner, client), members = message.exclude, self._scopes[message.scope].members
+        grouped = client in members.grouped(owner, message.channel)
+        receives = members.receives(owner, message.channel, client)
+        return message.exclude if receives and not grouped else None
+
+    def _count_refusals(self, refused: dict[NodeId, Outcome]) -> None:
+        self._engine.counters["publications_refused"] += len(refused)
+        for owner, outcome in refused.items():
+            self._driver.report(Report(_REFUSALS[outcome], owner))
+
+    # ---------------------------------------------------------------- queue groups
+
+    def _publish_to_groups(
+        self,
+        message: Outgoing,
+        ahead: tuple[Delta, ...],
+        ungrouped: Receipt,
+        refused: dict[NodeId, Outcome],
+        full: list[str],
+    ) -> Receipt:
+        """Queue `message` for one member of each queue group; return the whole receipt."""
+        owners, members, groups = dict(ungrouped.owners), ungrouped.members, dict[str, Outcome]()
+        for group, candidates in self._engine.route(message.scope, message.channel).groups:
+            exclude = message.exclude
+            first = next((owner for c, owner in candidates if (owner, c) != exclude), None)
+            if first is None:
+                continue
+            owner, outcome = self._pick(message, ahead, group, candidates, refused, full)
+            groups[group] = outcome
+            if owner is not None:
+                members += 1
+                owners[owner] = outcome
+                continue
+            owners.setdefault(first, outcome)
+            if outcome is not Outcome.REFUSED_NOBODY:  # a local client that an overflow closed
+                refused.setdefault(first, outcome)
+        return Receipt(members, owners, groups=groups)
+
+    def _pick(
+        self,
+        message: Outgoing,
+        ahead: tuple[Delta, ...],
+        group: str,
+        candidates: Sequence[GroupMember],
+        refused: dict[NodeId, Outcome],
+        full: list[str],
+    ) -> tuple[NodeId | None, Outcome]:
+        """Try the candidates in turn; return the owner that accepted, or None, and the outcome."""
+        me, sender = self._engine.me, self._sender
+        round_robin, outcome = (
+            self._scopes[message.scope].router.round_robin,
+            Outcome.REFUSED_NO_LINK,
+        )
+        slow = partial(self._is_slow, len(message.payload))
+        for client, owner in round_robin.order(message.channel, group, candidates, slow=slow):
+            if (owner, client) == message.exclude:
+                continue
+            if owner == me:
+                took = self._driver.deliver_to(message, client, group)
+            else:
+                record = sender.encoder.picked(message.addressed(), group, client, ahead)
+                endpoint = self._engine.link_of(owner) or ""
+                took = owner not in refused and sender.publish(
+                    endpoint, record, full, message.max_age_ms
+                )
+            if took:
+                round_robin.took(message.channel, group, (client, owner))
+                return owner, Outcome.DELIVERED if owner == me else Outcome.QUEUED
+            outcome = Outcome.REFUSED_NOBODY if owner == me else Outcome.REFUSED_LAGGING
+        return None, outcome
+
+    def _is_slow(self, size_bytes: int, member: GroupMember) -> bool:
+        client, owner = member
+        if owner == self._engine.me:
+            return not self._driver.has_room(client, size_bytes)
+        endpoint = self._engine.link_of(owner) or ""
+        return endpoint not in self._sender.links or self._sender.room_at(endpoint) is not None

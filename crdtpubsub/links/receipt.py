@@ -1,0 +1,79 @@
+"""`Receipt`: what happened to a published message."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Self
+
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.routes import Route
+from crdtpubsub.errors import ConfigError, NoMembersError, UnreachableError
+from crdtpubsub.names import NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The result of `publish` or `send`: what happened to the message on each node.
+
+    Delivered means that the message is in the queue of a client. The publisher does not learn
+    whether the client reads it and finishes the work: for work that must be done, use
+    `Node.request`.
+
+    Attributes:
+        members: the number of members to which the message was sent, as far as this node knows.
+            With `confirm=`, the exact number of clients that have it in their queues.
+        owners: node id -> `Outcome`, for each node with members, also this one.
+        clients: with `confirm=`, node id -> the number of its clients that have the message, for
+            each node that is `DELIVERED`.
+        groups: name of a queue group -> `Outcome` for the member that was chosen. This member
+            counts in `members`, and its node is in `owners`.
+    """
+
+    members: int
+    owners: Mapping[NodeId, Outcome]
+    clients: Mapping[NodeId, int] = field(default_factory=dict)
+    groups: Mapping[str, Outcome] = field(default_factory=dict)
+    _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
+    """With `confirm=`: a description of each node or queue group that lacks the message."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether all members have the message, and one of each queue group.
+
+        It is False without `confirm=`, and if the channel had no members.
+        """
+        return self._missing == () and self.members > 0
+
+    def check(self) -> Self:
+        """Raise an error if not all members have the message; else return this receipt.
+
+        `(await node.publish("orders", order, confirm=5)).check()`
+
+        Raises:
+            NoMembersError: the channel had no members; nothing was sent.
+            UnreachableError: some members did not get the message, or their nodes did not answer;
+                the error names them. The others have it.
+            ConfigError: the message was sent without `confirm=`, so no node has answered.
+        """
+        if self._missing:
+            raise UnreachableError(f"not delivered to all members: {'; '.join(self._missing)}")
+        if self.complete:
+            return self
+        if self._missing is None and (self.owners or self.groups):
+            raise ConfigError("check() needs a message that was published or sent with confirm=")
+        raise NoMembersError("the channel had no members; nothing was sent")
+
+
+def receipt_of(
+    me: NodeId, route: Route, refused: dict[NodeId, Outcome], exclude: tuple[NodeId, str] | None
+) -> Receipt:
+    """Build the receipt of an unconfirmed publication, without its queue groups."""
+    owners = {owner: Outcome.QUEUED for owner, _ in route.links}
+    if route.clients:
+        owners[me] = Outcome.DELIVERED
+    owners.update(refused)
+    members = sum(n for owner, n in route.counts if owner not in refused)
+    if exclude is not None:
+        members -= exclude[0] in owners and exclude[0] not in refused
+    return Receipt(members, owners)

@@ -1,0 +1,1 @@
+"""The queues of local clients, their messages, and watchers of members."""

@@ -1,0 +1,164 @@
+"""Batched delivery of publications to the clients of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.concurrency.fair_lock import FairLock
+from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox, QueueTotals
+from crdtpubsub.runtime.clients.message import Message, Run
+from crdtpubsub.support import speedups
+
+MESSAGES_MAX: Final = 64
+BYTES_MAX: Final = 64 * 1024
+
+
+class FanOut(QueueTotals):
+    """Messages for local clients that are not in their mailboxes yet.
+
+    Putting ten messages into each of a thousand queues takes as long as putting one. So consecutive
+    publications to the same clients collect in one list until a queue is read, another item must be
+    queued, or the batch is full. Readers cannot observe the delay. All methods except `flush` and
+    `share_batch` require the lock.
+    """
+
+    __slots__ = (
+        "_batching",
+        "_clients",
+        "_exclude",
+        "_inboxes",
+        "_lock",
+        "_mailboxes",
+        "_on_closed",
+        "_run",
+        "_run_deferred",
+        "_size_bytes",
+        "_to_wake",
+        "messages",
+    )
+
+    def __init__(
+        self,
+        lock: FairLock,
+        inboxes: Mapping[str, Inbox],
+        to_wake: set[Bell],
+        *,
+        on_drop: Callable[[str, int], object],
+        on_closed: Callable[[Inbox], object],
+        run_deferred: Callable[[], object],
+    ) -> None:
+        super().__init__(on_drop)
+        self.messages: list[Message] = []
+        self._lock = lock
+        self._inboxes = inboxes
+        self._to_wake = to_wake
+        self._on_closed = on_closed
+        self._run_deferred = run_deferred
+        self._batching = speedups.enabled
+        self._size_bytes = 0
+        self._clients: tuple[str, ...] = ()
+        self._exclude: str | None = None
+        self._mailboxes: list[Mailbox] = []
+        self._run: Run | None = None  # the sealed batch; may be partly delivered
+
+    def add(self, clients: tuple[str, ...], exclude: str | None, message: Message) -> None:
+        """Batch `message` for `clients` except `exclude`. `clients` is compared by identity."""
+        if not self._batching:
+            self.put(tuple([client for client in clients if client != exclude]), message)
+            return
+        if clients is not self._clients or exclude != self._exclude:
+            self.deliver_batch()
+            self._select_mailboxes(clients, exclude)
+        elif self._run or len(self.messages) >= MESSAGES_MAX or self._size_bytes >= BYTES_MAX:
+            self.deliver_batch()
+        if not self.messages:
+            for mailbox in self._mailboxes:
+                mailbox.has_batch = True  # first, so that a concurrent reader waits for the lock
+            self._wake()
+        self._size_bytes += message.size_bytes
+        self.messages.append(message)
+
+    def put(self, clients: tuple[str, ...], message: Message) -> None:
+        if self.messages:
+            self.deliver_batch()
+        if clients is not self._clients or self._exclude is not None:
+            self._select_mailboxes(clients, None)
+        for mailbox in self._mailboxes:
+            if mailbox.put(message):
+                self.delivered += 1
+            elif mailbox.closed:
+                self._on_closed(mailbox)
+        self._wake()
+
+    def put_run(self, clients: tuple[str, ...], run: Run) -> None:
+        """Queue the messages of `run` for each client immediately."""
+        self.deliver_batch()
+        if clients is not self._clients or self._exclude is not None:
+            self._select_mailboxes(clients, None)
+        self._deliver_run(run, self._mailboxes)
+        self._wake()
+
+    def _select_mailboxes(self, clients: tuple[str, ...], exclude: str | None) -> None:
+        get_mailbox = self._inboxes.get
+        mailboxes = [
+            box for c in clients if c != exclude and isinstance(box := get_mailbox(c), Mailbox)
+        ]
+        self._mailboxes, self._clients, self._exclude = mailboxes, clients, exclude
+
+    def _wake(self) -> None:
+        """Schedule wake-ups for waiting readers. Later readers find the messages themselves."""
+        for mailbox in self._mailboxes:
+            if mailbox.bell.wakers:
+                self._to_wake.add(mailbox.bell)
+
+    def deliver_batch(self) -> None:
+        """Move the batch into the mailboxes. After an interrupt, the next call resumes."""
+        if not self.messages:
+            return
+        run = self._seal()
+        self.run = None  # readers may no longer take the batch directly
+        self._deliver_run(run, [mailbox for mailbox in self._mailboxes if mailbox.has_batch])
+        empty: list[Message] = []
+        self.messages = empty
+        self._size_bytes = 0
+        self._run = None
+
+    def _seal(self) -> Run:
+        if self._run is None:
+            self._run = Run.of(self.messages)
+        return self._run
+
+    def _deliver_run(self, run: Run, mailboxes: list[Mailbox]) -> None:
+        for mailbox in mailboxes:
+            if mailbox.put_run(run):
+                self.delivered += run.count  # no signal handler runs between these two lines
+            else:
+                try:
+                    mailbox.put_singly(run)
+                finally:
+                    if mailbox.closed:
+                        self._on_closed(mailbox)
+
+    def flush(self) -> None:
+        """Take the lock and deliver the batch, before a reader inspects its queue."""
+        if self._lock.held_here():
+            return  # reentrant call: the interrupted call may be delivering the batch
+        with self._lock:
+            self.deliver_batch()
+        self._run_deferred()
+
+    def share_batch(self) -> None:
+        """Let readers take the batch directly, bypassing their queues."""
+        if self._lock.held_here():
+            return
+        with self._lock:
+            if self.messages:
+                self.run = self._seal()
+
+    def recover(self) -> None:
+        self.deliver_batch()
+        for mailbox in self._mailboxes:
+            mailbox.has_batch = False
+        self._clients, self._mailboxes = (), []

@@ -1,0 +1,186 @@
+"""Caches the member lists that were read, and wakes the callers that wait for members.
+
+After a change, the next read patches the cached list instead of rebuilding it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Final, Generic, TypeVar
+from weakref import ref
+
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.crdt.delta import MemberRow
+from crdtpubsub.engine.effects import Changed
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.watchers import channels_of
+
+CACHED_CHANNELS_MAX: Final = 65_536
+"""The maximum number of cached channels per scope. One more clears the whole cache."""
+
+TOUCHED_MAX: Final = 1024
+"""The maximum number of changed members to patch into a list. With more, the list is rebuilt."""
+
+T = TypeVar("T")
+
+
+class CachedMembers(Generic[T]):
+    """The members of one channel at the last read, and the members that have changed since."""
+
+    __slots__ = ("members", "touched")
+
+    def __init__(self) -> None:
+        self.members: tuple[T, ...] | None = None  # None while the first list is being built
+        self.touched: set[tuple[NodeId, str]] = set()
+
+
+class MemberCache(Generic[T]):
+    """The member lists of one scope. All access requires the lock, except reading `listed`."""
+
+    __slots__ = ("entries", "listed", "reader", "scope")
+
+    def __init__(self, scope: str, reader: object) -> None:
+        """Create an empty cache, which receives changes for as long as `reader` is alive."""
+        self.scope = scope
+        self.reader = ref(reader)
+        self.listed: dict[str, tuple[T, ...]] = {}
+        """The up-to-date lists, by channel. Read without the lock."""
+        self.entries: dict[str, CachedMembers[T]] = {}
+        """All entries, up to date or not, by channel."""
+
+    def begin(self, channel: str) -> CachedMembers[T]:
+        """Start tracking the changes of `channel`, whose list is being built; return its entry."""
+        entry = self.entries.get(channel)
+        if entry is None:
+            if len(self.entries) >= CACHED_CHANNELS_MAX:
+                self.clear()
+            entry = self.entries[channel] = CachedMembers()
+        return entry
+
+    def store(self, channel: str, entry: CachedMembers[T], members: tuple[T, ...]) -> None:
+        """Store `members` as the current list of `channel`.
+
+        The order of the statements matters: an interrupt causes extra work, never a stale list.
+        """
+        entry.members = members
+        entry.touched = set()
+        if self.entries.get(channel) is entry:
+            self.listed[channel] = members
+
+    def touch(self, channel: str, owner: NodeId, client: str) -> None:
+        entry = self.entries.get(channel)
+        if entry is None:  # the common case: the channel was never read
+            return
+        entry.touched.add((owner, client))
+        self.listed.pop(channel, None)
+        if len(entry.touched) > TOUCHED_MAX:
+            del self.entries[channel]
+
+    def changed(self, effect: Changed) -> None:
+        if effect.whole:
+            self.clear()
+            return
+        rows: Iterable[MemberRow]
+        for rows in (effect.joined, effect.left, effect.updated):
+            for channel, client, _, _ in rows:
+                self.touch(channel, effect.owner, client)
+        for channel in effect.channels:
+            self.entries.pop(channel, None)
+            self.listed.pop(channel, None)
+
+    def clear(self) -> None:
+        self.entries.clear()
+        self.listed.clear()
+
+
+class MemberWaiters:
+    """The callers that wait for members, by channel, so that a join wakes only its own waiters.
+
+    Thousands of callers may be waiting at a time.
+    """
+
+    __slots__ = ("_ended", "bells", "to_wake")
+
+    def __init__(self, to_wake: set[Bell]) -> None:
+        self.to_wake = to_wake
+        self.bells: dict[tuple[str, str], dict[Bell, None]] = {}
+        self._ended: deque[tuple[tuple[str, str], Bell]] = deque()  # appended to without the lock
+
+    def begin(self, scope: str, channel: str) -> Bell:
+        """Return a new bell that rings when the members of `channel` change. Requires the lock."""
+        self._remove_ended()
+        bell = Bell()
+        self.bells.setdefault((scope, channel), {})[bell] = None
+        return bell
+
+    def wants(self, scope: str, channel: str) -> bool:
+        """Return whether `channel` has a waiter. Requires the lock."""
+        self._remove_ended()
+        return (scope, channel) in self.bells
+
+    def end(self, scope: str, channel: str, bell: Bell) -> None:
+        """Unregister `bell`. Safe from any thread, and in a finalizer."""
+        self._ended.append(((scope, channel), bell))
+
+    def touch(self, scope: str, channels: Iterable[str]) -> None:
+        """Schedule a wake-up for the waiters of `channels`. Requires the lock."""
+        self._remove_ended()
+        for channel in channels:
+            self.to_wake.update(self.bells.get((scope, channel), ()))
+
+    def touch_all(self) -> None:
+        """Schedule a wake-up for all waiters, as when a peer comes or goes, or this node closes."""
+        self.to_wake.update(*[*self.bells.values()])
+
+    def _remove_ended(self) -> None:
+        while self._ended:
+            key, bell = self._ended.popleft()
+            bells = self.bells.get(key, {})
+            bells.pop(bell, None)
+            if not bells:
+                self.bells.pop(key, None)
+
+
+class MemberCaches:
+    """The member caches of all scopes. `in` tests whether any scope caches a channel."""
+
+    __slots__ = ("_caches", "waiters")
+
+    def __init__(self, to_wake: set[Bell]) -> None:
+        self._caches: list[MemberCache[Any]] = []
+        self.waiters = MemberWaiters(to_wake)
+
+    def __contains__(self, channel: object) -> bool:
+        for cache in self._caches:  # noqa: SIM110  (called per channel; a generator is slower)
+            if channel in cache.entries:
+                return True
+        return False
+
+    def register(self, cache: MemberCache[Any]) -> None:
+        """Add `cache`, and drop the caches whose reader was collected. Requires the lock."""
+        self._caches = [other for other in self._caches if other.reader() is not None] + [cache]
+
+    def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
+        """Record that a member joined, left or was updated. Requires the lock."""
+        for cache in self._caches:
+            if cache.scope == scope and channel in cache.entries:
+                cache.touch(channel, owner, client)
+        if self.waiters.bells:
+            self.waiters.touch(scope, (channel,))
+
+    def changed(self, effect: Changed) -> None:
+        """Apply `effect`, and wake the waiters of its channels. Requires the lock."""
+        for cache in self._caches:
+            if cache.entries and cache.scope == effect.scope:
+                cache.changed(effect)
+        if effect.whole:
+            self.waiters.touch_all()
+        elif self.waiters.bells:
+            self.waiters.touch(effect.scope, channels_of(effect))
+
+    def clear(self) -> None:
+        """Discard all lists and wake all waiters: after an interrupt or a fork, or on close."""
+        for cache in self._caches:
+            cache.clear()
+        self.waiters.touch_all()

@@ -1,0 +1,341 @@
+"""The items that a client receives: messages, and exits from channels."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from crdtpubsub.errors import ConfigError, PayloadError, short_repr
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.payload import ObjectHook, read_headers, unpack, unpack_many
+
+_NO_HEADERS: Final[Mapping[str, str]] = {}
+_SMALL_BYTES: Final = 8192
+"""Up to this average payload size, unpacking in bulk saves more than the extra copy costs."""
+
+
+class Replied:
+    """The result of `Message.reply`: true if the reply was queued, false if it came too late.
+
+    `await` returns the same as a bool. It does not wait, and can be left out.
+    """
+
+    __slots__ = ("_sent",)
+
+    def __init__(self, sent: bool) -> None:
+        """Made by `Message.reply`."""
+        self._sent = sent
+
+    def __bool__(self) -> bool:
+        return self._sent
+
+    def __await__(self) -> Generator[None, None, bool]:
+        yield from ()
+        return self._sent
+
+    def __repr__(self) -> str:
+        return f"Replied({self._sent})"
+
+
+class Message:
+    """A message that a client received.
+
+    All clients of a node that receive a message share one object, which can be read in any thread.
+    A message can be pickled, for instance for a pool of processes.
+
+    Attributes:
+        channel: the channel to which it was published; '' if it was sent to an `Address`.
+        sender: the node id of the publisher.
+        headers: the headers that the publisher sent with it, a dict of str to str.
+        payload: the packed data, as bytes.
+        data: the published data. Tuples arrive as lists. Do not change it, since other clients of
+            this node have the same object. Reading it raises `PayloadError` if the payload cannot
+            be unpacked; `payload` still has the bytes.
+        size_bytes: the size of payload and headers, as `max_pending_bytes` counts it.
+    """
+
+    __slots__ = (
+        "_headers",
+        "_since",
+        "_until",
+        "channel",
+        "data",
+        "headers",
+        "payload",
+        "sender",
+        "size_bytes",
+    )
+
+    data: Any
+    headers: Mapping[str, str]
+    _until: float
+
+    def __init__(
+        self, channel: str, payload: bytes, sender: NodeId, headers: Mapping[str, str]
+    ) -> None:
+        """Made by the node that delivers the message."""
+        self.channel = channel
+        self.payload = payload
+        self.sender = sender
+        self._headers = headers  # may be shared; see `__getattr__`
+        self.size_bytes = len(payload) + (_size_bytes(headers) if headers else 0)
+        self._since = monotonic()  # publication time on the local clock, ignoring transit
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
+
+        def __getattr__(self, name: str) -> object:
+            """Compute a lazy attribute on first access, and cache it in its slot."""
+            if name == "data":
+                self.data = unpack(self.payload)
+                return self.data
+            if name == "headers":
+                self.headers = read_headers(self._headers)
+                return self.headers
+            if name == "_until":  # hardly any message expires
+                self._until = inf
+                return inf
+            raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        return Message, (self.channel, self.payload, self.sender, dict(self.headers))
+
+    @property
+    def age_s(self) -> float:
+        """The seconds that the message has spent in queues so far, at its publisher and here.
+
+        Each node measures with its own monotonic clock, so the time in the network is not counted.
+        A copy of the message begins at 0, and so does a message from a node of the first release
+        when it arrives.
+        """
+        return monotonic() - self._since
+
+    def _set_age(self, waited_ms: int, max_age_ms: int) -> None:
+        """Add `waited_ms` to the age, and set the age limit unless `max_age_ms` is 0."""
+        self._since -= waited_ms / 1000
+        if max_age_ms:
+            self._until = self._since + max_age_ms / 1000
+
+    @property
+    def wants_reply(self) -> bool:
+        """Whether this is a request that is not answered yet, and whose sender still waits.
+
+        It is False for messages that were published or sent.
+        """
+        return False
+
+    def reply(self, data: object, *, headers: Mapping[str, str] | None = None) -> Replied:
+        """Answer a request: `await message.reply(data)`, or in blocking code without `await`.
+
+        The reply is queued when this returns. It is sent again until the node that asked has it, or
+        no longer waits. That node then also knows the members that joined or left on this node
+        before the reply. `reply` can be called from any thread, and while the node drains.
+
+        Args:
+            data: the answer, as for `Node.publish`.
+            headers: a dict of str to str to send with the answer, as for `Node.publish`.
+
+        Returns:
+            True if the reply was queued. False if the sender no longer waits, because the timeout
+            of its `request` is over or its node is gone; nothing was sent.
+
+        Raises:
+            ConfigError: this message is not a request (see `wants_reply`), or is answered already.
+            PayloadError, PayloadTooLargeError, ClosedError, ForkedError: nothing was sent.
+            QueueFullError: the node that asked has not acknowledged 4,096 replies, or as many bytes
+                as its queue can hold. Nothing was sent; try again later.
+        """
+        del data, headers
+        raise ConfigError("only a request can be answered, and this message was published or sent")
+
+    def __repr__(self) -> str:
+        try:
+            preview = short_repr(self.data)
+        except PayloadError:
+            preview = f"{len(self.payload)} bytes"
+        name = type(self).__name__.removeprefix("Coded")
+        return f"{name}({preview}, channel={self.channel!r}, sender={self.sender!r})"
+
+
+class CodedMessage(Message):
+    """A message whose `data` is decoded with the codec of its node."""
+
+    __slots__ = ("_object_hook",)
+
+    def __init__(
+        self,
+        object_hook: ObjectHook | None,
+        channel: str,
+        payload: bytes,
+        sender: NodeId,
+        headers: Mapping[str, str],
+    ) -> None:
+        super().__init__(channel, payload, sender, headers)
+        self._object_hook = object_hook
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            """Unpack `data` with the object hook on first access."""
+            if name == "data":
+                self.data = unpack(self.payload, self._object_hook)
+                return self.data
+            return super().__getattr__(name)
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        _, arguments = super().__reduce__()
+        return CodedMessage, (self._object_hook, *arguments)
+
+
+MakeMessage = Callable[[str, bytes, NodeId, Mapping[str, str]], Message]
+"""A message factory that takes the channel, payload, sender and headers."""
+
+
+def _size_bytes(headers: Mapping[str, str]) -> int:
+    return sum(map(len, headers)) + sum(map(len, headers.values()))
+
+
+class Run:
+    """Consecutive messages to the same clients, stored as one item in each queue.
+
+    The `Message` objects are created on the first read. Otherwise the garbage collector would
+    repeatedly scan thousands of queued messages.
+    """
+
+    __slots__ = (
+        "_channel",
+        "_headers",
+        "_payloads",
+        "_sender",
+        "_since",
+        "_until",
+        "built",
+        "count",
+        "size_bytes",
+    )
+
+    def __init__(
+        self,
+        channel: str,
+        sender: NodeId,
+        payloads: Sequence[bytes],
+        headers: Sequence[Mapping[str, str]] = (),
+    ) -> None:
+        """Create a run of one or more payloads. `headers` is empty or parallel to `payloads`."""
+        self._channel = channel
+        self._sender = sender
+        self._payloads = payloads
+        self._headers = headers
+        self._since = monotonic()  # shared by all messages
+        self._until = inf
+        self.built: list[Message] = []
+        self.count = len(payloads)
+        self.size_bytes = sum(map(len, payloads)) + sum(map(_size_bytes, headers))
+
+    @classmethod
+    def of(cls, messages: list[Message]) -> Run:
+        run = cls.__new__(cls)  # the other slots are only needed to create messages
+        run.built = messages
+        run.count = len(messages)
+        run.size_bytes = sum([message.size_bytes for message in messages])
+        return run
+
+    def without_oldest(self, count: int, size_bytes: int) -> Run | None:
+        """Return a run without at least the first `count` messages and `size_bytes` bytes.
+
+        Return None if no message would remain.
+        """
+        built = self.built
+        if self.count <= count or self.size_bytes <= size_bytes:
+            return None
+        if size_bytes > 0:
+            if not built and self._headers:
+                built = self.messages(prefetch=False)
+            sizes = [m.size_bytes for m in built] if built else map(len, self._payloads)
+            count = max(count, bisect_left([*accumulate(sizes)], size_bytes) + 1)
+            if count >= self.count:
+                return None
+        if built:
+            return Run.of(built[count:])
+        rest = Run(self._channel, self._sender, self._payloads[count:], self._headers[count:])
+        rest._since, rest._until = self._since, self._until
+        return rest
+
+    def _set_age(self, waited_ms: int, max_age_ms: int) -> None:
+        for message in self.built:
+            message._set_age(waited_ms, max_age_ms)  # noqa: SLF001
+        if not self.built:
+            self._since -= waited_ms / 1000
+            self._until = self._since + max_age_ms / 1000 if max_age_ms else inf
+
+    def messages(self, *, prefetch: bool = True) -> list[Message]:
+        """Return the messages. All readers share the list, so do not modify it.
+
+        With `prefetch=False`, payloads are not unpacked in advance: the unpacked data takes more
+        memory than the rest of a small message.
+        """
+        if not (built := self.built):
+            if self._headers:
+                pairs = zip(self._payloads, self._headers, strict=True)
+                built = [Message(self._channel, each, self._sender, h) for each, h in pairs]
+                for message in built:
+                    message._since = self._since  # noqa: SLF001
+            else:
+                built = _build_messages(self._channel, self._sender, self._payloads, self._since)
+                if prefetch and self.count > 1 and self.size_bytes <= self.count * _SMALL_BYTES:
+                    _unpack_all(built, self._payloads)
+            if self._until != inf:
+                for message in built:
+                    message._until = self._until  # noqa: SLF001
+            self.built = built
+        return built
+
+
+def _build_messages(
+    channel: str, sender: NodeId, payloads: Sequence[bytes], since: float
+) -> list[Message]:
+    """Create messages without headers. Bypassing `Message.__init__` halves the cost."""
+    built = [*map(Message.__new__, [Message] * len(payloads))]
+    for message, payload in zip(built, payloads, strict=True):
+        message.channel = channel
+        message.payload = payload
+        message.sender = sender
+        message._headers = _NO_HEADERS  # noqa: SLF001  (as `__init__` does)
+        message._since = since  # noqa: SLF001
+        message.size_bytes = len(payload)
+    return built
+
+
+def _unpack_all(messages: list[Message], payloads: Sequence[bytes]) -> None:
+    """Unpack all payloads at once, at half the cost. On failure, leave `data` lazy."""
+    if (unpacked := unpack_many(payloads)) is not None:
+        for message, data in zip(messages, unpacked, strict=True):
+            message.data = data
+
+
+def is_fresh(item: Message | Exit, max_age_s: float) -> bool:
+    """Return whether `item` is within both the reader's and the publisher's age limit."""
+    if item.__class__ is Exit:
+        return True
+    now = monotonic()
+    return now - item._since <= max_age_s and now <= item._until  # type: ignore[union-attr]  # noqa: SLF001
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """A membership of the client was ended by others.
+
+    The client gets one for each such membership, also if its queue is full.
+
+    Attributes:
+        channel: the channel of which it was a member.
+        reason: `removed` (any node removed the member or the channel) or `closed` (the scope was
+            closed on this node).
+    """
+
+    channel: str
+    reason: Literal["removed", "closed"]

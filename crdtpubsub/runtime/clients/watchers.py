@@ -1,0 +1,245 @@
+"""Queues of changes for watchers of channels, and the table of those watchers."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Iterator
+from typing import Final, Self
+from weakref import ref
+
+from crdtpubsub.concurrency.feed import Feed
+from crdtpubsub.crdt.owner import Listing
+from crdtpubsub.engine.effects import Cause as Cause  # noqa: PLC0414  (for `api/`)
+from crdtpubsub.engine.effects import Changed as Changed  # noqa: PLC0414
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.names import NodeId
+
+CHANGES_MAX: Final = 1024
+"""The maximum number of changes queued for a watcher. On overflow it restarts with a snapshot."""
+
+ROWS_MAX: Final = 65_536
+"""The maximum number of member rows in a watcher's queue. An empty queue accepts any change."""
+
+
+def channels_of(change: Changed) -> set[str]:
+    channels = set(change.channels)
+    for rows in (change.joined, change.left, change.updated):
+        channels.update(rows.channels if isinstance(rows, Listing) else [row[0] for row in rows])
+    return channels
+
+
+class WatchFeed(Feed[Changed]):
+    """The unread changes of one watcher. Requires the lock.
+
+    A slow watcher loses its whole backlog, and receives nothing until it takes a new snapshot.
+    """
+
+    __slots__ = ("_rows", "channel", "prefix", "registered", "scope")
+
+    def __init__(
+        self, scope: str, channel: str | None, prefix: str, changes_max: int = CHANGES_MAX
+    ) -> None:
+        """Create a feed for `channel`, or, if that is None, for all channels with `prefix`."""
+        super().__init__(changes_max)
+        self.scope = scope
+        self.channel = channel
+        self.prefix = prefix
+        self.registered = False
+        self._rows = 0
+
+    @property
+    def watched(self) -> str:
+        """The channel, or the prefix followed by `*`."""
+        return f"{self.prefix}*" if self.channel is None else self.channel
+
+    @property
+    def ready(self) -> bool:
+        """Whether there are changes to read, or a snapshot to make."""
+        return bool(self._queue) or not self.registered
+
+    def wants(self, channel: str) -> bool:
+        if self.channel is not None:
+            return channel == self.channel
+        return channel.startswith(self.prefix)
+
+    def put(self, change: Changed) -> int:
+        """Queue a change; return the number of changes dropped. An overflow drops all of them."""
+        rows = len(change.joined) + len(change.left) + len(change.updated)
+        if self._queue and (self.full or self._rows + rows > ROWS_MAX):
+            return self.reset() + 1
+        self._queue.append(change)
+        self._rows += rows
+        return 0
+
+    def take(self) -> list[Changed]:
+        taken = list(self._queue)
+        self._queue.clear()
+        self._rows = 0
+        return taken
+
+    def reset(self) -> int:
+        """Drop all changes and require a new snapshot; return the number of changes dropped."""
+        lost = len(self.take())
+        self.registered = False
+        return lost
+
+
+class _FeedRef(ref[WatchFeed]):
+    """A weak reference to a feed, which keeps its table key after the feed is collected."""
+
+    __slots__ = ("channel", "prefix")
+
+    channel: str | None
+    prefix: str
+
+    def __new__(cls, feed: WatchFeed, gone: Callable[[Self], object]) -> Self:
+        feed_ref = super().__new__(cls, feed, gone)
+        feed_ref.channel, feed_ref.prefix = feed.channel, feed.prefix
+        return feed_ref
+
+
+_Table = dict[str, dict[ref[WatchFeed], _FeedRef]]
+"""Channel or prefix -> the feeds that watch it.
+
+The inner dict makes removal O(1): thousands of feeds may be removed at once, under the lock. A
+stored reference is found by identity after its feed is collected, and before that by any reference
+to the same feed.
+"""
+
+
+class Watchers:
+    """Dispatches each change to the feeds that watch its channels. Requires the lock.
+
+    A changed channel costs one lookup by name and one per distinct prefix length, regardless of the
+    number of prefixes. Feeds are weakly referenced.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        cached_channels: Container[str],
+        on_overflow: Callable[[WatchFeed, int], object],
+    ) -> None:
+        """Create empty tables. `on_overflow` gets each feed that lost changes, and their number.
+
+        Changes name the members of `cached_channels` even without a watcher.
+        """
+        self._engine = engine
+        self._on_overflow = on_overflow
+        self._by_channel: _Table = {}
+        self._by_prefix: dict[int, _Table] = {}  # by length
+        self._collected: deque[_FeedRef] = deque()  # appended to without the lock
+        self._cached_channels = cached_channels
+        self._set_watching(False)
+
+    def __len__(self) -> int:
+        return len(self._refs())
+
+    def _set_watching(self, watched: bool) -> None:
+        self.any = watched
+        self._engine.replication.watch(self, whole=watched)
+
+    def __contains__(self, channel: object) -> bool:
+        """Return whether each change must name the members of `channel`."""
+        return channel in self._cached_channels or (self.any and self.may_watch(str(channel)))
+
+    def may_watch(self, channel: str) -> bool:
+        """Return whether `channel` may have a watcher, in any scope."""
+        if channel in self._by_channel:
+            return True
+        for length, table in self._by_prefix.items():  # noqa: SIM110  (a generator costs more)
+            if channel[:length] in table:
+                return True
+        return False
+
+    def begin(self, feed: WatchFeed) -> list[tuple[NodeId, Listing]]:
+        """Register `feed`; return the members of its initial snapshot, by owner."""
+        members, is_visible = self._engine.member_set(feed.scope), self._engine.is_visible
+        owners = sorted(filter(is_visible, members.owners()))
+        listings = [(owner, members.listing(owner, feed.channel, feed.prefix)) for owner in owners]
+        self._remove_collected()
+        if not feed.registered:
+            feed_ref = _FeedRef(feed, self._collected.append)
+            table, key = self._locate(feed_ref)
+            table.setdefault(key, {})[feed_ref] = feed_ref
+            feed.registered = True
+            self._set_watching(True)
+        return listings
+
+    def end(self, feed: WatchFeed) -> None:
+        self._drop([_FeedRef(feed, self._collected.append)])
+        feed.reset()
+
+    def dispatch(self, change: Changed) -> list[WatchFeed]:
+        """Queue a change for the watchers of its channels; return the feeds to wake."""
+        self._remove_collected()
+        to_wake: list[WatchFeed] = []
+        lost: list[_FeedRef] = []
+        for feed_ref in self._affected(channels_of(change)):
+            if (feed := feed_ref()) is None or feed.scope != change.scope:
+                continue
+            to_wake.append(feed)
+            if changes := feed.put(change):
+                lost.append(feed_ref)
+                self._on_overflow(feed, changes)
+        self._drop(lost)
+        return to_wake
+
+    def wants(self, scope: str, channel: str) -> bool:
+        """Return whether `channel` is watched by name, not just by prefix, in `scope`."""
+        feeds = [feed_ref() for feed_ref in self._by_channel.get(channel, {}).values()]
+        return any(feed is not None and feed.scope == scope for feed in feeds)
+
+    def reset(self) -> None:
+        """Make all watchers restart with a snapshot, after an interrupt."""
+        for feed in self.feeds():
+            feed.reset()
+        # Clear the tables last: a feed that is in no table, but was not reset, would wait forever.
+        self._by_channel.clear()
+        self._by_prefix.clear()
+        self._set_watching(False)
+
+    def feeds(self) -> list[WatchFeed]:
+        return [feed for feed_ref in self._refs() if (feed := feed_ref()) is not None]
+
+    # ---------------------------------------------------------------- tables
+
+    def _affected(self, channels: set[str]) -> Iterator[_FeedRef]:
+        if len(channels) <= len(self._by_channel):
+            for channel in channels:
+                yield from self._by_channel.get(channel, {}).values()
+        else:
+            for channel in self._by_channel:
+                if channel in channels:
+                    yield from self._by_channel[channel].values()
+        for length, table in self._by_prefix.items() if channels else ():
+            for prefix in {channel[:length] for channel in channels} if length else ("",):
+                yield from table.get(prefix, {}).values()
+
+    def _refs(self) -> list[_FeedRef]:
+        tables = [*self._by_prefix.values(), self._by_channel]
+        buckets = [bucket for table in tables for bucket in table.values()]
+        return [feed_ref for bucket in buckets for feed_ref in bucket.values()]
+
+    def _locate(self, feed_ref: _FeedRef) -> tuple[_Table, str]:
+        if feed_ref.channel is None:
+            return self._by_prefix.setdefault(len(feed_ref.prefix), {}), feed_ref.prefix
+        return self._by_channel, feed_ref.channel
+
+    def _remove_collected(self) -> None:
+        gone: list[_FeedRef] = []
+        while self._collected:
+            gone.append(self._collected.popleft())
+        self._drop(gone)
+
+    def _drop(self, gone: list[_FeedRef]) -> None:
+        for feed_ref in gone:
+            table, key = self._locate(feed_ref)
+            bucket = table.get(key, {})
+            bucket.pop(feed_ref, None)
+            if not bucket:
+                table.pop(key, None)
+            if not table and feed_ref.channel is None:
+                del self._by_prefix[len(feed_ref.prefix)]
+        if gone and not self._by_prefix and not self._by_channel:
+            self._set_watching(False)

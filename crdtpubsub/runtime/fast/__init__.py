@@ -1,1 +1,0 @@
-"""Speed-ups of the running node; `crdtpubsub/fast.py` lists them, and has their switch."""

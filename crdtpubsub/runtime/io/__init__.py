@@ -1,0 +1,1 @@
+"""The I/O thread: receiving, dialling, and the addresses of this node."""

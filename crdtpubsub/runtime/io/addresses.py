@@ -1,0 +1,370 @@
+"""The listening endpoint and the seeds of this node. Both may change while the node runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from time import monotonic
+
+from crdtpubsub.concurrency.native import socket, thread
+from crdtpubsub.config import Config
+from crdtpubsub.discovery import Rendezvous, Seeds, resolve
+from crdtpubsub.engine.events import EndpointChanged, SeedsChanged
+from crdtpubsub.errors import BindError, ClosedError, ConfigError
+from crdtpubsub.names import is_name
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+from crdtpubsub.transport import CurveSecurity, Security
+from crdtpubsub.transport.base import Transport
+from crdtpubsub.transport.endpoints import (
+    PortError,
+    address_of_interface,
+    each_port,
+    is_everywhere,
+    is_for_this_host,
+    is_here,
+    only_this_host,
+    port_range,
+    read_endpoint,
+    source_to,
+    with_port_of,
+)
+from crdtpubsub.transport.ipc import path_of
+from crdtpubsub.transport.listening_key import choose_listening_key
+from crdtpubsub.transport.options import is_interface
+from crdtpubsub.transport.refusal import address_of
+
+BIND_ATTEMPTS = 5
+"""Attempts to bind in the rendezvous directory, which another process may be deleting."""
+
+CLOSE_POLL_S = 0.05
+"""The interval at which the wait for the resolver checks whether the node is closing."""
+
+
+class Addresses:
+    """Binds the node at startup, then keeps its endpoint and seeds current. I/O thread only."""
+
+    def __init__(
+        self,
+        bind: str | None,
+        advertise: str | None,
+        seeds: tuple[str, ...],
+        cluster: str,
+        config: Config,
+    ) -> None:
+        self._bind = bind and _absolute(bind)
+        self._bound = ""
+        self.warning = ""  # why other hosts cannot dial this node
+        self._own: OwnAddress  # set by `open`
+        self._advertise = advertise and _absolute(advertise)
+        self._cluster = cluster
+        self._interval_s = config.discovery_interval_s
+        self._seeds = [_absolute(seed) for seed in seeds]
+        self.seeds = Seeds(self._seeds)
+        self._next_poll_at = 0.0
+        self._restore_failures = 0
+        self._hung_lookups = 0
+        self._reported_unresolved: set[str] = set()
+
+    def choose_key(self, security: Security | None, closing: Callable[[], bool]) -> None:
+        """If the secret has two readings, probe the running nodes for the reading they use."""
+        if not isinstance(security, CurveSecurity) or not security.meant:
+            return
+        seeds = Seeds(self._seeds)
+        if self._bind is None:
+            seeds.local = Rendezvous(self._cluster)
+        seeds.resolve(self._interval_s, lambda: None)
+        if self._seeds or seeds.poll(monotonic()):
+            choose_listening_key(security, lambda: seeds.poll(monotonic()), closing)
+
+    def open(self, core: Core, closing: Callable[[], bool]) -> str:
+        """Start listening, and return the endpoint to advertise.
+
+        Raises:
+            BindError: the endpoint cannot be bound.
+            ClosedError: `closing` became true while the host name was being resolved.
+            ConfigError: this host has no rendezvous directory that is private to this user.
+        """
+        transport, refresh = core.transport, partial(self.refresh, core)
+        self.seeds.resolve(self._interval_s, partial(core.call_soon, "seeds", refresh, wake=True))
+        if self._bind is None:
+            self._bound = self._listen_locally(transport)
+        else:
+            _check_port(self._bind)
+            _resolve_bind_host(self._bind, closing)
+            self._bound = _absolute(_listen_at(self._bind, transport))  # ipc://* is relative
+            self._advertise = self._advertise and with_port_of(self._advertise, self._bound)
+            self.warning = only_this_host(self._bind, self._bound, self._advertise)
+            if self.warning:
+                log.warning("%s", self.warning)
+        advertised = self._advertise or self._bound
+        self._own = OwnAddress(self._bind or "", self._bound, advertised)
+        return advertised
+
+    @property
+    def endpoint(self) -> str:
+        """The advertised endpoint, which follows changes of the machine's address."""
+        return self._own.endpoint
+
+    def name_of(self, name: str) -> str:
+        """Return `name`, with the port appended if this node bound a later port of a range.
+
+        The workers of one container share their settings; the port lets operators tell them apart.
+        """
+        first = self._bind and next(each_port(self._bind))
+        port = self._bound.rpartition(":")[2]
+        if first is None or first == self._bind or first.endswith(f":{port}"):
+            return name
+        return f"{name}:{port}" if is_name(f"{name}:{port}") else name
+
+    def _listen_locally(self, transport: Transport) -> str:
+        local = self.seeds.local = Rendezvous(self._cluster)
+        for attempt in range(BIND_ATTEMPTS):
+            try:
+                local.prepare()
+                bound = transport.bind(local.endpoint)
+            except (BindError, ConfigError):  # another node may remove the empty directory
+                if attempt == BIND_ATTEMPTS - 1:
+                    raise
+            else:
+                local.clean_up()
+                return bound
+        raise AssertionError("not reached")
+
+    def refresh(self, core: Core) -> None:
+        """Pass changed seeds and a changed endpoint to the engine.
+
+        Once per discovery interval, also restore a deleted socket file, and check the address of
+        the machine and the first port of a range.
+        """
+        now = monotonic()
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + self._interval_s
+            self._restore(core)
+            self._follow_address(core)
+            self._cover_first_port(core)
+        elif self.seeds.names is None or not self.seeds.names.has_answers:
+            return
+        before = self.seeds.current
+        seeds = self.seeds.poll(now)
+        if self.seeds.names is not None and (hung := self.seeds.names.hung) > self._hung_lookups:
+            core.counters["lookups_hung"] += hung - self._hung_lookups
+            self._hung_lookups = hung
+        self._report_unresolved(core)
+        if seeds != before:
+            core.handle(SeedsChanged(seeds))
+        if self.endpoint != core.engine.info.endpoint:
+            core.handle(EndpointChanged(self.endpoint))
+
+    def _report_unresolved(self, core: Core) -> None:
+        unresolved = self.seeds.unresolved()
+        for seed in sorted(unresolved.keys() - self._reported_unresolved):
+            about = f"{seed} cannot be resolved: {unresolved[seed]}; this node keeps trying"
+            core.report("unresolved", seed, text=about)
+        self._reported_unresolved = set(unresolved)
+
+    def _follow_address(self, core: Core) -> None:
+        with core.lock:
+            peers = [peer.endpoint for peer in core.engine.peers()]
+        before = self._own.endpoint
+        if not self._own.poll(core.transport, peers):
+            return
+        if self._own.lost:
+            about = (
+                f"this machine does not have the address of {before} any more, which this node "
+                "advertises, so other nodes cannot connect to it; bind to tcp://0.0.0.0 or to a "
+                "network interface, and a node follows such a change"
+            )
+            core.report("address_lost", before, text=about)
+        elif self._own.endpoint != before:
+            log.warning(
+                "%s: the address of this machine has changed; this node now advertises %s instead "
+                "of %s",
+                core.status.name,
+                self._own.endpoint,
+                before,
+            )
+
+    def _cover_first_port(self, core: Core) -> None:
+        ports = port_range(self._bind or "")
+        # A port that no seed names may belong to another service with the same range.
+        if ports and any(seed.endswith(f":{ports[0]}") for seed in self._seeds):
+            with core.lock:
+                peers = [peer.endpoint for peer in core.engine.peers() if peer.up]
+            cover_first_port(
+                core.transport, ports, bound=self._bound, advertised=self.endpoint, peers=peers
+            )
+
+    def _restore(self, core: Core) -> None:
+        try:
+            if self.seeds.local is not None:
+                self.seeds.local.prepare()
+            if core.transport.restore(self._bound):
+                log.warning("%s: %s was deleted, and is restored", core.status.name, self._bound)
+        except (BindError, ConfigError) as error:
+            self._restore_failures += 1
+            if self._restore_failures in LOG_AT_COUNTS:
+                log.warning("%s: new nodes may not find this node: %s", core.status.name, error)
+
+    def close(self) -> None:
+        """Leave the rendezvous directory, if this node uses one."""
+        if self.seeds.local is not None:
+            self.seeds.local.leave()
+
+
+def _listen_at(bind: str, transport: Transport) -> str:
+    """Listen at `bind`, or at the first port of a range that is free; return the endpoint."""
+    failed: BindError | None = None
+    for endpoint in each_port(bind):
+        try:
+            return transport.bind(endpoint)
+        except BindError as error:
+            failed = error
+    assert failed is not None
+    raise BindError(endpoint=bind, reason=failed.reason) from failed
+
+
+def _absolute(endpoint: str) -> str:
+    """Make an ipc path absolute: working directories differ between processes, and may change."""
+    path = path_of(endpoint)
+    return endpoint if path is None else f"ipc://{Path(path).absolute()}"
+
+
+def _check_port(bind: str) -> None:
+    try:
+        read_endpoint(bind, "bind", listen=True)
+    except PortError as error:
+        raise BindError(endpoint=bind, reason=error.why) from None
+
+
+def _resolve_bind_host(bind: str, closing: Callable[[], bool]) -> None:
+    """Wait until the host name in `bind`, if any, resolves.
+
+    ZeroMQ's own lookup cannot be cancelled, so a slow resolver would block closing the node.
+    """
+    host = bind.removeprefix("tcp://").rpartition(":")[0]
+    if not bind.startswith("tcp://") or host == "*" or address_of(f"tcp://{host}:1") is not None:
+        return
+    if is_interface(bind):
+        return
+    errors: list[str] = []
+
+    def run() -> None:
+        try:
+            resolve(host)
+        except (OSError, UnicodeError) as error:
+            errors.append(str(error))
+
+    resolver = thread(run, f"lookup-{host:.40}")
+    resolver.start()
+    while resolver.is_alive():
+        if closing():
+            raise ClosedError(f"the node was closed while it resolved the host name {host}")
+        resolver.join(CLOSE_POLL_S)
+    if errors:
+        raise BindError(endpoint=bind, reason=errors[0])
+
+
+# Keeps the first port of a range open, because seeds name that port.
+#
+# In a graceful reload, new workers start while the old ones still have the first ports. Once those
+# have ended, one of the new workers listens on the first port as well as on its own.
+
+
+def cover_first_port(
+    transport: Transport, ports: range, *, bound: str, advertised: str, peers: Iterable[str]
+) -> None:
+    """Listen on the first of `ports` if it is free, and the next reload would not need it.
+
+    Args:
+        transport: listens at `bound`.
+        ports: the range that the workers of this host share.
+        bound: the numeric endpoint of this node.
+        advertised: the endpoint that peers dial.
+        peers: the endpoints of the peers that are alive.
+    """
+    host = advertised.rpartition(":")[0]
+    workers = 1 + sum(peer.rpartition(":")[0] == host for peer in peers)
+    endpoint = f"{bound.rpartition(':')[0]}:{ports[0]}"
+    if 2 * workers < len(ports) and _is_free(endpoint):
+        with suppress(BindError):  # another worker was faster
+            transport.bind(endpoint)
+            log.info("the node at %s now also listens on %s, which seeds name", bound, endpoint)
+
+
+def _is_free(endpoint: str) -> bool:
+    """Try a plain socket, so that the usual failure does not disturb the one that receives."""
+    if (found := address_of(endpoint)) is None:
+        return False
+    family, address = found
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as trial:
+            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            trial.bind(address)
+    except OSError:
+        return False
+    return True
+
+
+class OwnAddress:
+    """Updates the advertised endpoint when DHCP, a VPN or Wi-Fi changes the machine's address.
+
+    An address is monitored only if the machine had it at startup: any other address belongs to a
+    proxy or a NAT. If the initial address returns, the node advertises it again.
+
+    Attributes:
+        endpoint: the endpoint to advertise.
+        lost: whether the machine has lost that address, and no replacement was found.
+    """
+
+    def __init__(self, bind: str, bound: str, advertised: str) -> None:
+        """Take the configured endpoint, the endpoint actually bound, and the advertised one."""
+        self.endpoint = self._initial = advertised
+        self.lost = False
+        self._bind = bind
+        self._bound = [bound]
+        self._watched = not is_for_this_host(advertised) and is_here(advertised)
+
+    def poll(self, transport: Transport, peers: Iterable[str]) -> bool:
+        """Replace the address if the machine lost it; return whether an attribute changed.
+
+        `peers` are the endpoints that this node must reach from the new address.
+        """
+        if not self._watched:
+            return False
+        before = self.endpoint, self.lost
+        if is_here(self._initial):
+            self.endpoint, self.lost = self._initial, False
+        elif is_here(self.endpoint):
+            self.lost = False
+        else:
+            host = self._find_replacement(transport, peers)
+            self.lost = host is None
+            if host is not None:
+                self.endpoint = _with_host(self._initial, host)
+        return before != (self.endpoint, self.lost)
+
+    def _find_replacement(self, transport: Transport, peers: Iterable[str]) -> str | None:
+        """Return another local address at which this node listens, binding it if necessary."""
+        if is_everywhere(self._bind):
+            return source_to(peer for peer in peers if not is_for_this_host(peer))
+        if not is_interface(self._bind):
+            return None
+        host = address_of_interface(self._bind.removeprefix("tcp://").rpartition(":")[0])
+        if host is None:
+            return None
+        bound = _with_host(self._bound[0], host)
+        if bound not in self._bound:
+            try:
+                transport.bind(bound)
+            except BindError:
+                return None
+            self._bound.append(bound)
+        return host
+
+
+def _with_host(endpoint: str, host: str) -> str:
+    host = f"[{host}]" if ":" in host else host
+    return f"tcp://{host}:{endpoint.rpartition(':')[2]}"

@@ -1,0 +1,176 @@
+"""Opens and closes connections for the engine, and resolves the host names that peers advertise."""
+
+from __future__ import annotations
+
+from functools import partial
+from time import monotonic
+
+from crdtpubsub.discovery import Names
+from crdtpubsub.engine import effects as ef
+from crdtpubsub.errors import ConfigError
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+from crdtpubsub.transport.refusal import address_of
+
+NEXT_ADDRESS_S = 0.25
+"""The wait before the next address is tried: the connection attempt delay of RFC 8305, sec. 5."""
+
+
+class _NamedEndpoint:
+    """The dialling state of an endpoint that has a host name instead of an IP address."""
+
+    __slots__ = (
+        "attempts",
+        "dial_pending",
+        "dialled_at",
+        "failure_reported",
+        "fallbacks_left",
+        "host",
+        "port",
+    )
+
+    def __init__(self, endpoint: str) -> None:
+        host, _, self.port = endpoint.removeprefix("tcp://").rpartition(":")
+        self.host = host.strip("[]")
+        self.dial_pending = True  # dial or redial when the lookup finishes
+        self.attempts = 0
+        self.fallbacks_left = 0  # addresses still to try in this round
+        self.dialled_at = 0.0
+        self.failure_reported = False
+
+
+class Dialer:
+    """Dials peers on the I/O thread. Neither that thread nor ZeroMQ ever waits for DNS.
+
+    The endpoint of a peer keeps its host name; only this class and the transport see IP addresses.
+    Every dial and redial resolves the name again and uses its next address. While lookups fail, the
+    last known addresses stay in use. If an address refuses or stays silent, the next address is
+    tried at once. After one round through all addresses, the engine decides when to redial.
+    """
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._named: dict[str, _NamedEndpoint] = {}
+        self._connecting: dict[str, _NamedEndpoint] = {}  # not connected, with addresses left
+        self._dialled: set[str] = set()  # accepted by the transport; others need `connect`
+        answered = partial(core.call_soon, "names", self.poll, wake=True)
+        self._names = Names((), core.config.discovery_interval_s, answered, on_demand=True)
+
+    def perform(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
+        """Connect, redial or disconnect. A host name is dialled once it has been resolved."""
+        endpoint = effect.endpoint
+        match effect:
+            case ef.Disconnect():
+                self._forget(endpoint)
+                self._core.transport.disconnect(endpoint)
+            case _ if address_of(endpoint) is not None:
+                self._connect(endpoint, None)
+            case ef.Connect():
+                if endpoint not in self._named:
+                    self._named[endpoint] = _NamedEndpoint(endpoint)
+                    self._resolve(self._named[endpoint])
+            case ef.Redial():
+                if (named := self._named.get(endpoint)) is not None:
+                    self._redial(endpoint, named)
+
+    def poll(self) -> None:
+        """Dial the endpoints whose names were resolved, and start the lookups that are due.
+
+        An error for one such endpoint is raised only after the others have been dialled.
+        """
+        if not self._named and not self._names.has_answers:
+            return
+        now = monotonic()
+        for endpoint, named in list(self._connecting.items()):
+            if now - named.dialled_at >= NEXT_ADDRESS_S:
+                self.next_address(endpoint)
+        hung = self._names.hung
+        answered_hosts = set(self._names.poll(now))
+        if self._names.hung > hung:
+            self._core.counters["lookups_hung"] += self._names.hung - hung
+        if not answered_hosts:
+            return
+        failed: Exception | None = None
+        for endpoint, named in list(self._named.items()):
+            if named.host in answered_hosts:
+                self._report_unresolved(endpoint, named)
+                try:
+                    if named.dial_pending:
+                        self._dial(endpoint, named)
+                except Exception as error:  # noqa: BLE001
+                    failed = error
+        if failed is not None:
+            raise failed
+
+    def connected(self, endpoint: str) -> None:
+        """Stop trying the other addresses of `endpoint`, which is now connected."""
+        self._connecting.pop(endpoint, None)
+
+    def next_address(self, endpoint: str) -> bool:
+        """Dial the next address of `endpoint`; return False if no address is left to try."""
+        named = self._connecting.get(endpoint)
+        if named is None:
+            return False
+        named.fallbacks_left -= 1
+        if not named.fallbacks_left:  # the round ends on its first address, and stays there
+            del self._connecting[endpoint]
+        self._dial_next(endpoint, named)
+        return True
+
+    def _resolve(self, named: _NamedEndpoint) -> None:
+        named.dial_pending = True
+        self._names.ask(named.host)
+        self.poll()
+
+    def _redial(self, endpoint: str, named: _NamedEndpoint) -> None:
+        if named.host in self._names.failed:  # the next lookup is delayed: use the old addresses
+            self._dial(endpoint, named)
+        self._resolve(named)
+
+    def _dial(self, endpoint: str, named: _NamedEndpoint) -> None:
+        addresses = self._names.addresses.get(named.host)
+        if not addresses:
+            return
+        named.dial_pending, named.fallbacks_left = False, len(addresses)
+        if named.fallbacks_left > 1:
+            self._connecting[endpoint] = named
+        self._dial_next(endpoint, named)
+
+    def _dial_next(self, endpoint: str, named: _NamedEndpoint) -> None:
+        addresses = self._names.addresses[named.host]
+        address = f"tcp://{addresses[named.attempts % len(addresses)]}:{named.port}"
+        named.attempts += 1
+        named.dialled_at = monotonic()
+        self._connect(endpoint, address)
+
+    def _connect(self, endpoint: str, address: str | None) -> None:
+        transport = self._core.transport
+        try:
+            if endpoint in self._dialled:
+                transport.redial(endpoint, address)
+            else:
+                transport.connect(endpoint, address)
+                self._dialled.add(endpoint)
+        except ConfigError as error:
+            self._dialled.discard(endpoint)
+            core = self._core
+            if core.run_locked(lambda: core.engine.free_files_for(endpoint, monotonic())):
+                return
+            with core.lock:
+                core.report_limit("dials_refused", endpoint)
+            if core.counters["dials_refused"] in LOG_AT_COUNTS:
+                log.warning("%s: cannot connect to %.120s: %s", core.status.name, endpoint, error)
+
+    def _report_unresolved(self, endpoint: str, named: _NamedEndpoint) -> None:
+        reason = self._names.failed.get(named.host)
+        if reason is not None and not named.failure_reported:
+            about = f"{endpoint}, which a peer advertises, cannot be resolved: {reason}"
+            self._core.report("unresolved", endpoint, text=about)
+        named.failure_reported = reason is not None
+
+    def _forget(self, endpoint: str) -> None:
+        self._dialled.discard(endpoint)
+        self._connecting.pop(endpoint, None)
+        named = self._named.pop(endpoint, None)
+        if named is not None and all(n.host != named.host for n in self._named.values()):
+            self._names.forget(named.host)

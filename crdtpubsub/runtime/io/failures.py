@@ -1,0 +1,57 @@
+"""Error isolation in the I/O thread: an error costs one item of work, not the node.
+
+The code that handles peers, resolvers and callbacks may have bugs or run out of memory. So each
+item is attempted separately. A failed item is dropped, counted as `internal_errors` and logged with
+its traceback, and the thread continues.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, ParamSpec
+
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+
+P = ParamSpec("P")
+
+PAUSE_S: Final = 0.01
+"""Sleep after a failure, so that a persistent one costs 100 attempts a second, not a whole core."""
+
+
+class Failures:
+    """Attempts the work of one node's I/O thread, and reports what failed."""
+
+    def __init__(self, core: Core) -> None:
+        self.fresh = False  # something failed, and the thread has not slept since
+        self._core = core
+        self._unlogged: deque[tuple[str, int, Exception]] = deque()
+
+    def attempt(
+        self, what: str, action: Callable[P, object], *args: P.args, **kwargs: P.kwargs
+    ) -> bool:
+        """Call `action`; return whether it succeeded. `what` labels it in counters and logs."""
+        try:
+            action(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001  (no error may end the thread)
+            self.note(what, error)
+            return False
+        return True
+
+    def note(self, what: str, error: Exception) -> None:
+        """Count an error. The first, tenth, hundredth ... of its kind is logged by `report`."""
+        counters = self._core.counters
+        counters["internal_errors"] += 1
+        counters[f"internal_errors_{what}"] += 1
+        self.fresh = True
+        if (times := counters[f"internal_errors_{what}"]) in LOG_AT_COUNTS:
+            self._unlogged.append((what, times, error))
+
+    def report(self) -> None:
+        """Log the failures, and wake all waiters in case a failure lost a wake-up."""
+        while self._unlogged:
+            what, times, error = self._unlogged.popleft()
+            text = "%s: internal error in %s, number %d; the node keeps running. Please report it"
+            log.error(text, self._core.status.name, what, times, exc_info=error)
+        self.attempt("wake", self._core.wake_all)

@@ -1,0 +1,331 @@
+"""The I/O thread: feeds transport events to the engine, and sends the outboxes as frames."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from time import monotonic
+
+from crdtpubsub.concurrency.native import sleep
+from crdtpubsub.engine import effects as ef
+from crdtpubsub.engine import events as ev
+from crdtpubsub.links.slicing import slices
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.io.addresses import Addresses
+from crdtpubsub.runtime.io.dialer import Dialer
+from crdtpubsub.runtime.io.failures import PAUSE_S, Failures
+from crdtpubsub.runtime.io.loop_receiver import LoopReceiver
+from crdtpubsub.runtime.operations.delivery import deliver_run
+from crdtpubsub.runtime.operations.flush import FinalFlush, request_acks
+from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+from crdtpubsub.runtime.reports.notices import LIMITS
+from crdtpubsub.support import speedups
+from crdtpubsub.support.memory import collect_new
+from crdtpubsub.transport.base import (
+    Connected,
+    Disconnected,
+    Failed,
+    FrameIn,
+    HandshakeFailed,
+    Refused,
+    TransportEvent,
+    Writable,
+)
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Decoder, advertised_by_stranger
+from crdtpubsub.wire.errors import FrameError
+from crdtpubsub.wire.messages import Frame, Goodbye
+
+GOODBYE_S = 0.25
+"""How long a closing node waits for its last frames to be sent."""
+
+TURN_S = 0.001
+"""Time budget in one iteration for transport events, and again for the work in `Core.soon`."""
+NAP_S = 0.001
+"""While callers publish in a stream, the thread naps for this long instead of sleeping. They do not
+wake a napping thread, which finds a whole batch when it returns: a fifth more throughput."""
+BULK_BYTES = 4096
+"""A longer frame carries hundreds of members, unless it carries publications."""
+TICK_BACKOFF_MAX_S = 1.0
+"""Upper bound of the exponential backoff for a failed tick, which starts at `PAUSE_S`."""
+POLLS_FAILED_MAX = 10
+"""After more consecutive poll failures than this, the sockets count as lost and the node closes."""
+
+
+class IOThread:
+    """The loop body and the shutdown sequence of a node's I/O thread."""
+
+    def __init__(self, core: Core, dialer: Dialer, addresses: Addresses) -> None:
+        self.core = core
+        self.addresses = addresses
+        self.dialer = dialer
+        self.decoder = Decoder(core.cluster_tag)
+        self.assemblies = Assemblies(
+            core.engine.me,
+            self.decoder,
+            core.config.assemblies_bytes_max,
+            held=core.engine.is_visible,
+            count=self._count,
+        )
+        self.loop_receiver = LoopReceiver(core, self._receive_whole)
+        self.failures = Failures(core)
+        self._polls_failed = 0  # in a row
+        self._tick_at = self._tick_backoff_s = 0.0  # retry time and backoff of a failed tick
+        self._next_link = 0
+        self._streaming = False  # the last iteration sent several records
+        self._events: deque[TransportEvent] = deque()  # polled, and not processed yet
+        self._slices: Iterator[None] | None = None  # the rest of a long frame
+
+    def turn(self) -> None:
+        """Run one iteration: wait for events and handle them. `Failures` isolates each step."""
+        core, attempt = self.core, self.failures.attempt
+        try:
+            deadline, events = self._wait()
+        except Exception as error:  # noqa: BLE001  (see `_poll_failed`)
+            self._poll_failed(error)
+            return
+        self._polls_failed = 0
+        self._process_for(TURN_S)
+        if core.engine.confirmed_receiver.due:  # before waking readers, which may delay this thread
+            attempt("answers", core.send_answers)
+            attempt("send", self._send)
+        woke = bool(core.to_wake or (core.ring_due and core.bell.wakers))
+        if woke:  # early, so that readers run during the rest of the iteration
+            attempt("wake", core.run_deferred)
+        now = monotonic()
+        attempt("lead", self.loop_receiver.choose_thread, now, events=events, woke=woke)
+        # Unprocessed events may contain answers that arrived in time, so timeouts wait for them.
+        if now >= deadline and not core.mid_frame:
+            self._tick(now)
+        if core.fan_out.messages:
+            attempt("fan_out", core.fan_out.flush)
+        until = monotonic() + TURN_S
+        for _ in range(len(core.soon)):  # what these add waits for the next iteration
+            attempt(*core.soon.popleft())
+            if monotonic() >= until:
+                break
+        if core.performer.unsent_acks:
+            attempt("taken", core.send_acks)
+        self._streaming = False
+        if core.sender.to_drain or core.sender.open is not None:
+            attempt("send", self._send)
+        core.ran_postponed = False
+        if core.to_wake or core.ring_due:
+            attempt("wake", core.run_deferred)
+        if now >= core.reporter.due_at:
+            attempt("notices", core.reporter.report_due, now, core.transport.stats)
+        if self.failures.fresh:
+            self.failures.report()
+
+    def _wait(self) -> tuple[float, int]:
+        """Poll unless events are left over; return the next deadline and the new event count."""
+        core, sender = self.core, self.core.sender
+        if self.failures.fresh:
+            self.failures.fresh = False
+            sleep(PAUSE_S)
+        with core.lock:
+            deadline = core.sleep_until = max(core.engine.next_deadline(), self._tick_at)
+            if core.mid_frame:
+                return deadline, 0
+            busy = core.soon or sender.to_drain or sender.open is not None or core.ran_postponed
+            pause_s = 0.0 if busy else max(0.0, deadline - monotonic())
+            core.sleeping = not busy and not self._streaming
+        try:
+            events = self.loop_receiver.poll(min(pause_s, NAP_S) if self._streaming else pause_s)
+        finally:
+            core.sleeping = False
+        core.mid_frame = True
+        self._events += events
+        return deadline, len(events)
+
+    def _poll_failed(self, error: Exception) -> None:
+        """Back off after a failed poll. Re-raise `error` beyond `POLLS_FAILED_MAX` in a row."""
+        self._polls_failed += 1
+        if self._polls_failed > POLLS_FAILED_MAX:
+            raise error
+        self.failures.note("poll", error)
+        self.failures.report()
+        sleep(PAUSE_S * self._polls_failed)
+
+    def _tick(self, now: float) -> None:
+        """Run all timers. Back off if the engine's fail, because their deadline stays due."""
+        core, attempt = self.core, self.failures.attempt
+        with core.lock:
+            tick = ev.Tick(core.sender.overdue())
+        if attempt("tick", core.handle, tick):
+            self._tick_backoff_s = 0.0
+        else:
+            self._tick_backoff_s = min(max(PAUSE_S, 2 * self._tick_backoff_s), TICK_BACKOFF_MAX_S)
+            self._tick_at = now + self._tick_backoff_s
+        attempt("assemblies", self.assemblies.sweep)
+        attempt("seeds", self.addresses.refresh, core)
+        attempt("names", self.dialer.poll)
+
+    # ---------------------------------------------------------------- out
+
+    def _send(self) -> None:
+        core = self.core
+        if core.performer.drain(core.transport, self._on_send_error):
+            core.run_locked(lambda: None)
+            core.ring_due = True  # only now, or every frame would wake all waiters of the node
+        self._streaming = core.sender.drained_records > 1 and speedups.enabled
+
+    def _on_send_error(self, endpoint: str, error: Exception) -> None:
+        """Redial a link that failed, which counts its queued records as lost."""
+        self.failures.note("send", error)
+        self.core.call_soon("dial", partial(self.dialer.perform, ef.Redial(endpoint)))
+
+    # ---------------------------------------------------------------- in
+
+    def _process_for(self, budget_s: float) -> None:
+        """Process transport events for `budget_s` seconds; leave the rest to the next iteration."""
+        until, events = monotonic() + budget_s, self._events
+        while events or self._slices is not None:
+            label = "frame"
+            try:
+                if self._slices is not None:
+                    next(self._slices)
+                elif isinstance(event := events.popleft(), FrameIn):
+                    self._slices = self._receive(event.data)
+                else:
+                    label = "link"
+                    self._on_link_event(event)
+            except StopIteration:
+                self._slices = None
+            except Exception as error:  # noqa: BLE001  (must not affect other peers' events)
+                self._slices = None
+                self.failures.note(label, error)
+            if (events or self._slices is not None) and monotonic() >= until:
+                return
+        self.core.mid_frame = False
+
+    def _receive_whole(self, frame: TransportEvent) -> None:
+        """Process a whole frame in the event loop. The I/O thread retries and reports failures."""
+        assert isinstance(frame, FrameIn)
+        for _ in self._receive(frame.data) or ():
+            pass
+
+    def _receive(self, data: bytes) -> Iterator[None] | None:
+        """Process a frame; for one that is costly, return an iterator that does so in slices."""
+        core, engine = self.core, self.core.engine
+        try:
+            frame = self.assemblies.take(self.decoder.decode(data))
+        except FrameError as error:
+            self._on_malformed(data, error)
+            return None
+        core.counters["frames"] += 1
+        if unknown := self.decoder.unknown_records:  # of a newer version
+            self.decoder.unknown_records = 0
+            core.counters["records_unknown"] += unknown
+        with core.lock:
+            try:
+                if (run := engine.receive_in_order(frame, len(data), monotonic())) is not None:
+                    deliver_run(core, run)
+                    return None
+                if not isinstance(parts := slices(frame, core.config.slice_births), tuple):
+                    return self._receive_slices(parts, len(data))
+                engine.receive(frame, len(data), monotonic())
+                core.perform()
+            except Exception:
+                core.recover()  # before another thread sees the partial update
+                raise
+        if len(data) > BULK_BYTES:
+            collect_new()
+        return None
+
+    def _receive_slices(self, parts: Iterable[Frame], size_bytes: int) -> Iterator[None]:
+        for part in parts:
+            receive = partial(self.core.engine.receive, part, 0 if part.part else size_bytes)
+            self.core.run_locked(lambda: receive(monotonic()))  # noqa: B023
+            yield
+        if size_bytes > BULK_BYTES:
+            collect_new()
+
+    def _on_malformed(self, data: bytes, error: FrameError) -> None:
+        core, foreign = self.core, error.reason in ("cluster", "version")
+        endpoint = advertised_by_stranger(data) if foreign else ""
+        with core.lock:
+            core.counters["frames_malformed"] += 1
+            core.counters[f"frames_malformed_{error.reason}"] += 1
+            if foreign:
+                core.report("rejected", endpoint, text=str(error))
+            else:
+                core.report("frames_malformed", "")
+            if core.counters["frames_malformed"] in LOG_AT_COUNTS:
+                text = "%s: dropped a frame: %s"
+                core.call_soon("notes", partial(log.warning, text, core.status.name, str(error)))
+
+    def _count(self, what: str, subject: str) -> None:
+        with self.core.lock:
+            self.core.counters[what] += 1
+            if what in LIMITS:
+                self.core.report(what, subject)
+
+    def _on_link_event(self, event: TransportEvent) -> None:
+        core = self.core
+        match event:
+            case Connected(endpoint):
+                with core.lock:
+                    self._next_link += 1
+                    core.sender.connected(endpoint, self._next_link)
+                self.dialer.connected(endpoint)
+                core.handle(ev.LinkUp(endpoint, self._next_link))
+            case Disconnected(endpoint):
+                with core.lock:
+                    core.sender.disconnected(endpoint)
+                core.handle(ev.LinkDown(endpoint))
+            case Refused(endpoint):
+                if not self.dialer.next_address(endpoint):
+                    core.handle(ev.LinkRefused(endpoint))
+            case HandshakeFailed(None, why):
+                core.report("stranger_refused", "", text=why)
+                reason = why.removeprefix("rejected an incoming connection: ")
+                with core.lock:
+                    core.report("rejected", "", text=reason)
+            case HandshakeFailed(str(endpoint), why):
+                core.report("handshake_failed", endpoint, text=f"{endpoint}: {why}")
+            case Writable(endpoint):
+                with core.lock:
+                    core.sender.writable(endpoint)
+            case Failed(error):
+                self.failures.note("transport", error)
+
+    # ---------------------------------------------------------------- shutdown
+
+    def shut_down(self) -> None:
+        """Wait for peers to acknowledge all publications, and send each peer a goodbye.
+
+        Every step runs even if an earlier one fails, so that peers still receive the goodbye.
+        """
+        attempt, flush = self.failures.attempt, FinalFlush(self.core, monotonic())
+        attempt("close", self.core.close_clients)
+        attempt("close", request_acks, self.core)
+        attempt("close", self._wait_for_peers, flush)
+        attempt("close", self._say_last_goodbye)
+        attempt("close", flush.give_up)
+
+    def _wait_for_peers(self, flush: FinalFlush) -> None:
+        """Keep iterating while any peer makes progress on its unacknowledged publications."""
+        while flush.should_wait(monotonic()):
+            # Acknowledgements must precede a goodbye, and they need fully processed frames.
+            if not self.core.mid_frame and (done := flush.done()):
+                self.core.run_locked(partial(self.core.engine.say_goodbye, monotonic(), done))
+            self.turn()
+
+    def _say_last_goodbye(self) -> None:
+        """Send queued frames for up to `GOODBYE_S`; then the goodbye overtakes any that remain."""
+        core, sender = self.core, self.core.sender
+        self._process_for(GOODBYE_S)  # the leftover events may include a `Writable`
+        self.loop_receiver.take_back()
+        core.run_locked(partial(core.engine.say_goodbye, monotonic()))
+        core.send_acks()
+        until = monotonic() + GOODBYE_S
+        while sender.ready and monotonic() < until:
+            sender.drain(core.transport, self._on_send_error)
+            for event in core.transport.poll(0.01):
+                if isinstance(event, Writable):
+                    sender.writable(event.endpoint)
+        with core.lock:
+            sender.put_last(sender.encoder.message(Goodbye()))
+        sender.drain(core.transport, self._on_send_error)

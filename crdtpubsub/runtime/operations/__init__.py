@@ -1,0 +1,1 @@
+"""What callers do under the node's lock."""

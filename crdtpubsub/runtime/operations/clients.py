@@ -1,0 +1,137 @@
+"""Opens and closes the clients of this node."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from time import monotonic
+
+from crdtpubsub.errors import ClosedError, ConfigError
+from crdtpubsub.runtime.clients.mailbox import ExitBox, Inbox, Mailbox, Overflow
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.memberships import Memberships
+
+
+class Clients:
+    def __init__(self, core: Core, memberships: Memberships) -> None:
+        self._core = core
+        self._memberships = memberships
+
+    def create_inbox(
+        self,
+        scope: str,
+        client: str,
+        max_pending: int | None,
+        max_pending_bytes: int,
+        overflow: Overflow,
+        max_age_s: float | None,
+    ) -> Inbox:
+        if max_pending == 0:
+            return ExitBox(scope, client)
+        fan_out = self._core.fan_out
+        mailbox = Mailbox(scope, client, fan_out, max_pending, max_pending_bytes, overflow)
+        if max_age_s is not None:
+            fan_out.expiring = True  # first, so that all later reads check the age
+            mailbox.max_age_s = max_age_s
+        return mailbox
+
+    def open(self, mailbox: Inbox, *, replace: bool) -> None:
+        """Register `mailbox`.
+
+        Raises:
+            ConfigError: a client with this id is open on this node, and `replace` is false.
+        """
+        core = self._core
+        try:
+            core.transaction(self._open, self._check_free, mailbox, replace)
+        except BaseException:  # an interrupt would leave the id taken by an unreachable client
+            if core.mailboxes.get(mailbox.client) is mailbox:
+                core.unregister(mailbox.client)
+            raise
+
+    def _check_free(self, mailbox: Inbox, replace: bool) -> None:
+        core = self._core
+        core.status.check()  # a node that closed meanwhile would never close this mailbox
+        if core.status.draining:
+            raise core.status.refusal()
+        old = core.mailboxes.get(mailbox.client)
+        if old is not None and not replace and old not in core.to_remove:
+            raise ConfigError(
+                f"id must be unique on this node, and client {mailbox.client!r} is open; close it, "
+                "or use another id"
+            )
+
+    def _open(self, mailbox: Inbox, replace: bool) -> None:
+        self._check_free(mailbox, replace)
+        core = self._core
+        if (old := core.mailboxes.get(mailbox.client)) is not None:
+            if old in core.to_remove:
+                self._remove(old)
+            else:
+                self._replace(old)
+        if replace:
+            core.engine.replication.replacing.add(mailbox.client)
+        core.mailboxes[mailbox.client] = mailbox
+
+    def _replace(self, old: Inbox) -> None:
+        """Close the client of `old`, and end each of its memberships with an `Exit`."""
+        core = self._core
+        core.fan_out.deliver_batch()  # earlier publications must precede the exits
+        if rows := [(core.engine.me, channel, old.client) for channel in sorted(old.channels)]:
+            core.engine.writer(monotonic()).remove(old.scope, rows)
+            core.perform()
+        old.closed = True
+        core.to_wake.add(old.bell)
+        core.unregister(old.client)
+
+    def _remove(self, mailbox: Inbox) -> None:
+        while not self._core.remove_batch(mailbox):
+            pass
+
+    def mailbox_by_id(self, scope: str, client: str) -> Inbox:
+        """Return the inbox of a client of `scope`, or raise `ClosedError`."""
+        self._core.status.check()
+        mailbox = self._core.mailboxes.get(client)
+        if mailbox is None or mailbox.scope != scope:
+            raise ClosedError(f"this node has no open client {client!r}; nothing was changed")
+        return mailbox
+
+    def channels_of(self, mailbox: Inbox) -> tuple[str, ...]:
+        """Return the channels of a client, sorted; none if the node is closed."""
+        if self._core.status.closing:
+            return ()
+        self._core.status.check()
+        with self._core.lock:
+            channels = [*mailbox.channels]
+        return tuple(sorted(channels))
+
+    def is_member(self, mailbox: Inbox) -> bool:
+        if self._core.status.closing:
+            return False
+        self._core.status.check()
+        with self._core.lock:  # an `Exit` is queued before its channel is dropped
+            return bool(mailbox.channels)
+
+    def close(self, mailbox: Inbox) -> None:
+        core = self._core
+        mailbox.shut()
+        if not core.lock.held_here():  # a reentrant call leaves everything to `_close`
+            if core.mailboxes.get(mailbox.client) is not mailbox:
+                mailbox.wake()
+                return
+            with suppress(ClosedError):  # the node is closing: all memberships end
+                for channel in self.channels_of(mailbox):
+                    self._memberships.leave(channel, mailbox)
+        core.transaction(self._close, lambda _: None, mailbox)
+        mailbox.wake()
+
+    def _close(self, mailbox: Inbox) -> None:
+        if not self._core.status.closing:
+            self._remove(mailbox)
+        elif self._core.mailboxes.get(mailbox.client) is mailbox:
+            self._core.unregister(mailbox.client)
+
+    def abandon(self, mailbox: Inbox) -> None:
+        """Close an unreferenced client. Takes no lock: a finalizer can interrupt any code."""
+        mailbox.closed = True
+        self._core.remove_soon(mailbox)
+        self._core.transport.wake()

@@ -1,0 +1,156 @@
+"""Joins, leaves and other writes to the member sets. All methods are thread-safe."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from time import monotonic
+from typing import Final
+
+from crdtpubsub.crdt.intervals import Ranges, count
+from crdtpubsub.errors import ClosedError, ConfigError
+from crdtpubsub.names import DECLARATION, NodeId
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.support.memory import collect_new
+
+BULK_JOINS: Final = 100
+"""After more joins than this in one call, collect the young generation: see `collect_new`."""
+
+
+class Memberships:
+    """Each write raises `ClosedError`, with nothing changed, if the node or scope is closed."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    # ---------------------------------------------------------------- local clients
+
+    def join(
+        self, channel: str, mailbox: Inbox, group: str = "", meta: bytes | None = None
+    ) -> None:
+        self._core.status.check()
+        self._core.transaction(self._join, _nothing, channel, mailbox, group, meta)
+
+    def _join(self, channel: str, mailbox: Inbox, group: str, meta: bytes | None) -> None:
+        core, scope, client = self._core, mailbox.scope, mailbox.client
+        if mailbox.closed:
+            raise ClosedError("the client was closed; nothing was changed")
+        if core.status.draining:
+            raise core.status.refusal()
+        if group:
+            _check_group(mailbox)
+        watched = core.watchers.any and core.watchers.may_watch(channel)
+        writer = core.engine.writer(monotonic())
+        if writer.join(scope, channel, client, group, meta, watched):
+            mailbox.enter(channel)
+            core.member_caches.touch(scope, channel, writer.me, client)
+        if writer.cluster.out or writer.rescheduled:
+            core.perform()
+
+    def leave(self, channel: str, mailbox: Inbox) -> bool:
+        """Remove a client from `channel` at its own request; return whether it was a member."""
+        self._core.status.check()
+        return self._core.transaction(self._leave, _is_member, channel, mailbox)
+
+    def _leave(self, channel: str, mailbox: Inbox) -> bool:
+        core, scope, client = self._core, mailbox.scope, mailbox.client
+        if core.mailboxes.get(client) is not mailbox:
+            return False  # a new client may have reused the id
+        watched = core.watchers.any and core.watchers.may_watch(channel)
+        writer = core.engine.writer(monotonic())
+        mailbox.leave((channel,))  # first: see `Inbox.channels`
+        if left := writer.leave(scope, channel, client, watched):
+            core.member_caches.touch(scope, channel, writer.me, client)
+        if writer.cluster.out or writer.rescheduled:
+            core.perform()
+        return bool(left)
+
+    def join_many(
+        self, scope: str, rows: Sequence[tuple[str, Inbox]], group: str, meta: bytes | None
+    ) -> int:
+        """Join each (channel, inbox) pair in one transaction; return how many are new members.
+
+        Clients that were closed meanwhile are skipped.
+        """
+        core = self._core
+
+        def action() -> int:
+            open_rows = [row for row in rows if not row[1].closed]
+            if group:
+                for _, mailbox in open_rows:
+                    _check_group(mailbox)
+            members = [(channel, mailbox.client) for channel, mailbox in open_rows]
+            joined = core.engine.writer(monotonic()).join_many(scope, members, group, meta)
+            for channel, mailbox in open_rows:  # `Changed` may omit members of unobserved channels
+                mailbox.enter(channel)
+            core.perform()
+            return joined
+
+        joined = core.submit(action, lambda: sum([not _is_member(*row) for row in rows]))
+        if len(rows) > BULK_JOINS:
+            collect_new()
+        return joined
+
+    def leave_many(self, scope: str, rows: Sequence[tuple[str, Inbox]]) -> int:
+        """Remove each (channel, inbox) pair at its own request; return how many were members."""
+        core = self._core
+
+        def action() -> int:
+            registered = [row for row in rows if core.mailboxes.get(row[1].client) is row[1]]
+            return core.leave(scope, [(channel, box.client) for channel, box in registered])
+
+        return core.submit(
+            action, lambda: sum([_is_member(*row) for row in rows]), while_draining=True
+        )
+
+    def update(self, channel: str, mailbox: Inbox, meta: bytes, old: bytes | None = None) -> bool:
+        """Replace a member's metadata; return False if it is no member, or had other than `old`."""
+        return self._core.write(
+            lambda writer: bool(writer.update(mailbox.scope, channel, mailbox.client, meta, old)),
+            lambda: _is_member(channel, mailbox),
+        )
+
+    # ---------------------------------------------------------------- members of any node
+
+    def remove(self, scope: str, rows: Sequence[tuple[NodeId, str, str]]) -> int:
+        """End `(owner, channel, client)` memberships, each with an `Exit`; return how many."""
+
+        def expected() -> int:
+            clients_of = self._core.engine.member_set(scope).clients
+            return sum([client in clients_of(owner, channel) for owner, channel, client in rows])
+
+        return self._core.write(lambda writer: writer.remove(scope, rows), expected)
+
+    def declare(self, scope: str, channel: str) -> None:
+        """Keep a channel listed while this node runs, members or not."""
+        self._core.write(lambda writer: writer.join(scope, channel, DECLARATION), int)
+
+    def observed(self, scope: str, channel: str) -> list[tuple[NodeId, list[int]]]:
+        """Return the sequence numbers of a channel's memberships and declarations, by owner."""
+        self._core.status.check()
+        with self._core.lock:
+            by_owner = self._core.engine.member_set(scope).by_owner(channel)
+            return [(owner, [*clients.values()]) for owner, clients in by_owner.items()]
+
+    def delete(self, scope: str, channel: str, seqs: Sequence[tuple[NodeId, Ranges]]) -> int:
+        """End a batch of what `observed` returned; return how many memberships ended."""
+        return self._core.write(
+            lambda writer: writer.delete_channel(scope, channel, seqs),
+            lambda: sum([count(ranges) for _, ranges in seqs]),
+        )
+
+
+def _check_group(mailbox: Inbox) -> None:
+    """Reject a queue group member that receives no messages, since its share would be lost."""
+    if not mailbox.takes_messages:
+        raise ConfigError(
+            f"queue needs a client that gets messages, and {mailbox.client!r} has max_pending=0"
+        )
+
+
+def _nothing(*_: object) -> None:
+    """Return the result of a postponed join."""
+
+
+def _is_member(channel: str, mailbox: Inbox) -> bool:
+    return channel in mailbox.channels

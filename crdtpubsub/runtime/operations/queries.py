@@ -1,0 +1,91 @@
+"""Reads of a node as a whole, and the registration of watchers and of callers that wait."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable
+
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.crdt.owner import Listing
+from crdtpubsub.engine.effects import Changed
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.watchers import WatchFeed
+from crdtpubsub.runtime.core import Core
+
+PeerRow = tuple[NodeId, str, str, str, bool]
+"""Node id, name, endpoint, state, and whether it is linked."""
+
+
+class Queries:
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    def peers(self) -> list[PeerRow]:
+        """Return all known peers, including unverified ones, sorted by id."""
+        self._core.status.check()
+        engine = self._core.engine
+        with self._core.lock:
+            rows = {
+                x.node: (x.node, x.name, x.endpoint, "suspect", False)
+                for x in engine.unverified_peers()
+            }
+            for p in engine.peers():
+                rows[p.node] = p.node, p.name, p.endpoint, str(p.state), p.linked
+        return sorted(rows.values())
+
+    def names_of(self, node_ids: Iterable[NodeId]) -> list[str]:
+        with self._core.lock:
+            names = {peer.node: f"node {peer.name!r}" for peer in self._core.engine.peers()}
+        names[self._core.status.id] = f"{self._core.status.name!r} (this node)"
+        return [names.get(node_id, f"node {node_id[:8]!r}") for node_id in node_ids]
+
+    def stats(self, scope: str) -> tuple[dict[str, int], dict[str, int], int, int, int, int]:
+        """Return the counters, the peers by state, and the channels, members, links and clients."""
+        core = self._core
+        core.status.check()
+        with core.lock as interrupted:
+            if not interrupted:
+                core.fan_out.deliver_batch()
+            peers = core.engine.peers()
+            states, linked = Counter(str(p.state) for p in peers), sum(p.linked for p in peers)
+            channels, members = core.engine.census(scope)
+            return core.snapshot(), dict(states), channels, members, linked, len(core.mailboxes)
+
+    def has_receivers(self, scope: str, channel: str) -> bool:
+        """Return whether a channel has subscribers, including hidden and pattern subscribers."""
+        with self._core.lock:
+            return self._core.engine.route(scope, channel).members > 0
+
+    def membership(
+        self, scope: str, channel: str, owner: NodeId, client: str
+    ) -> tuple[int, int, str, bytes] | None:
+        """Return a member's sequence number, version, group and metadata; None if unknown here."""
+        with self._core.lock:
+            members = self._core.engine.member_set(scope)
+            seq = members.clients(owner, channel).get(client)
+            return None if seq is None else (seq, *members.attributes(owner, seq))
+
+    def begin_waiting(self, scope: str, channel: str) -> Bell:
+        """Return a bell that rings when the members of `channel` change, until `end_waiting`."""
+        with self._core.lock:
+            return self._core.member_caches.waiters.begin(scope, channel)
+
+    def end_waiting(self, scope: str, channel: str, bell: Bell) -> None:
+        self._core.member_caches.waiters.end(scope, channel, bell)
+
+    def read_feed(
+        self, feed: WatchFeed, changes: deque[Changed]
+    ) -> list[tuple[NodeId, Listing]] | None:
+        """Move the unread changes to `changes`; or register `feed`, and return its snapshot."""
+        self._core.status.check()
+        with self._core.lock:
+            if not feed.registered:
+                return self._core.watchers.begin(feed)
+            changes.extend(feed.take())
+        return None
+
+    def unregister_feed(self, feed: WatchFeed) -> None:
+        """Drop the unread changes. The next `read_feed` returns a snapshot."""
+        status = self._core.status
+        if status.endpoint and not (status.closing or status.forked):
+            self._core.transaction(self._core.watchers.end, lambda _: None, feed)

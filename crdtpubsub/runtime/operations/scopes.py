@@ -1,0 +1,92 @@
+"""Opens and closes scopes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from time import monotonic
+
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.message import Exit
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.sharding import Shard
+from crdtpubsub.runtime.operations.views import M, ShardedViews, Views
+
+
+class Scopes:
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    def open(self, scope: str, sharded: bool | None) -> bool:
+        """Open a scope unless it is open; return whether it is sharded."""
+        self._core.write(lambda writer: writer.open_scope(scope, sharded=sharded), lambda: None)
+        with self._core.lock:
+            if scope not in self._core.engine.replication.scopes:  # the call was postponed
+                return bool(sharded)
+            return self._core.engine.sharded_state(scope) is not None
+
+    def views(self, scope: str, member: Callable[..., M], *, sharded: bool = False) -> Views[M]:
+        """Return a reader of the scope that creates its members with `member`."""
+        with self._core.lock:
+            return (ShardedViews if sharded else Views)(self._core, scope, member)
+
+    def shard(self, scope: str) -> Shard:
+        return Shard(self._core, scope)
+
+    def close(self, scope: str) -> ScopeCloser | None:
+        """Close a scope; or, if it has more than one batch of local members, return its closer.
+
+        A reentrant call is postponed as a whole, so it cannot work in batches.
+        """
+        core = self._core
+        core.status.check()
+        with core.lock as reentrant:
+            state = None if reentrant else core.engine.replication.scopes.get(scope)
+            if state is not None and state.members.size(core.engine.me) > core.config.slice_births:
+                return ScopeCloser(core, scope)
+        core.write(lambda writer: writer.close_scope(scope), int)
+        return None
+
+
+class ScopeCloser:
+    """Closes one scope. 100,000 exits in one transaction would hold the lock for over a second."""
+
+    def __init__(self, core: Core, scope: str) -> None:
+        self._core = core
+        self._scope = scope
+        # The exits that are owed. A list of pairs would cause full garbage collections.
+        self._mailboxes: list[Inbox] = []
+        self._channels: list[str] = []
+        self._queued = 0
+
+    def close(self) -> None:
+        self._core.transaction(self._close, lambda: None)
+
+    def queue_exits(self) -> bool:
+        """Queue one batch of exits; return whether more are owed."""
+        self._core.transaction(self._queue_exits, lambda: None)
+        return self._queued < len(self._channels)
+
+    def _close(self) -> None:
+        core = self._core
+        for mailbox in core.mailboxes.values():
+            if mailbox.scope == self._scope:
+                self._mailboxes += [mailbox] * len(mailbox.channels)
+                self._channels += sorted(mailbox.channels)
+                mailbox.channels = ()  # this object owes the exits now; see `Inbox.channels`
+        core.engine.writer(monotonic()).close_scope(self._scope, exits=False)
+        core.perform()
+
+    def _queue_exits(self) -> None:
+        end = min(self._queued + self._core.config.slice_births, len(self._channels))
+        for at in range(self._queued, end):
+            mailbox, channel = self._mailboxes[at], self._channels[at]
+            # A client is a member if an interrupt prevented the close, or if it has joined again.
+            if channel not in mailbox.channels:
+                before = mailbox.exits_total
+                self._core.to_wake.add(mailbox.bell)
+                try:
+                    mailbox.put_exit(Exit(channel, "closed"))
+                except BaseException:  # an interrupt: the next batch must not repeat this exit
+                    self._queued += mailbox.exits_total > before
+                    raise
+            self._queued = at + 1

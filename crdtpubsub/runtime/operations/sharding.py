@@ -1,0 +1,131 @@
+"""Follows the channels of a sharded scope, and asks owners to remove their members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from time import monotonic
+
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.engine.messaging.routes import Route
+from crdtpubsub.engine.sharding.router import GroupLookup
+from crdtpubsub.engine.sharding.state import ShardedState
+from crdtpubsub.names import DECLARATION, NodeId, check_channel
+from crdtpubsub.runtime.core import Core
+
+Seqs = list[tuple[NodeId, Ranges]]
+
+
+class Shard:
+    """The operations on one sharded scope. Each raises `ClosedError` if it is closed."""
+
+    def __init__(self, core: Core, scope: str) -> None:
+        self._core = core
+        self._scope = scope
+        self._routes: Mapping[str, Route] = {}  # the engine's cache, which it invalidates
+
+    def _state(self) -> ShardedState | None:
+        """Return the state, or None if the scope was opened again without sharding."""
+        return self._core.engine.sharded_state(self._scope)
+
+    def follow(self, channel: str) -> None:
+        """Hold all members of `channel`, for a minute from now on."""
+        self._core.write(lambda writer: writer.follow(self._scope, channel), lambda: None)
+
+    def push_pending_changes(self) -> None:
+        self._core.write(lambda writer: writer.push_pending_changes(self._scope), lambda: None)
+
+    def is_complete(self, channel: str) -> bool:
+        """Return whether the channel is followed, and all owners have sent their members."""
+        self._core.status.check()
+        with self._core.lock:
+            return bool(self._core.engine.replication.followed(self._scope, channel))
+
+    def unanswered(self, channel: str, also_down: Container[NodeId] = ()) -> set[NodeId]:
+        """Return the alive owners, and those in `also_down`, whose members have not arrived."""
+        with self._core.lock:
+            state, is_visible = self._state(), self._core.engine.is_visible
+            owners = () if state is None else state.unanswered(channel)
+            return {owner for owner in owners if is_visible(owner) or owner in also_down}
+
+    def can_request(self, channel: str) -> bool:
+        """Return whether all owners have answered, or all linked ones and a member is known."""
+        engine = self._core.engine
+        with self._core.lock:
+            if (state := self._state()) is None or self.is_complete(channel):
+                return True
+            linked = any(map(engine.link_of, self.unanswered(channel)))
+            return not linked and bool(state.router.all_members(channel))
+
+    # ---------------------------------------------------------------- queue groups
+
+    def may_miss_groups(self, channel: str) -> bool:
+        """Return `Route.more_groups`, and keep following a channel that has queue groups."""
+        route = self._routes.get(channel) if channel.__class__ is str else None
+        if route is not None and not (route.groups or route.more_groups):
+            return False  # nearly always
+        self._core.status.check()
+        check_channel(channel)
+        with self._core.lock as interrupted:
+            if interrupted:  # a re-entrant call cannot wait
+                return False
+            router = self._core.engine.router(self._scope)
+            self._routes, route = router.routes, router.route(channel)  # new after a reopening
+            now, state = monotonic(), self._state()
+            follow = (
+                state is not None
+                and not state.follows.fresh(channel, now)
+                and (route.groups or state.groups.awaits_members(channel, now))
+            )
+        if follow:
+            self.follow(channel)
+        return route.more_groups
+
+    def misses_group(self, channel: str) -> bool:
+        return self._ask_groups(lambda groups: groups.misses_group(channel))
+
+    def awaits_marks(self) -> bool:
+        return self._ask_groups(lambda groups: groups.awaits_marks(monotonic()))
+
+    def awaits_group_members(self, channel: str) -> bool:
+        return self._ask_groups(lambda groups: groups.awaits_members(channel, monotonic()))
+
+    def _ask_groups(self, question: Callable[[GroupLookup], bool]) -> bool:
+        self._core.status.check()
+        with self._core.lock:
+            return (state := self._state()) is not None and question(state.groups)
+
+    # ---------------------------------------------------------------- removals
+
+    def find_members(
+        self, channel: str, only: Container[tuple[NodeId, str]] | None
+    ) -> tuple[list[tuple[NodeId, list[int]]], Seqs, int]:
+        """Return the sequence numbers of the chosen members of a channel, or of all.
+
+        First those that this node can remove itself, then those that only their owners can, and
+        the number of members among the latter.
+        """
+        here: list[tuple[NodeId, list[int]]] = []
+        elsewhere: Seqs = []
+        count = 0
+        with self._core.lock:
+            members = self._core.engine.member_set(self._scope)
+            for owner, clients in members.by_owner(channel).items():
+                chosen = [
+                    seq for who, seq in clients.items() if only is None or (owner, who) in only
+                ]
+                if chosen and members.holds(owner):
+                    here.append((owner, chosen))
+                elif chosen:
+                    elsewhere.append((owner, from_seqs(chosen)))
+                    count += len(chosen) - (DECLARATION in clients and only is None)
+        return here, elsewhere, count
+
+    def ask_to_remove(self, seqs: Seqs) -> None:
+        self._core.write(lambda writer: writer.ask_to_remove(self._scope, seqs), lambda: None)
+
+    def not_removed(self, seqs: Seqs) -> list[NodeId]:
+        """Return the owners that still have one of the given memberships."""
+        self._core.status.check()
+        with self._core.lock:
+            members = self._core.engine.member_set(self._scope)
+            return [owner for owner, ranges in seqs if members.any_live(owner, ranges)]

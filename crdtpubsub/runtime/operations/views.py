@@ -1,0 +1,184 @@
+"""Reads the members and channels of a scope, through the cache of member lists."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+from typing import Final, Generic, TypeVar
+
+from crdtpubsub.crdt.delta import UNLISTED
+from crdtpubsub.crdt.owner import Listing
+from crdtpubsub.errors import ConfigError
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.clients.member_cache import CachedMembers, MemberCache
+from crdtpubsub.runtime.core import Core
+
+M = TypeVar("M")
+"""The public type of a member."""
+
+_BUILT_UNDER_LOCK: Final = 256
+"""Lists up to this size are built under the lock, which is faster than locking twice."""
+
+_sort_key: Final = attrgetter("node", "id")
+
+
+class Views(Generic[M]):
+    """The reads of one scope of a node. Each takes the lock for a moment, or not at all.
+
+    Raises, from every method:
+        ClosedError: the node does not run, or the scope is not open.
+        ForkedError: it runs in the parent of this process.
+    """
+
+    def __init__(self, core: Core, scope: str, member: Callable[..., M]) -> None:
+        self._core = core
+        self._scope = scope
+        self._member = member
+        self._cache = MemberCache[M](scope, self)
+        self.listed = self._cache.listed
+        """Channel -> cached members, for channels that have not changed since their last read."""
+        core.member_caches.register(self._cache)
+
+    def _check(self, channel: str) -> None:
+        self._core.status.check()
+        check_channel(channel)
+
+    def local_members(self, channel: str) -> tuple[M, ...]:
+        members, me, node_of = self.members(channel), self._core.engine.me, attrgetter("node")
+        first = bisect_left(members, me, key=node_of)
+        return members[first : bisect_right(members, me, first, key=node_of)]
+
+    def members(self, channel: str) -> tuple[M, ...]:
+        """Return the visible members. Callers try the `listed` cache first."""
+        self._check(channel)
+        if (known := self._cache.listed.get(channel)) is not None:
+            return known
+        engine = self._core.engine
+        with self._core.lock:
+            entry = self._cache.begin(channel)
+            if entry.members is not None:
+                return self._patch(channel, entry, entry.members)
+            if engine.count(self._scope, channel) <= _BUILT_UNDER_LOCK:
+                return self._store(channel, entry, self._build(channel))
+            listings = self._listings(channel, engine.is_visible)
+        # A large channel: copying its tables under the lock is fast; build the list outside.
+        found = self._to_members(listings)
+        with self._core.lock:
+            kept = self._cache.entries.get(channel)
+            if kept is not entry:
+                return tuple(found)  # the cache entry was invalidated meanwhile
+            # If another thread built the list first, `touched` is relative to that list.
+            return self._patch(channel, kept, found if kept.members is None else kept.members)
+
+    def _listings(
+        self, channel: str, is_wanted: Callable[[NodeId], bool] | None
+    ) -> list[tuple[NodeId, bool, Listing]]:
+        """Return `(owner, is down, members)` for each owner that passes the filter, if any."""
+        engine = self._core.engine
+        members = engine.member_set(self._scope)
+        owners = sorted(filter(is_wanted, members.by_owner(channel)))
+        return [(who, not engine.is_visible(who), members.listing(who, channel)) for who in owners]
+
+    def _patch(self, channel: str, entry: CachedMembers[M], found: Sequence[M]) -> tuple[M, ...]:
+        """Apply the changes of touched members to `found`; cache and return the result."""
+        engine = self._core.engine
+        members, patched = engine.member_set(self._scope), list(found)
+        for key in entry.touched:
+            owner, client = key
+            seq = members.clients(owner, channel).get(client)
+            current: list[M] = []
+            if seq is not None and engine.is_visible(owner):
+                version, group, meta = members.attributes(owner, seq)
+                if meta not in UNLISTED:
+                    place = channel, client, owner
+                    current = [self._member(*place, meta, False, group, seq, version)]
+            at = bisect_left(patched, key, key=_sort_key)
+            known = at < len(patched) and _sort_key(patched[at]) == key
+            patched[at : at + known] = current
+        return self._store(channel, entry, tuple(patched))
+
+    def _store(
+        self, channel: str, entry: CachedMembers[M], members: tuple[M, ...]
+    ) -> tuple[M, ...]:
+        self._cache.store(channel, entry, members)
+        if self._core.status.closing:  # closed meanwhile: later reads must raise
+            self._cache.clear()
+        return members
+
+    def members_with_down(self, channel: str) -> tuple[M, ...]:
+        self._check(channel)
+        with self._core.lock:
+            listings = self._listings(channel, None)
+        return tuple(self._to_members(listings))
+
+    def _build(self, channel: str) -> tuple[M, ...]:
+        engine = self._core.engine
+        attributes_of = engine.member_set(self._scope).attributes
+        found: list[M] = []
+        member = self._member
+        for owner, client, seq in engine.members(self._scope, channel):
+            version, group, meta = attributes_of(owner, seq)
+            found.append(member(channel, client, owner, meta, False, group, seq, version))
+        return tuple(found)
+
+    def _to_members(self, listings: Iterable[tuple[NodeId, bool, Listing]]) -> list[M]:
+        member = self._member
+        return [
+            member(channel, client, owner, meta, down, group, seq, version)
+            for owner, down, listing in listings
+            for channel, client, seq, (version, group, meta) in listing
+            if meta not in UNLISTED
+        ]
+
+    def count(self, channel: str) -> int:
+        self._check(channel)
+        if (known := self._cache.listed.get(channel)) is not None:
+            return len(known)
+        with self._core.lock:
+            return self._core.engine.count(self._scope, channel)
+
+    def channels(self, prefix: str) -> tuple[str, ...]:
+        """Return the channels with a visible member or declaration, sorted."""
+        self._core.status.check()
+        with self._core.lock:
+            self._core.engine.member_set(self._scope)  # raises if it is not open
+            names = self._core.engine.names(self._scope)
+        return _sorted(names, prefix)
+
+    def local_channels(self, prefix: str) -> tuple[str, ...]:
+        """Return the channels that this node has joined or declared, sorted."""
+        self._core.status.check()
+        with self._core.lock:
+            names = self._core.engine.member_set(self._scope).names([self._core.engine.me])
+        return _sorted(names, prefix)
+
+
+class ShardedViews(Views[M]):
+    """Reads of a sharded scope. Members of others are held in followed channels only."""
+
+    def __init__(self, core: Core, scope: str, member: Callable[..., M]) -> None:
+        super().__init__(core, scope, member)
+        self.listed = {}  # always empty: each read checks whether the channel is still followed
+
+    def _check(self, channel: str) -> None:
+        super()._check(channel)
+        with self._core.lock:
+            if self._core.engine.replication.followed(self._scope, channel):
+                return
+        raise ConfigError(
+            f"channel must be one that this node follows, since scope {self._scope!r} is sharded: "
+            f"call `await scope.wait_for({channel!r}, 0)` or read `scope.watch({channel!r})` first"
+        )
+
+    def local_members(self, channel: str) -> tuple[M, ...]:
+        super()._check(channel)
+        me = self._core.engine.me
+        with self._core.lock:
+            listing = self._core.engine.member_set(self._scope).listing(me, channel)
+        return tuple(self._to_members([(me, False, listing)]))
+
+
+def _sorted(names: Iterable[str], prefix: str) -> tuple[str, ...]:
+    """Filter and sort names. Call this outside the lock: sorting 100,000 names is slow."""
+    return tuple(sorted([name for name in names if name.startswith(prefix)] if prefix else names))

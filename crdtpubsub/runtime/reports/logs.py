@@ -1,0 +1,173 @@
+"""The node's logger, which keeps the application's log handlers off the I/O thread.
+
+A handler may be slow. Its lock may also belong to a thread that waits for the node: a handler that
+publishes, or one that a signal has interrupted. An I/O thread that waited for that lock would hang.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from time import monotonic
+from typing import Any, Final
+
+from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident, thread
+
+LOG_AT_COUNTS: Final = frozenset({1, 10, 100, 1_000, 10_000, 100_000, 1_000_000})
+"""The occurrences at which a repeated event is logged."""
+
+QUEUED_MAX: Final = 10_000
+"""The most records that wait for the handlers. Further ones are dropped and counted."""
+
+CLOSE_MAX_S: Final = 1.0
+"""How long a closing node waits for the handlers. They get the remaining records afterwards."""
+
+EXIT_MAX_S: Final = 10.0
+"""How long an exiting process waits for the handlers. The remaining records are lost."""
+
+FORK_MAX_S: Final = 1.0
+"""How long a fork waits for a handler, which may itself be waiting for the forking thread."""
+
+_public: Final = logging.getLogger("crdtpubsub")
+_public.addHandler(logging.NullHandler())  # an application that configures no logging sees none
+
+_threads: Final[set[Thread]] = set()
+"""The running log threads. They are daemons, and may outlive their nodes."""
+
+_handling = RLock()
+"""Held around the handlers, and during a fork: a child would find their files locked for ever."""
+
+
+def _print_error() -> None:
+    """Print the current exception of a handler, filter or record factory, as `logging` does."""
+    if logging.raiseExceptions:
+        with suppress(OSError, ValueError):  # stderr is closed
+            traceback.print_exc()
+
+
+class LogThread:
+    """Passes the records of one node to the handlers, in order. Starts with the first record."""
+
+    def __init__(self, node_name: Callable[[], str]) -> None:
+        self._node_name = node_name  # a node may add its port to its name when it binds
+        self._records: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
+        self._thread: Thread | None = None
+        self._dropped = 0
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Take over the records that the calling thread passes to `log`; then end."""
+        _state.log_thread = self
+        try:
+            yield
+        finally:
+            _state.log_thread = None
+            if self._thread is not None:
+                self._records.put(None)
+                self._thread.join(CLOSE_MAX_S)
+
+    def is_current(self) -> bool:
+        running = self._thread
+        return running in _threads and running.ident == get_ident()
+
+    def put(self, record: logging.LogRecord) -> None:
+        """Queue `record`, or handle it here if the thread cannot start."""
+        if self._thread is None and not self._start():
+            _public.handle(record)
+        elif self._records.qsize() < QUEUED_MAX:
+            self._records.put(record)
+        else:
+            self._dropped += 1
+
+    def _start(self) -> bool:
+        started = thread(lambda: self._run(started), f"crdtpubsub-{self._node_name()}-log")
+        try:
+            started.start()
+        except RuntimeError:  # out of threads, or the interpreter is exiting
+            return False
+        self._thread = started
+        _threads.add(started)
+        return True
+
+    def _run(self, itself: Thread) -> None:
+        reported = 0
+        for record in iter(self._records.get, None):
+            with _handling:
+                try:
+                    _public.handle(record)
+                    if count := self._dropped - reported:
+                        reported += count
+                        text = "%s: dropped %d log records: a handler is too slow"
+                        log.warning(text, self._node_name(), count)
+                except BaseException:  # noqa: BLE001  (`gevent.Timeout` is no `Exception`)
+                    _print_error()
+        _threads.discard(itself)
+
+
+def wait_for_log_threads() -> None:
+    """Wait until the handlers have the last records of the closed nodes."""
+    until = monotonic() + EXIT_MAX_S
+    for running in list(_threads):
+        running.join(max(0.0, until - monotonic()))
+
+
+class _ThreadState(threading.local):
+    log_thread: LogThread | None = None
+
+
+_state: Final = _ThreadState()
+
+
+class _QueueingLogger(logging.Logger):
+    """Makes records for the public logger, without taking a lock of `logging`."""
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        # The original takes the lock that `dictConfig` holds while a new handler starts a node.
+        return level > self.manager.disable and level >= _public.getEffectiveLevel()
+
+    def makeRecord(self, *args: Any, **kwargs: Any) -> logging.LogRecord:  # noqa: N802
+        return _public.makeRecord(*args, **kwargs)  # the application may have set the logger class
+
+    def handle(self, record: logging.LogRecord) -> None:
+        if _state.log_thread is None:
+            _public.handle(record)
+        else:
+            _state.log_thread.put(record)
+
+
+class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that survives exceptions from the application's code."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        try:
+            super().log(level, msg, *args, stacklevel=2, **kwargs)
+        except (Exception, SystemExit):  # noqa: BLE001  (for example, from a closed event loop)
+            _print_error()
+
+
+log: Final = _SafeLogger(_QueueingLogger(_public.name))
+
+
+def _pause_handlers() -> None:
+    _handling.acquire(timeout=FORK_MAX_S)
+
+
+def _resume_handlers() -> None:
+    with suppress(RuntimeError):  # the wait timed out
+        _handling.release()
+
+
+def _forget_in_child() -> None:
+    global _handling  # noqa: PLW0603  (process-wide state)
+    _handling = RLock()
+    _threads.clear()
+
+
+# This runs before the hook of `logging`, which takes a lock that a handler may need.
+os.register_at_fork(
+    before=_pause_handlers, after_in_parent=_resume_handlers, after_in_child=_forget_in_child
+)

@@ -1,0 +1,484 @@
+"""The notices of a node to its operator, and the bounded feeds in which they wait to be read.
+
+Events that a peer or a publisher can cause a thousand times a second are counted under the lock.
+A notice with their number is posted at most once a second for each peer or client that causes them:
+the sum over all notices is exact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+from weakref import ref
+
+from crdtpubsub.concurrency.feed import Feed
+from crdtpubsub.concurrency.native import RLock, owner_check
+from crdtpubsub.names import NodeId
+
+LIMITS: Final[Mapping[str, str]] = {
+    "assemblies_dropped": "a node began to send a long message and never finished it; check the "
+    "connection to that node",
+    "candidates_refused": "a node named more unknown nodes than are checked at a time; raise "
+    "Config.candidates_max if your cluster grows that fast",
+    "chunks_refused": "a long message was dropped: the long messages that are arriving fill the "
+    "memory for them; raise Config.assemblies_bytes_max",
+    "confirmed_beyond_limit": "a node has more confirmed messages unanswered than it may, and will "
+    "send them again; check that node for a bug or a hostile program",
+    "confirmed_full": "a client of this node had no space for a confirmed message, and the "
+    "publisher was told; read faster, or raise max_pending",
+    "dials_refused": "this node cannot connect to an endpoint: no file descriptor is free, or the "
+    "endpoint is not valid; raise `ulimit -n`, or correct the endpoint",
+    "dropped_gossip": "the outbox for a node is full, and membership changes for it were dropped; "
+    "they are sent again later. Find out why that node reads so slowly, or publish less",
+    "dropped_urgent": "too many answers to the probes of a node were queued, and the oldest were "
+    "dropped; find out why that node reads so slowly",
+    "frames_malformed": "received data does not follow the protocol, and was dropped; another "
+    "program, another cluster or an incompatible version sends it to this port",
+    "invites_full": "a node asked a client of this node to join a channel, and was refused: this "
+    "node has as many members as a node may have; raise Config.owner_members_max",
+    "outboxes_full": "the outboxes for all nodes together are full, and messages for a node were "
+    "refused; publish less, or raise Config.outboxes_bytes_max",
+    "over_budget": "a node asks for more data in a second than it may, and will ask again; check "
+    "that node for a bug or a hostile program",
+    "owner_full": "a node has more members than this node accepts from one node, and the rest is "
+    "missing here; raise Config.owner_members_max",
+    "peers_full": "a node was not admitted, because this node knows as many as it may; raise "
+    "Config.peers_max",
+    "peers_replaced": "a node that is down was forgotten early, to make room for another; "
+    "raise Config.peers_max",
+    "requests_full": "a request was refused, because this node has as many open as it may; wait "
+    "for answers, or send fewer requests",
+    "scope_large": "a scope has more than 1,000,000 memberships, and each of its nodes holds all "
+    "of them; open it with node.scope(name, sharded=True), see docs/guide/sharding.md",
+    "strangers_refused": "more new nodes contact this node than it answers at a time; raise "
+    "Config.candidates_max if your cluster starts that many nodes at once",
+    "transport_connections_shut": "incoming connections were closed, because no file descriptor "
+    "was left for them; raise `ulimit -n`",
+    "transport_files_short": "this process has almost no file descriptors left, and admits no new "
+    "node until some are free; raise `ulimit -n`",
+}
+"""Each value of `LimitReached.limit`: what happens at that limit, and what to do.
+
+`Stats.counters` has a counter of the same name: how often this has happened since the node started.
+"""
+
+COUNTED: Final = (
+    *LIMITS,
+    "confirmed",
+    "delivered",
+    "expired",
+    "frames",
+    "internal_errors",
+    "mailbox_dropped",
+    "publications_lost",
+    "publications_received",
+    "publications_refused",
+    "records_unknown",
+    "watch_resyncs",
+)
+"""Counters that exist from the start. An alarm on the growth of a counter misses the first event if
+the counter appears with it."""
+
+TRANSPORT_LIMITS: Final = tuple(limit for limit in LIMITS if limit.startswith("transport_"))
+"""The limits that the transport counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class LimitReached:
+    """A limit of this node was reached: more work or data was dropped, refused or postponed.
+
+    Two limits have notices of their own: `SlowConsumer` for the full queue of a client, and
+    `Refused` for messages to a node with a full outbox.
+
+    Attributes:
+        limit: the name of the limit: a key of `LIMITS`, and of a counter in `Stats.counters`.
+        whom: the node id, the endpoint, (for `confirmed_full`) the client or (for `scope_large`)
+            the scope that reached it; empty if it is not known.
+        times: how often this has happened since the last notice of the same `limit` and `whom`.
+
+    Do: follow the advice in `about`.
+    """
+
+    limit: str
+    whom: str
+    times: int
+
+    @property
+    def about(self) -> str:
+        """What happens at this limit, and what to do about it."""
+        return LIMITS[self.limit]
+
+
+FEED_MAX: Final = 1024
+"""The capacity of one feed. On overflow the oldest notices are dropped; `Missed` counts them."""
+
+QUIET_S: Final = 1.0
+"""The shortest time between two notices of the same kind about the same peer or client."""
+
+TALLIES_MAX: Final = 4096
+"""Peers and clients that are counted separately; the events of all others are reported together."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerUp:
+    """A node is visible from now on: it was met for the first time, or is back after it was down.
+
+    Its members are visible again with it; they need not join again.
+
+    Attributes:
+        node: its node id.
+        name: its name.
+        endpoint: the endpoint that other nodes dial.
+
+    Do: nothing; or send it again the messages that it must not have missed.
+    """
+
+    node: NodeId
+    name: str
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class PeerDown:
+    """A node does not answer, neither directly nor through other nodes.
+
+    Its members are hidden until it answers again. Other nodes may still reach it: a broken network
+    looks the same as a dead process.
+
+    Attributes:
+        node: its node id.
+        name: its name.
+        endpoint: the endpoint that other nodes dial.
+
+    Do: check that process and the network to it. This node keeps trying to reconnect; no data is
+    removed.
+    """
+
+    node: NodeId
+    name: str
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class PeerLeft:
+    """A node was closed. Its members are gone for good.
+
+    Attributes:
+        node: its node id.
+        name: its name.
+        endpoint: the endpoint that other nodes dialled.
+
+    Do: nothing.
+    """
+
+    node: NodeId
+    name: str
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class NameShared:
+    """Two running nodes have the same name. They work as two separate nodes.
+
+    Attributes:
+        node: the node id of the one that was met last.
+        about: the node id of the other one, and the name.
+
+    Do: give them different names if people or programs tell them apart by name.
+    """
+
+    node: NodeId
+    about: str
+
+
+@dataclass(frozen=True, slots=True)
+class Unanswered:
+    """An endpoint accepts connections but never answers, or its host name cannot be resolved.
+
+    Usually the other node cannot connect to the endpoint that this node advertises, or it belongs
+    to another cluster, or the secrets differ. The notice is repeated while the problem lasts; for
+    different secrets every few seconds. This notice also reports that this machine has lost the
+    address that the node advertises.
+
+    Attributes:
+        endpoint: the endpoint that this node dialled; for an incoming connection, the endpoint that
+            the other node advertises.
+        about: the likely reason, in words.
+
+    Do: check that other nodes can dial `advertise=` (or the bound endpoint), and that the secrets
+    are equal. `crdtpubsub doctor` checks both.
+    """
+
+    endpoint: str
+    about: str
+
+
+@dataclass(frozen=True, slots=True)
+class Rejected:
+    """This node turned away a process that tried to connect to it.
+
+    Attributes:
+        endpoint: the endpoint that the other process advertises; '' if it did not get to say so.
+        reason: why, in words: the secrets, the clusters or the versions differ.
+        times: how often since the last notice about this endpoint.
+
+    Do: if the process belongs to this cluster, give it the same `secret=` and `cluster=`, or
+    upgrade it; if not, find out who starts it.
+    """
+
+    endpoint: str
+    reason: str
+    times: int
+
+
+@dataclass(frozen=True, slots=True)
+class Claimed:
+    """A peer sent data about this node that only this node can know. The data was not used.
+
+    Attributes:
+        node: the node id of that peer.
+        times: how often this has happened since the last notice about that peer.
+        about: the last of these claims, in words.
+
+    Do: find out which process that is. It may have copied the state of this one, have a bug, or be
+    hostile.
+    """
+
+    node: NodeId
+    times: int
+    about: str
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """Messages were not queued for a node. The receipts of these messages say so, too.
+
+    Attributes:
+        node: the node id of the node that does not get them.
+        publications: how many messages since the last notice about that node.
+        reason: `no link` (the node is alive, but only other nodes can reach it) or `lagging` (its
+            outbox is full).
+
+    Do: for `no link`, look for a firewall between the two nodes; for `lagging`, publish less, or
+    find out why that node reads so slowly.
+    """
+
+    node: NodeId
+    publications: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """Messages for this node were lost on the way.
+
+    Attributes:
+        node: the node id of the sender.
+        publications: how many messages since the last notice about that node. The number is exact,
+            and known as soon as a later frame of the sender arrives: messages received and messages
+            in gaps add up to the messages that it sent.
+
+    Do: fetch the current state by other means, or publish with `confirm=`.
+    """
+
+    node: NodeId
+    publications: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """A connection broke before the peer had acknowledged all messages of this node.
+
+    Attributes:
+        node: the node id of the receiver.
+        publications: how many messages since the last notice about that node.
+        reason: `unsent` (the messages were still queued here; the number is exact) or `unknown`
+            (they were on the way and may have arrived; the number is an upper bound).
+
+    Do: send important messages again, or publish with `confirm=`.
+    """
+
+    node: NodeId
+    publications: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class SlowConsumer:
+    """A client of this node reads too slowly: its queue is full and lost messages.
+
+    Attributes:
+        client: the id of the client.
+        dropped: how many messages since the last notice about that client.
+
+    The first loss is also logged as a warning, and the next one after a minute without any.
+
+    Do: read faster, use more clients, or raise `max_pending` and `max_pending_bytes`.
+    """
+
+    client: str
+    dropped: int
+
+
+@dataclass(frozen=True, slots=True)
+class SlowWatcher:
+    """A reader of `Node.watch` is too slow: it loses its backlog and gets a fresh `Snapshot`.
+
+    Attributes:
+        watched: the channel; or the prefix, followed by `*`.
+        changes: how many changes were dropped since the last notice about `watched`.
+
+    Do: read the watch in a task of its own that does nothing slow.
+    """
+
+    watched: str
+    changes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Missed:
+    """This iterator was read too slowly: the `notices` oldest notices were dropped at this place.
+
+    Do: read the iterator in a task of its own. `Node.peers` returns the current state of the peers.
+    """
+
+    notices: int
+
+
+Notice = (
+    PeerUp
+    | PeerDown
+    | PeerLeft
+    | NameShared
+    | Unanswered
+    | Claimed
+    | Rejected
+    | Refused
+    | Gap
+    | Lost
+    | SlowConsumer
+    | SlowWatcher
+    | LimitReached
+    | Missed
+)
+"""All notices of a node to its operator. The docstring of each says what to do."""
+
+
+class NoticeFeed(Feed[Notice]):
+    """The unread notices of one reader of `Node.events`. A full feed drops its oldest notice."""
+
+    def __init__(self, lock: RLock) -> None:
+        super().__init__(FEED_MAX)
+        self._missed = 0
+        self._lock = lock
+
+    def put(self, notice: Notice) -> None:
+        with self._lock:
+            if self.closed:
+                return
+            if self.full:
+                self._queue.popleft()
+                self._missed += 1
+            self._queue.append(notice)
+        self.bell.ring()
+
+    def take(self) -> Notice | None:
+        with self._lock:
+            if self._missed:
+                missed, self._missed = self._missed, 0
+                return Missed(missed)
+            return self._queue.popleft() if self._queue else None
+
+
+class NoticeBoard:
+    """Posts each notice to every feed. Thread-safe; must not be used under the runtime's lock.
+
+    Feeds are weakly referenced, so an iterator need not be closed.
+    """
+
+    def __init__(self) -> None:
+        self._feeds: list[ref[NoticeFeed]] = []
+        self._lock = RLock()  # reentrant: a signal handler may read during a read
+        self.held_here = owner_check(self._lock)
+        self._closed = False
+
+    def feed(self) -> NoticeFeed:
+        """Return a new feed that receives the notices posted from now on."""
+        feed = NoticeFeed(self._lock)
+        with self._lock:
+            if self._closed:
+                feed.closed = True
+            else:
+                self._feeds.append(ref(feed, self._feeds.remove))
+        return feed
+
+    def post(self, notice: Notice) -> None:
+        for feed_ref in self._feeds.copy():
+            if (feed := feed_ref()) is not None:
+                feed.put(notice)
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed = True
+        for feed_ref in self._feeds.copy():
+            if (feed := feed_ref()) is not None:
+                feed.close()
+
+
+NoticeFactory = Callable[[Any, int, str], Notice]
+"""Builds a notice from the subject, the count and the latest text of reports."""
+
+TALLIED: Final[Mapping[str, NoticeFactory]] = {
+    "claimed": Claimed,
+    "foreign_claim": Claimed,
+    "gap": lambda node, count, _: Gap(node, count),
+    "lost_unknown": lambda node, count, _: Lost(node, count, "unknown"),
+    "lost_unsent": lambda node, count, _: Lost(node, count, "unsent"),
+    "refused_lagging": lambda node, count, _: Refused(node, count, "lagging"),
+    "refused_no_link": lambda node, count, _: Refused(node, count, "no link"),
+    "rejected": lambda endpoint, count, text: Rejected(endpoint, text, count),
+    "slow_consumer": lambda client, count, _: SlowConsumer(client, count),
+    "slow_watcher": lambda watched, count, _: SlowWatcher(watched, count),
+    **{
+        limit: partial(lambda name, whom, count, _: LimitReached(name, whom, count), limit)
+        for limit in LIMITS
+    },
+}
+"""The notice for each `Report.kind` that can be frequent. `Tallies` limits its rate, by factory:
+kinds that share a factory are counted together."""
+
+IMMEDIATE: Final[Mapping[str, Callable[[Any, str], Notice]]] = {
+    "address_lost": Unanswered,
+    "handshake_failed": Unanswered,
+    "same_name": NameShared,
+    "unanswered": Unanswered,
+    "unresolved": Unanswered,
+}
+"""The notice for each other kind, from its subject and text. Further kinds are only logged."""
+
+
+class Tallies:
+    """Counts frequent reports, and turns them into rate-limited notices. Requires the lock."""
+
+    def __init__(self) -> None:
+        self.counts: dict[tuple[NoticeFactory, str], tuple[int, str]] = {}
+        self._posted_at: dict[tuple[NoticeFactory, str], float] = {}
+
+    def add(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
+        """Count reports about `subject`, such as a peer or a client. The last `text` is kept."""
+        key = (TALLIED[kind], subject)
+        if key not in self.counts and len(self.counts) >= TALLIES_MAX:
+            key = (TALLIED[kind], "")
+        self.counts[key] = (self.counts.get(key, (0, ""))[0] + count, text)
+
+    def due(self, now: float) -> list[Notice]:
+        """Return the notices that the rate limit allows now, and reset their counts."""
+        quiet = {key: at for key, at in self._posted_at.items() if now - at < QUIET_S}
+        due = [key for key in self.counts if key not in quiet]
+        notices = [
+            factory(subject, *self.counts.pop((factory, subject))) for factory, subject in due
+        ]
+        self._posted_at = quiet | dict.fromkeys(due, now)
+        return notices

@@ -1,0 +1,71 @@
+"""Who a node is, where it is in its life, and whether a call may proceed or wait."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from crdtpubsub.concurrency.native import get_ident
+from crdtpubsub.errors import ClosedError, ForkedError, WouldBlockError
+from crdtpubsub.names import NodeId
+
+
+class Status:
+    """Read by any thread without the lock. `Runtime` changes it."""
+
+    def __init__(self, name: str | None) -> None:
+        self.given_name = name
+        self.endpoint = ""  # set last at the start, because it admits callers
+        self.closing = False
+        self.draining = False  # changed under the lock: even callers that wait for it are refused
+        self.forked = False  # the node was started in the parent of this process
+        self.refusing = False  # any of those three
+        self.io_thread: int | None = None
+        self.io_locks: tuple[Callable[[], bool], ...] = ()
+        """For each lock that the I/O thread needs: whether the calling thread holds it."""
+        self.renew_id()
+
+    def renew_id(self) -> None:
+        self.pid = os.getpid()
+        self.id = NodeId(os.urandom(16).hex())
+        self.name = self.given_name or f"node-{self.id[:8]}"
+
+    def check(self) -> None:
+        """Raise unless this node runs, in this process."""
+        if self.endpoint and not self.closing and not self.forked:
+            return
+        self.check_process()
+        if self.closing:
+            raise ClosedError(
+                f"node {self.name} is closed and cannot be started again; create a new one"
+            )
+        raise ClosedError(
+            f"node {self.name} is not started; use `async with Node(...)` or `with SyncNode(...)`"
+        )
+
+    def check_process(self) -> None:
+        if self.forked:
+            raise ForkedError(
+                f"node {self.name} was started before os.fork(); create a new one in this process"
+            )
+
+    def refusal(self) -> ClosedError:
+        state = "closed" if self.closing else "draining"
+        return ClosedError(f"node {self.name} is {state} and accepts no new work; nothing was done")
+
+    def cannot_wait(self) -> str:
+        """Return why the calling thread must not wait for this node, or "" if it may."""
+        if self.io_thread == get_ident():
+            return "this is the I/O thread of the node"
+        for held_here in self.io_locks:
+            if held_here():
+                return "this thread is inside another call of the same node"
+        return ""
+
+    def check_can_wait(self) -> None:
+        """Raise `WouldBlockError` if waiting for this node would deadlock the calling thread."""
+        if why := self.cannot_wait():
+            raise WouldBlockError(
+                f"nothing was done: this call must wait, and {why}; make it in another thread or "
+                "task"
+            )

@@ -1,0 +1,50 @@
+"""Old names of modules that held public classes. Pickles and editors still use them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+MOVED: Final = {
+    "api.sync_clients": "api.sync",
+    "api.sync_overlay": "api.sync",
+    "client": "api.client",
+    "engine.outcome": "engine.messaging.outcome",
+    "node": "api.node",
+    "reading": "api.sync",
+    "runtime.limits": "runtime.reports.notices",
+    "runtime.message": "runtime.clients.message",
+    "runtime.notices": "runtime.reports.notices",
+    "runtime.requests": "runtime.operations.requests",
+    "scope": "api.scope",
+    "sync": "api.sync",
+    "sync_overlay": "api.sync",
+    "views": "api.types",
+    "waiting": "api.watch",
+    "watching": "api.watch",
+}
+"""Old name -> new name, within this package."""
+
+_PREFIX: Final = "crdtpubsub."
+
+
+class _OldNames(MetaPathFinder, Loader):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        del path, target
+        moved = fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in MOVED
+        return ModuleSpec(fullname, self) if moved else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Put the module of the new name in the place of `module`."""
+        new_name = MOVED[module.__name__.removeprefix(_PREFIX)]
+        sys.modules[module.__name__] = import_module(_PREFIX + new_name)
+
+
+sys.meta_path.append(_OldNames())

@@ -1,0 +1,332 @@
+"""The layout of each kind of record: one row of `LAYOUTS`, from which it is read and written."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import chain
+from operator import call, lt
+from typing import Any, Final, NamedTuple
+
+from crdtpubsub.crdt.intervals import pairs
+from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, numbers
+from crdtpubsub.wire import fields
+from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.errors import bad, refuse
+from crdtpubsub.wire.limits import (
+    ANSWERS_MAX,
+    META_BYTES_MAX,
+    RECORD_BYTES_MAX,
+    SEQ_MAX,
+    U32_MAX,
+    U64_MAX,
+)
+from crdtpubsub.wire.messages import Kind, Live, Message
+
+
+class Field(NamedTuple):
+    """A type of field. `read` validates what msgpack has decoded; without `write`, it is packed."""
+
+    read: Callable[[Any], Any]
+    write: Callable[[Any], object] | None = None
+
+
+class Layout:
+    """The message class of a kind, and its attributes in the order of the record.
+
+    `rule` relates several fields: a test of the message, and the error if that fails.
+    """
+
+    def __init__(
+        self, cls: type, rule: tuple[Callable[[Any], object], str] | None = None, /, **types: Field
+    ) -> None:
+        self.cls = cls
+        self.rule = rule
+        self.names = tuple(types)
+        self.readers = tuple([field.read for field in types.values()])
+        self.writers = tuple([(name, field.write) for name, field in types.items()])
+
+
+def _number(maximum: int, minimum: int = 0) -> Field:
+    def read(value: object) -> int:
+        if type(value) is not int or not minimum <= value <= maximum:
+            bad("number", value)
+        return value
+
+    return Field(read)
+
+
+def _bytes(what: str, is_valid: Callable[[int], bool] = lambda _size: True) -> Field:
+    """Return a type for bytes whose size `is_valid`. The unpacker limits all sizes."""
+    return Field(lambda x: x if type(x) is bytes and is_valid(len(x)) else bad(what, x))
+
+
+def _name(what: str, *, or_empty: bool = False) -> Field:
+    read = partial(fields.name, what)
+    return Field(lambda value: "" if value == "" else read(value)) if or_empty else Field(read)
+
+
+def _optional(field: Field) -> Field:
+    read, write = field
+    return Field(
+        lambda value: None if value is None else read(value),
+        write and (lambda value: None if value is None else write(value)),
+    )
+
+
+def _list(read: Callable[[Any], Any], write: Callable[[Any], object]) -> Field:
+    return Field(
+        lambda chunks: (*map(read, fields.unchunked(chunks)),),
+        lambda items: fields.chunked([*map(write, items)]),
+    )
+
+
+def _read_answers(packed: object) -> tuple[tuple[int, int, int], ...]:
+    flat = fields.u64s(packed)
+    if len(flat) % 3 or sum(flat[1::3]) > ANSWERS_MAX:
+        refuse(f"answers must be triples that cover at most {ANSWERS_MAX} messages")
+    return tuple(zip(flat[0::3], flat[1::3], flat[2::3], strict=True))
+
+
+U32, U64, POSITIVE, SEQ = _number(U32_MAX), _number(U64_MAX), _number(U64_MAX, 1), _number(SEQ_MAX)
+FLAG: Final = Field(fields.flag)
+SCOPE, CHANNEL, CLIENT = _name("scope"), _name("channel"), _name("client id")
+ANY_CHANNEL, ANY_CLIENT = _name("channel", or_empty=True), _name("client id", or_empty=True)
+NODE: Final = Field(fields.node_id, bytes.fromhex)
+NODES: Final = Field(fields.node_ids, lambda node_ids: bytes.fromhex("".join(node_ids)))
+INFO: Final = Field(fields.read_info, fields.write_info)
+INFOS: Final = _list(fields.read_info, fields.write_info)
+DELTAS: Final = _list(fields.read_delta, fields.write_delta)
+RANGES: Final = Field(fields.ranges, fields.write_u64s)
+MARKS: Final = _bytes("sequence of marks", lambda size: size % 4 == 0)
+PAYLOAD, HEADERS = _bytes("payload"), Field(fields.check_headers)
+_CONTENT: Final = {
+    "payload": PAYLOAD,
+    "headers": HEADERS,
+    "exclude": _optional(Field(fields.read_exclude, fields.write_exclude)),
+}
+_PUBLICATION: Final = {
+    "scope": SCOPE,
+    "channel": CHANNEL,
+    "payload": PAYLOAD,
+    "sender": ANY_CLIENT,
+} | _CONTENT
+_OWNED: Final = {"scope": SCOPE, "owner": NODE, "ranges": RANGES}
+
+LAYOUTS: Final[Mapping[int, Layout]] = {
+    Kind.HELLO: Layout(msg.Hello, info=INFO, nonce=U64, capabilities=U64),
+    Kind.WELCOME: Layout(msg.Welcome, echo=U64, nonce=U64, info=INFO, known=INFOS),
+    Kind.ECHO: Layout(msg.Echo, echo=U64),
+    Kind.GOODBYE: Layout(msg.Goodbye),
+    Kind.PROBE: Layout(msg.Probe, nonce=U64, infos=INFOS),
+    Kind.ACK: Layout(msg.Ack, nonce=U64, info=INFO),
+    Kind.PROBE_FOR: Layout(msg.ProbeFor, nonce=U64, target=NODE, through=NODES),
+    Kind.RELAYED_ACK: Layout(
+        msg.RelayedAck, nonce=U64, target=NODE, info=_optional(INFO), refused=FLAG
+    ),
+    Kind.NODE_INFOS: Layout(msg.NodeInfos, infos=INFOS),
+    Kind.ACCUSE: Layout(
+        msg.Accuse,
+        target=NODE,
+        incarnation=U32,
+        opinion=Field(lambda value: msg.Opinion(U32.read(value))),
+    ),
+    Kind.DEPARTED: Layout(msg.Departed, nodes=NODES),
+    Kind.FRAME_ACK: Layout(msg.FrameAck, link=U32, seq=U64),
+    Kind.CHUNK: Layout(
+        msg.Chunk,
+        (lambda m: m.at + len(m.data) <= m.size, "a chunk ends beyond the end of its record"),
+        id=U32,
+        size=_number(RECORD_BYTES_MAX),
+        at=U32,
+        data=_bytes("part of a record", bool),
+    ),
+    # Replication.
+    Kind.DELTAS: Layout(msg.Deltas, scope=SCOPE, deltas=DELTAS, answers=U64, more=FLAG),
+    Kind.DIGEST: Layout(
+        msg.Digest,
+        scope=SCOPE,
+        root=U64,
+        rows=_optional(_list(fields.read_digest_entry, fields.write_digest_entry)),
+        reply=FLAG,
+        stamp=U32,
+    ),
+    Kind.PULL: Layout(msg.Pull, **_OWNED, id=U64),
+    Kind.SEGMENT_HASHES: Layout(
+        msg.SegmentHashes, **_OWNED, sums=Field(fields.u64s, fields.write_u64s)
+    ),
+    Kind.ASK: Layout(
+        msg.Ask,
+        (lambda m: numbers(m.writes) <= TOKEN_NUMBERS_MAX, "a token names too many numbers"),
+        scope=SCOPE,
+        id=U32,
+        writes=_list(fields.read_writes, fields.write_writes),
+    ),
+    Kind.SEEN: Layout(msg.Seen, scope=SCOPE, id=U32, seen=FLAG),
+    Kind.MARKS: Layout(
+        msg.Marks,
+        (
+            lambda m: m.since < m.version and (m.since or not m.absent),
+            "marks must change a version, and a full list has no absent ones",
+        ),
+        scope=SCOPE,
+        since=SEQ,
+        version=SEQ,
+        present=MARKS,
+        absent=MARKS,
+    ),
+    Kind.FOLLOW: Layout(
+        msg.Follow,
+        scope=SCOPE,
+        channel=CHANNEL,
+        row=Field(fields.read_digest_entry, fields.write_digest_entry),
+        groups_only=FLAG,
+    ),
+    Kind.MEMBERS: Layout(
+        msg.Members,
+        (lambda m: m.delta.entries.keys() <= {m.channel}, "MEMBERS lists another channel"),
+        scope=SCOPE,
+        channel=CHANNEL,
+        delta=Field(fields.read_delta, fields.write_delta),
+        list_end=SEQ,
+    ),
+    # Messages.
+    Kind.PUBLICATION: Layout(msg.Publication, **_PUBLICATION),
+    Kind.PUBLICATION_AFTER: Layout(
+        msg.Publication,
+        (lambda m: m.after, "PUBLICATION_AFTER needs a delta"),
+        after=DELTAS,
+        **_PUBLICATION,
+    ),
+    Kind.PUBLICATIONS: Layout(
+        msg.Publications, scope=SCOPE, channel=CHANNEL, payloads=Field(fields.payloads)
+    ),
+    Kind.AGE: Layout(msg.Age, waited_ms=U32, max_ms=U32),
+    Kind.ADDRESSED: Layout(
+        msg.Addressed,
+        (lambda m: m.channel or m.client, "ADDRESSED needs a channel or a client"),
+        counter=U64,
+        scope=SCOPE,
+        channel=ANY_CHANNEL,
+        client=ANY_CLIENT,
+        **_CONTENT,
+    ),
+    Kind.PICKED: Layout(
+        msg.Addressed,
+        group=_name("queue group"),
+        after=DELTAS,
+        counter=U64,
+        scope=SCOPE,
+        channel=CHANNEL,
+        client=CLIENT,
+        **_CONTENT,
+    ),
+    Kind.REQUEST: Layout(
+        msg.Request,
+        id=POSITIVE,
+        within_ms=U32,
+        counter=POSITIVE,
+        scope=SCOPE,
+        channel=ANY_CHANNEL,
+        client=CLIENT,
+        payload=PAYLOAD,
+        headers=HEADERS,
+    ),
+    Kind.REPLY: Layout(msg.Reply, id=POSITIVE, counter=POSITIVE, payload=PAYLOAD, headers=HEADERS),
+    Kind.INVITE: Layout(
+        msg.Invite,
+        counter=POSITIVE,
+        scope=SCOPE,
+        channel=CHANNEL,
+        client=CLIENT,
+        meta=_optional(_bytes("metadata", lambda size: size <= META_BYTES_MAX)),
+        group=_name("queue group", or_empty=True),
+    ),
+    Kind.TERMS: Layout(msg.Terms, table=U64, lowest=U64, stamp=U64),
+    Kind.ANSWERS: Layout(
+        msg.Answers,
+        table=U64,
+        stamp=U64,
+        ranges=Field(_read_answers, lambda ranges: fields.write_u64s((*chain(*ranges),))),
+    ),
+}
+"""All kinds but LIVE, whose fields depend on each other."""
+
+# Keyed by plain ints: an `IntEnum` takes twice as long to find. The first kind of a class wins.
+_LAYOUTS: Final = {int(kind): layout for kind, layout in LAYOUTS.items()}
+_KINDS: Final = {layout.cls: kind for kind, layout in reversed(_LAYOUTS.items())}
+_PLAIN_PUBLICATION, _LIVE = int(Kind.PUBLICATION), int(Kind.LIVE)
+
+
+def read_record(record: Any) -> Message | None:
+    """Return the message in `record`, or None if its kind is unknown.
+
+    An invalid record raises `FrameError`, or any other exception.
+    """
+    if type(record) is not tuple or not record or type(kind := record[0]) is not int:
+        refuse("a record is no array that starts with its kind")
+    if kind == _PLAIN_PUBLICATION and len(record) == 7:  # hundreds in a frame: half the cost
+        return _read_publication(record)
+    if (layout := _LAYOUTS.get(kind)) is None:
+        return _read_live(record) if kind == _LIVE else None
+    if len(record) != len(layout.names) + 1:
+        refuse(f"a record of kind {kind} has {len(record)} items, not {len(layout.names) + 1}")
+    values = map(call, layout.readers, record[1:])
+    message: Message = layout.cls(**dict(zip(layout.names, values)))  # noqa: B905  (checked above)
+    if layout.rule is not None and not layout.rule[0](message):
+        refuse(layout.rule[1])
+    return message
+
+
+def write_record(message: Message) -> list[object]:
+    if type(message) is Live:
+        return _write_live(message)
+    kind = _KINDS[type(message)]
+    if type(message) is msg.Addressed and message.group:
+        kind = int(Kind.PICKED)
+    elif type(message) is msg.Publication and message.after:
+        kind = int(Kind.PUBLICATION_AFTER)
+    record: list[object] = [kind]
+    for name, write in _LAYOUTS[kind].writers:
+        value = getattr(message, name)
+        record.append(value if write is None else write(value))
+    return record
+
+
+def _read_publication(record: tuple[Any, ...]) -> msg.Publication:
+    _, scope, channel, payload, sender, headers, exclude = record
+    return msg.Publication(
+        fields.name("scope", scope),
+        fields.name("channel", channel),
+        payload if type(payload) is bytes else bad("payload", payload),
+        "" if sender == "" else fields.name("client id", sender),
+        headers if headers == {} else fields.check_headers(headers),
+        None if exclude is None else fields.read_exclude(exclude),
+    )
+
+
+def _read_live(record: tuple[Any, ...]) -> Live:
+    _, scope, owner, packed_ranges, packed_seqs, packed_versions = record
+    ranges = fields.ranges(packed_ranges)
+    seqs = fields.u64s(packed_seqs)
+    if not all(map(lt, seqs, seqs[1:])):
+        refuse("live sequence numbers do not rise")
+    fields.check_inside(seqs, ranges)
+    live = dict.fromkeys(seqs, 0)
+    versions = fields.u64s(packed_versions)
+    if len(versions) % 2 or not all(map(lt, versions[0::2], versions[2::2])):
+        refuse("versions are not rising sequence numbers with one each")
+    for seq, version in pairs(versions):
+        if seq not in live:
+            refuse(f"version of sequence number {seq}, which is not listed")
+        if not 0 < version <= U32_MAX:
+            bad("version to tell", version)
+        live[seq] = version
+    return Live(fields.name("scope", scope), fields.node_id(owner), ranges, live)
+
+
+def _write_live(live: Live) -> list[object]:
+    seqs = tuple(sorted(live.seqs))
+    versions = [number for seq in seqs if live.seqs[seq] for number in (seq, live.seqs[seq])]
+    packed = map(fields.write_u64s, (live.ranges, seqs, tuple(versions)))
+    return [_LIVE, live.scope, bytes.fromhex(live.owner), *packed]

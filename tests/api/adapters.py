@@ -1,0 +1,90 @@
+"""Opens each kind of scope behind the asyncio interface, for the suite that they share."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any, Final, Self
+
+import crdtpubsub
+from crdtpubsub import Node, SyncNode
+from tests.support.nodes import WAIT_S, until
+
+KINDS: Final = ("node", "scope", "sharded", "blocking node", "blocking sharded")
+
+_TWINS: Final = {
+    getattr(crdtpubsub, f"Sync{name}"): getattr(crdtpubsub, name)
+    for name in ("Node", "Scope", "Client", "Subscription", "Watch")
+}
+
+
+class Awaited:
+    """A blocking object. Each method that is a coroutine in its asyncio twin runs in a thread."""
+
+    def __init__(self, blocking: Any) -> None:
+        self.blocking = blocking
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self.blocking, name)
+        if not inspect.ismethod(value):
+            return _wrap(value)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return _wrap(value(*map(_unwrap, args), **{k: _unwrap(v) for k, v in kwargs.items()}))
+
+        twin = getattr(_TWINS[type(self.blocking)], name)
+        if inspect.iscoroutinefunction(twin) or name == "subscribe":
+            return partial(asyncio.to_thread, call)
+        return call
+
+    def __eq__(self, other: object) -> bool:
+        return self.blocking is _unwrap(other)
+
+    def __hash__(self) -> int:
+        return id(self.blocking)
+
+    async def __aenter__(self) -> Self:
+        await asyncio.to_thread(self.blocking.__enter__)
+        return self
+
+    async def __aexit__(self, *raised: object) -> None:
+        await asyncio.to_thread(self.blocking.__exit__, *raised)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if (item := await asyncio.to_thread(next, self.blocking, None)) is None:
+            raise StopAsyncIteration
+        return item
+
+
+def _wrap(value: Any) -> Any:
+    return Awaited(value) if type(value) in _TWINS else value
+
+
+def _unwrap(value: Any) -> Any:
+    if isinstance(value, Iterator):  # the pairs of `join_many` and `leave_many`
+        return (tuple(map(_unwrap, pair)) for pair in value)
+    return value.blocking if isinstance(value, Awaited) else value
+
+
+@asynccontextmanager
+async def scopes(kind: str, count: int) -> AsyncIterator[list[Any]]:
+    """Start a full mesh of nodes, and yield a scope of that kind on each."""
+    async with AsyncExitStack() as stack:
+        nodes: list[Any] = []
+        for n in range(count):
+            create = SyncNode if "blocking" in kind else Node
+            node = create("tcp://127.0.0.1:*", name=f"n{n}", seeds=[x.endpoint for x in nodes[:1]])
+            nodes.append(await stack.enter_async_context(_wrap(node)))
+        opened = nodes
+        if "node" not in kind:
+            opened = [node.scope("games", sharded="sharded" in kind) for node in nodes]
+        await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in nodes))
+        for node in nodes:
+            await node.converged(timeout=WAIT_S)
+        yield opened

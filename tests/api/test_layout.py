@@ -1,0 +1,54 @@
+"""The tests of this directory use the public API only. Those that need more are in `runtime/`."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+PUBLIC = re.compile(r"crdtpubsub(\.(codec|config|errors|names|testing))?(\.[A-Z]\w*)?")
+INTERNAL_HELPERS = re.compile(r"tests\.(support\.internals|runtime|robustness)\b")
+
+
+def internals_used(source: str) -> list[str]:
+    """Return the internal modules that `source` imports, and the private attributes it uses."""
+    found: list[str] = []
+    for node in ast.walk(ast.parse(source)):
+        names: list[str] = []
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Attribute) and re.match("_[a-z]", node.attr):
+            found.append(node.attr)
+        for name in names:
+            module, _, last = name.rpartition(".")
+            public = PUBLIC.fullmatch(name) or ("." in module and PUBLIC.fullmatch(module))
+            ours = name.startswith("crdtpubsub")
+            if (ours and (not public or last.startswith("_"))) or INTERNAL_HELPERS.match(name):
+                found.append(name)
+    return found
+
+
+def test_api_tests_use_no_internals() -> None:
+    used = {
+        path.name: internals_used(path.read_text()) for path in Path(__file__).parent.glob("*.py")
+    }
+    assert {name: found for name, found in used.items() if found} == {}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import crdtpubsub.runtime.core",
+        "from crdtpubsub import engine",
+        "from crdtpubsub.api.client import Client",
+        "from crdtpubsub.names import _is_name_cached",
+        "from tests.support import internals",
+        "node._runtime",
+    ],
+)
+def test_use_of_an_internal_is_found(line: str) -> None:
+    assert internals_used(line)

@@ -1,0 +1,164 @@
+"""`crdtpubsub doctor` on real sockets: each reason why two nodes do not see each other."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from crdtpubsub import SyncNode
+from crdtpubsub.cli.__main__ import main
+from tests.cli.helpers import ROOT, running
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+SECRET = "a secret for the tests of the doctor"
+
+OTHER_VERSION = """
+import asyncio, sys
+from crdtpubsub.wire import header
+header.WIRE_VERSION = 99
+from crdtpubsub import Node
+
+async def main():
+    async with Node(seeds=[sys.argv[1]]):
+        await asyncio.to_thread(sys.stdin.read)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(autouse=True)
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    for name in ("SEEDS", "BIND", "ADVERTISE", "NAME", "CLUSTER", "SECRET"):
+        monkeypatch.delenv(f"CRDTPUBSUB_{name}", raising=False)
+    with tempfile.TemporaryDirectory(prefix="cli-") as path:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", path)
+        yield path
+
+
+@pytest.fixture
+def findings_of(capsys: pytest.CaptureFixture[str]) -> Any:
+    def doctor(*arguments: str, code: int = 1) -> dict[str, str]:
+        assert main(["doctor", "--json", *arguments]) == code
+        said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+        assert all(set(one) == {"about", "finding", "ok", "words"} for one in said)
+        return {one["finding"]: one["words"] for one in said}
+
+    return doctor
+
+
+@pytest.fixture
+def wait_for_finding(findings_of: Any) -> Any:
+    """Run the doctor with growing timeouts until it reports a finding that needs a peer's help.
+
+    It always uses up its timeout when something is wrong, so a generous one would be slow.
+    """
+
+    def doctor(finding: str, *arguments: str) -> dict[str, str]:
+        for timeout_s in (1, 2, 4, 8, 16):
+            if finding in (found := findings_of(*arguments, "--timeout", str(timeout_s))):
+                return dict(found)
+        pytest.fail(f"no finding {finding!r} in {found}")
+
+    return doctor
+
+
+@contextmanager
+def node(world: str, **options: Any) -> Iterator[str]:
+    """Run a node in this process, because starting another process costs a second."""
+    with SyncNode(**options) as started:
+        yield started.endpoint
+
+
+TCP = ("--bind", "tcp://127.0.0.1:*")
+BIND = "tcp://127.0.0.1:*"
+
+
+def test_doctor_passes_a_healthy_cluster(world: str, findings_of: Any) -> None:
+    with running(world, "node", "--json", "--name", "one") as process:  # a real one
+        assert process.record()["name"] == "one"
+        assert set(findings_of(code=0)) == {"met"}
+
+
+def test_doctor_finds_no_other_node(findings_of: Any) -> None:
+    assert "no other node" in findings_of("--timeout", "0.2")["nobody"]
+
+
+def test_doctor_reports_a_refused_connection(findings_of: Any) -> None:
+    said = findings_of(f"tcp://127.0.0.1:{free_port()}", "--timeout", "0.2")
+    assert said == {"nothing_listens": "nothing listens there"}
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "dns"])
+def test_a_name_that_does_not_resolve(findings_of: Any, scheme: str) -> None:
+    said = findings_of(f"{scheme}://no-such-name.invalid:7400", "--timeout", "0.2")
+    assert "no-such-name.invalid does not resolve" in said["unresolved"]
+
+
+def test_doctor_probes_the_addresses_of_a_name(world: str, findings_of: Any) -> None:
+    with node(world, bind=BIND) as seed:
+        said = findings_of(seed.replace("tcp://127.0.0.1", "dns://localhost"), code=0)
+    assert set(said) == {"met"}
+
+
+def test_doctor_recognises_a_listener_that_is_no_node(findings_of: Any) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        said = findings_of(f"tcp://127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.2")
+    assert set(said) == {"no_node"}
+
+
+def test_another_cluster(world: str, wait_for_finding: Any) -> None:
+    with node(world, bind=BIND) as seed:
+        said = wait_for_finding("cluster", seed, "--cluster", "blue")
+        assert set(said) == {"cluster"}
+        assert "another cluster: 'default'" in said["cluster"]
+    bound = f"tcp://127.0.0.1:{free_port()}"
+    with node(world, bind=BIND, cluster="blue", seeds=[bound]):  # both ways unknown names: heard
+        assert "another cluster" in wait_for_finding("cluster", "--bind", bound)["cluster"]
+
+
+def test_another_version(wait_for_finding: Any) -> None:
+    bound = f"tcp://127.0.0.1:{free_port()}"
+    with subprocess.Popen(
+        [sys.executable, "-c", OTHER_VERSION, bound], cwd=ROOT, stdin=subprocess.PIPE
+    ) as other:
+        try:
+            assert "another wire version" in wait_for_finding("version", "--bind", bound)["version"]
+        finally:
+            other.kill()
+
+
+def test_secrets(
+    world: str, findings_of: Any, wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with node(world, bind=BIND, secret=SECRET) as secret, node(world, bind=BIND) as plain:
+        assert "uses a secret" in findings_of(secret, "--timeout", "0.2")["secret"]
+        monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET + " of others")
+        assert "uses no secret" in findings_of(plain, "--timeout", "0.2")["secret"]
+        assert "the secrets differ" in wait_for_finding("secret", secret)["secret"]
+
+
+def test_doctor_reports_an_unreachable_advertised_address(
+    world: str, wait_for_finding: Any
+) -> None:
+    dead = f"tcp://127.0.0.1:{free_port()}"
+    with node(world, bind=BIND) as seed:
+        said = wait_for_finding("advertised", seed, *TCP, "--advertise", dead)
+        assert "nothing listens" in said["advertised"]
+    port = free_port()
+    with node(world, bind=f"tcp://127.0.0.1:{port}", advertise=dead):
+        said = wait_for_finding("peer_advertised", f"tcp://127.0.0.1:{port}")
+        assert dead in said["peer_advertised"]
+
+
+def test_a_name_that_two_nodes_share(world: str, findings_of: Any) -> None:
+    with node(world, name="twin"), node(world, name="twin"):
+        assert "2 running nodes have this name" in findings_of()["name_shared"]

@@ -1,0 +1,84 @@
+"""CLI output to streams that are closed, full, no longer read, or in another encoding."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+
+import pytest
+
+from crdtpubsub import SyncNode
+from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, running
+from tests.support.nodes import WAIT_S, wait_until
+
+net = pytest.mark.net
+
+
+@pytest.fixture
+def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Provide a member of "room" whose name not every terminal can show."""
+    with tempfile.TemporaryDirectory(prefix="cli-") as path:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", path)
+        with SyncNode(name="one") as node, node.subscribe("room", id="Ann 🐍"):
+            yield
+
+
+def shell(line: str, **env: str) -> tuple[int, str, str]:
+    """Run a shell command with buffered output, as most users do."""
+    done = subprocess.run(
+        ["sh", "-c", line.replace("crdtpubsub", '"$@"'), "sh", *COMMAND],
+        cwd=ROOT, env={**os.environ, "PYTHONUNBUFFERED": "", **env},
+        capture_output=True, text=True, timeout=WITHIN_S, check=False,
+    )  # fmt: skip
+    return done.returncode, done.stdout, done.stderr
+
+
+@net
+@pytest.mark.parametrize("verb", ["keygen", "--help"])
+def test_cli_is_quiet_when_its_reader_closes_the_pipe(verb: str) -> None:
+    assert shell(f"(crdtpubsub {verb}; echo $? >&2) | true") == (0, "", "1\n")
+
+
+@net
+def test_cli_reports_a_full_disk() -> None:
+    code, _, err = shell("crdtpubsub keygen > /dev/full")
+    assert (code, err) == (1, "crdtpubsub: the output is incomplete: No space left on device\n")
+
+
+@net
+@pytest.mark.usefixtures("member")
+def test_cli_works_with_closed_stdin_or_stdout() -> None:
+    assert shell("crdtpubsub members room >&-") == (0, "", "")
+    assert shell("crdtpubsub pub room <&-") == (0, "room: delivered to 1 client\n", "")
+
+
+@net
+@pytest.mark.usefixtures("member")
+def test_a_name_that_the_locale_cannot_show_is_escaped() -> None:
+    code, out, err = shell("crdtpubsub members room", PYTHONIOENCODING="ascii")
+    assert (code, err) == (0, "")
+    assert out.splitlines()[1].startswith(r"Ann \U0001f40d ")
+
+
+@net
+def test_cli_sub_reports_messages_lost_by_slow_printing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its output goes to a pipe, whose reader sees only some of the messages."""
+    with tempfile.TemporaryDirectory(prefix="cli-") as world:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", world)
+        with running(world, "sub", "room", "--id", "ann") as sub, SyncNode() as node:
+            assert " is in room" in sub.word()
+            node.wait_for("room", timeout=WAIT_S)
+            for _ in range(20):  # the first fills the pipe, and 16 fit into the queue
+                node.publish("room", "x" * 1_000_000)
+            wait_until(lambda: node.stats().counters["publications_acknowledged"] == 20)
+            for _ in range(2):
+                assert len(sub.line()) == 1_000_000
+            assert sub.word().endswith(
+                "arrive faster than they are printed, and the oldest are dropped"
+            )
+            _, _, err = sub.end()
+            assert err.endswith(" messages were lost\n")

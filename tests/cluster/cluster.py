@@ -1,0 +1,491 @@
+"""A cluster of real processes, with proxies between them for fault injection.
+
+    async with Cluster() as cluster:
+        a, b = await cluster.start("a"), await cluster.start("b")
+        await a.join("room", "ada")
+        await until(a_sees, ...)
+
+Every node is dialled through its own TCP proxy in the test process. The proxy reads the caller's
+node id from the first frame of a connection, so it can cut the link between any two nodes. Nothing
+here sleeps for a fixed time: everything waits for a condition, with a deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import signal
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import count
+from pathlib import Path
+from types import TracebackType
+from typing import IO, Any, Final, Self
+
+from tests.support.ports import free_port
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+STRICT: Final = ("-X", "dev", "-W", "error")
+WAIT_S: Final = 20.0
+"""Longer than that of `tests.support.nodes`: it covers the start of a process."""
+POLL_S: Final = 0.005
+NODE_ID_BYTES: Final = 16
+SNIFFED_BYTES_MAX: Final = 16_384
+
+NO_SUSPICION: Final = {"suspicion_mult": 200.0, "forget_after_s": 100_000.0}
+"""Settings under which missed probes take longer than `WAIT_S` to hide a node.
+
+Members that disappear in time were then removed by a goodbye or a refused connection.
+"""
+
+
+async def until(
+    holds: Callable[[], Awaitable[object]], *, timeout: float = WAIT_S, poll_s: float = POLL_S
+) -> float:
+    """Wait until `holds()` is true, and return the elapsed seconds."""
+    began_s = time.monotonic()
+    while not (seen := await holds()):
+        took_s = time.monotonic() - began_s
+        assert took_s < timeout, f"not so after {took_s:.1f} s; the last answer was {seen!r:.500}"
+        await asyncio.sleep(poll_s)
+    return time.monotonic() - began_s
+
+
+async def equals(
+    look: Callable[[], Awaitable[object]], expected: object, *, timeout: float = WAIT_S
+) -> float:
+    """Wait until `look()` equals `expected`, and return the elapsed seconds."""
+    began_s = time.monotonic()
+    while (seen := await look()) != expected:
+        took_s = time.monotonic() - began_s
+        assert took_s < timeout, f"after {took_s:.1f} s {seen!r:.500}, not {expected!r:.500}"
+        await asyncio.sleep(POLL_S)
+    return time.monotonic() - began_s
+
+
+def assert_fast(measure: Callable[[], float], limit_s: float, tries: int = 10) -> None:
+    """Assert that one of several measurements is below the limit.
+
+    A busy machine only adds time, now and then. A wait in the product adds it to every try.
+    """
+    took_s: list[float] = []
+    while len(took_s) < tries and min(took_s, default=limit_s) >= limit_s:
+        took_s.append(measure())
+    assert min(took_s) < limit_s, took_s
+
+
+def without_slowness(complaints: str) -> str:
+    """Remove the slowness warnings that asyncio's debug mode prints on a busy machine."""
+    return re.sub(r"^Executing <.*> took [0-9.]+ seconds\n", "", complaints, flags=re.MULTILINE)
+
+
+class Refused(Exception):
+    """The child's node raised; the text begins with the name of the error."""
+
+
+class Gone(AssertionError):
+    """The child ended, or its pipe did, before it answered."""
+
+
+class Process:
+    """The parent's handle on a child node. Each command of `tests.cluster.child` is a method."""
+
+    module = "tests.cluster.child"
+    wrapper: tuple[str, ...] = ()
+    """A command prefix for the interpreter, such as one that sets a namespace or limits."""
+
+    def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
+        self.cluster = cluster
+        self.name = name
+        self.flags = flags
+        self.id = ""
+        self.port = free_port()
+        self.proxy = Proxy(cluster, self)
+        self.errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `stop`
+        self._process: asyncio.subprocess.Process | None = None
+        self._serial = count()
+        self._busy = asyncio.Lock()
+
+    def __repr__(self) -> str:
+        return f"Process({self.name}, {self.id[:8]}, pid {self.pid})"
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
+    @property
+    def running(self) -> bool:
+        return self._process is not None and self._process.returncode is None
+
+    @property
+    def endpoint(self) -> str:
+        return f"tcp://127.0.0.1:{self.proxy.port}"
+
+    def address(self) -> dict[str, object]:
+        """Where the node listens, and how others reach it."""
+        self.proxy.listen()
+        return {"bind": f"tcp://127.0.0.1:{self.port}", "advertise": self.endpoint}
+
+    def moves(self) -> None:
+        """Give the process new addresses at its next start."""
+        assert not self.running
+        self.port = free_port()
+        self.proxy = Proxy(self.cluster, self)
+
+    async def start(self, seeds: Iterable[str], **options: object) -> Self:
+        """Start a new process at the same address."""
+        assert not self.running
+        given = {**self.address(), "name": self.name, "seeds": list(seeds), **options}
+        self._process = await asyncio.create_subprocess_exec(
+            *self.wrapper,
+            sys.executable,
+            *self.flags,
+            "-m",
+            self.module,
+            json.dumps(given),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=self.errors,
+            cwd=ROOT,
+            limit=2**26,
+        )
+        self.id = (await self._line())["id"]
+        self.cluster.node_ids[bytes.fromhex(self.id)] = self.name
+        await self.ask("start")
+        return self
+
+    async def ask(self, verb: str, *, patience_s: float = WAIT_S, **arguments: object) -> Any:
+        """Send a command to the child and return its answer.
+
+        Raises:
+            Refused: the child's node raised an error.
+        """
+        async with self._busy:
+            assert self._process is not None
+            assert self._process.stdin is not None
+            serial = next(self._serial)
+            request = {"serial": serial, "do": verb, **arguments}
+            self._process.stdin.write(json.dumps(request).encode() + b"\n")
+            with contextlib.suppress(ConnectionError):  # then there is no answer either
+                await self._process.stdin.drain()
+            answer = await self._line(patience_s)
+            while answer["serial"] < serial:  # skip answers to cancelled calls
+                answer = await self._line(patience_s)
+        assert answer["serial"] == serial
+        if "error" in answer:
+            raise Refused(answer["error"])
+        return answer["result"]
+
+    async def _line(self, patience_s: float = WAIT_S) -> dict[str, Any]:
+        assert self._process is not None
+        assert self._process.stdout is not None
+        async with asyncio.timeout(patience_s):
+            line = await self._process.stdout.readline()
+        if not line:
+            raise Gone(f"{self.name} ended: {self.complaints()}")
+        answer: dict[str, Any] = json.loads(line)
+        return answer
+
+    # ---------------------------------------------------------------- short for `ask`
+
+    async def join(self, channel: str, *clients: str) -> None:
+        for client in clients:
+            await self.ask("join", channel=channel, client=client)
+
+    async def leave(self, channel: str, *clients: str) -> list[bool]:
+        return [await self.ask("leave", channel=channel, client=client) for client in clients]
+
+    async def sees(self, channel: str) -> set[tuple[str, str]]:
+        """Return the members of a channel as `(process name, client)`.
+
+        An owner that matches no current process keeps its node id, so stale members show up.
+        """
+        names = {process.id: process.name for process in self.cluster.processes.values()}
+        view = await self.ask("view", channel=channel)
+        seen = [(names.get(node, node), client) for node, client, _meta in view]
+        assert len(seen) == len(set(seen)), f"a member twice: {seen}"
+        return set(seen)
+
+    async def clients(self, channel: str) -> set[str]:
+        """Return the client ids of a channel's members."""
+        return {client for _, client in await self.sees(channel)}
+
+    async def peer_states(self) -> dict[str, str]:
+        """Return the state of each peer by node id."""
+        return {node: state for node, _, state, _ in await self.ask("peers")}
+
+    async def linked(self) -> set[str]:
+        """Return the node ids of the peers that are alive and linked."""
+        peers = await self.ask("peers")
+        return {node for node, _, state, linked in peers if linked and state == "alive"}
+
+    # ---------------------------------------------------------------- cruelty
+
+    def signal(self, number: signal.Signals) -> None:
+        os.kill(self.pid, number)  # Popen's own way may reap it behind the event loop's back
+
+    async def kill(self) -> None:
+        """Send SIGKILL and wait for the process to exit."""
+        self.signal(signal.SIGKILL)
+        await self._ended()
+
+    async def close(self) -> None:
+        """Close the node; the process must exit by itself with nothing on stderr."""
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        assert await self._ended() == 0, self.complaints()
+        assert not self.complaints(), self.complaints()
+
+    async def _ended(self) -> int:
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        async with asyncio.timeout(WAIT_S):
+            code = await self._process.wait()
+        await self.proxy.close()
+        return code
+
+    def complaints(self) -> str:
+        """Return the child's stderr output."""
+        self.errors.seek(0)
+        return without_slowness(self.errors.read().decode(errors="replace"))
+
+    async def stop(self) -> None:
+        if self.running:
+            with contextlib.suppress(ProcessLookupError):
+                self.signal(signal.SIGKILL)
+            await self._ended()
+        await self.proxy.close()
+        self.errors.close()
+
+
+class Proxy:
+    """A TCP proxy in front of one node, which forwards bytes unless the link is cut."""
+
+    def __init__(self, cluster: Cluster, process: Process) -> None:
+        self.cluster = cluster
+        self.process = process
+        self.port = free_port()
+        self._listener: socket.socket | None = None
+        self._links: dict[asyncio.Task[None], str] = {}  # caller's name, "" while unknown
+
+    def listen(self) -> None:
+        if self._listener is None:
+            self._listener = socket.create_server(("127.0.0.1", self.port), backlog=1024)
+            self._listener.setblocking(False)
+            asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
+
+    async def close(self) -> None:
+        """Stop listening, so that new connections are refused."""
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
+        await _cancelled(self._links)
+
+    async def cut(self, others: Iterable[str]) -> None:
+        """Drop the connections of these nodes, and those not yet identified."""
+        wanted = {*others, ""}
+        await _cancelled([task for task, name in self._links.items() if name in wanted])
+
+    def dialler(self, link: asyncio.Task[None]) -> str:
+        """Return the caller's name, or "" if it is still unknown or the link has ended."""
+        return self._links.get(link, "")
+
+    def _accept(self, listener: socket.socket) -> None:
+        # Not `loop.sock_accept`: a connection is lost, open, when that is cancelled too late.
+        with contextlib.suppress(BlockingIOError, ConnectionError):
+            outer, _address = listener.accept()
+            task = asyncio.create_task(self._link(outer))
+            self._links[task] = ""
+
+            def ended(task: asyncio.Task[None]) -> None:
+                del self._links[task]
+                outer.close()
+
+            task.add_done_callback(ended)
+
+    async def _link(self, outer: socket.socket) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        outer.setblocking(False)
+        with socket.socket() as inner:
+            inner.setblocking(False)
+            with contextlib.suppress(OSError):
+                address = ("127.0.0.1", self.process.port)
+                await asyncio.get_running_loop().sock_connect(inner, address)
+                inward = asyncio.create_task(self.forward(task, outer, inner))
+                outward = asyncio.create_task(self._answer(task, inner, outer))
+                try:
+                    await asyncio.wait((inward, outward), return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    await _cancelled((inward, outward))
+
+    async def pass_on(self, link: asyncio.Task[None], data: bytes, *, inward: bool) -> bytes | None:
+        """Return the bytes to forward now, or None to end the link."""
+        cut = inward and self.cluster.is_cut(self.dialler(link), self.process.name)
+        return None if cut else data
+
+    async def forward(
+        self, link: asyncio.Task[None], outer: socket.socket, inner: socket.socket
+    ) -> None:
+        """Forward from the caller to the node; stop if the caller turns out to be cut off."""
+        loop = asyncio.get_running_loop()
+        sniffed = bytearray()
+        with contextlib.suppress(OSError):
+            while data := await loop.sock_recv(outer, 65_536):
+                if not self._links[link] and len(sniffed) < SNIFFED_BYTES_MAX:
+                    sniffed += data
+                    self._links[link] = self.cluster.who(sniffed)
+                if (rest := await self.pass_on(link, data, inward=True)) is None:
+                    return
+                await loop.sock_sendall(inner, rest)
+
+    async def _answer(
+        self, link: asyncio.Task[None], inner: socket.socket, outer: socket.socket
+    ) -> None:
+        """Forward from the node to the caller. Only ZeroMQ's own frames go this way."""
+        loop = asyncio.get_running_loop()
+        with contextlib.suppress(OSError):
+            while data := await loop.sock_recv(inner, 65_536):
+                if (rest := await self.pass_on(link, data, inward=False)) is None:
+                    return
+                await loop.sock_sendall(outer, rest)
+
+
+class Cluster:
+    """Processes by name. Whatever happens, none of them survives `async with`."""
+
+    def __init__(self, *, flags: tuple[str, ...] = STRICT) -> None:
+        self.flags = flags
+        self.processes: dict[str, Process] = {}
+        self.node_ids: dict[bytes, str] = {}
+        self._cuts: set[frozenset[str]] = set()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        try:
+            if error is None:
+                running = [p for p in self.processes.values() if p.running]
+                await asyncio.gather(*(process.close() for process in running))
+        finally:
+            for process in self.processes.values():
+                await process.stop()
+
+    def make(self, name: str) -> Process:
+        """Create a process without starting it. Subclasses may run it elsewhere."""
+        return Process(self, name, self.flags)
+
+    async def start(self, name: str, *, seeds: Iterable[str] | None = None, **more: Any) -> Process:
+        """Start a node. By default its seeds are the first two existing nodes."""
+        process = self.processes.get(name)
+        if process is None:
+            process = self.processes[name] = self.make(name)
+        if seeds is None:
+            others = [p for p in self.processes.values() if p is not process]
+            seeds = [p.endpoint for p in others[:2]]
+        return await process.start(seeds, **more)
+
+    async def start_all(self, *names: str, **more: Any) -> list[Process]:
+        """Start these, and wait until every one is linked with every other."""
+        first = await self.start(names[0], **more)
+        rest = await asyncio.gather(
+            *(self.start(name, seeds=[first.endpoint], **more) for name in names[1:])
+        )
+        started = [first, *rest]
+        await self.meshed(*started)
+        return started
+
+    async def meshed(self, *processes: Process) -> float:
+        """Wait until each of these is linked with all the others of them."""
+        began_s = time.monotonic()
+        for process in processes:
+            others = {other.id for other in processes if other is not process}
+
+            async def all_linked(process: Process = process, others: set[str] = others) -> bool:
+                return others <= await process.linked()
+
+            await until(all_linked)
+        return time.monotonic() - began_s
+
+    async def settle(self, *processes: Process) -> None:
+        """Wait until each node's digest has matched those of its linked peers."""
+        for process in processes:
+            await process.ask("converged", timeout=WAIT_S)
+
+    async def split(self, *sides: Iterable[Process]) -> None:
+        """Drop all links between processes of different sides; new ones are dropped too."""
+        groups = [[process.name for process in side] for side in sides]
+        for here, group in enumerate(groups):
+            for there in groups[here + 1 :]:
+                self._cuts |= {frozenset((a, b)) for a in group for b in there}
+        for process in self.processes.values():
+            await process.proxy.cut(a for a in self.processes if self.is_cut(a, process.name))
+
+    def heal(self) -> None:
+        """Allow links again; the nodes reconnect by themselves."""
+        self._cuts.clear()
+
+    def is_cut(self, one: str, other: str) -> bool:
+        return frozenset((one, other)) in self._cuts
+
+    def who(self, said: bytes | bytearray) -> str:
+        """Identify the sender by the first node id in these bytes, which heads the frame."""
+        found = [
+            (at, name) for node_id, name in self.node_ids.items() if (at := said.find(node_id)) >= 0
+        ]
+        return min(found)[1] if found else ""
+
+
+async def _cancelled(tasks: Iterable[asyncio.Task[None]]) -> None:
+    waiting = list(tasks)
+    for task in waiting:
+        task.cancel()
+    if waiting:
+        await asyncio.wait(waiting)
+
+
+async def until_down(process: Process, *nodes: str) -> float:
+    """Wait until a process sees none of these nodes alive; return how long it took."""
+
+    async def gone() -> bool:
+        states = await process.peer_states()
+        return all(states.get(node, "down") == "down" for node in nodes)
+
+    return await until(gone)
+
+
+def cpu_s(pid: int) -> float:
+    """User and system time of a process so far."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def suspend(pid: int) -> None:
+    """Send SIGSTOP, and wait for it: on a busy machine some threads run on for a while."""
+
+    def runs(thread: Path) -> bool:
+        with contextlib.suppress(OSError):  # the thread has ended
+            return (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "TZ"
+        return False
+
+    os.kill(pid, signal.SIGSTOP)
+    deadline = time.monotonic() + WAIT_S
+    while any(map(runs, Path(f"/proc/{pid}/task").iterdir())):
+        assert time.monotonic() < deadline, f"process {pid} does not stop"
+        time.sleep(POLL_S)

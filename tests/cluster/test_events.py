@@ -1,0 +1,30 @@
+"""The events that `Node.events` emits when a process dies."""
+
+from __future__ import annotations
+
+import asyncio
+
+from crdtpubsub import Node, NodeId, Notice, PeerDown, PeerUp
+from tests.cluster.cluster import WAIT_S, Cluster
+from tests.support.coroutines import async_test
+
+
+@async_test
+async def test_killed_process_is_down_and_its_successor_a_new_peer() -> None:
+    async with Cluster() as cluster:
+        a = await cluster.start("a")
+        async with Node(name="here", seeds=[a.endpoint]) as here:
+            events = here.events()
+
+            async def next_notice() -> Notice:
+                async with asyncio.timeout(WAIT_S):
+                    return await anext(events)
+
+            first = PeerUp(NodeId(a.id), "a", a.endpoint)
+            assert await next_notice() == first
+            await a.kill()
+            assert await next_notice() == PeerDown(first.node, "a", a.endpoint)
+            await a.start([here.endpoint])
+            again = await next_notice()
+            assert isinstance(again, PeerUp)
+            assert again.node == a.id != first.node

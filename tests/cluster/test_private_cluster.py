@@ -1,0 +1,100 @@
+"""Tests of users' programs, side by side: each has a cluster of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+import pytest_crdtpubsub
+from crdtpubsub import Node, SyncNode
+from crdtpubsub.testing import private_cluster
+from tests.cluster.cluster import ROOT
+
+pytestmark = pytest.mark.net
+
+ALONE: Final = """
+import asyncio
+import subprocess
+import sys
+
+import pytest
+from crdtpubsub import Node
+
+CHILD = '''
+from crdtpubsub import SyncNode
+with SyncNode() as node:
+    print(len(node.met(timeout=10)))
+'''
+
+async def main():
+    async with Node() as node, node.subscribe("room") as messages:
+        for _ in range(10):
+            assert (await node.publish("room", "mine")).members == 1
+            assert (await messages.get(timeout=10)).data == "mine"
+            assert len(node.members("room")) == 1
+        child = await asyncio.create_subprocess_exec(sys.executable, "-c", CHILD, stdout=-1)
+        assert (await child.communicate())[0] == b"1\\n"
+
+@pytest.mark.parametrize("number", range(3))
+def test_room(number):
+    asyncio.run(main())
+"""
+SETTINGS: Final = "[pytest]\nusefixtures = crdtpubsub_cluster\n"
+
+
+def example() -> str:
+    """The test in the help of the fixture."""
+    words = inspect.getdoc(inspect.unwrap(pytest_crdtpubsub.crdtpubsub_cluster)) or ""
+    lines = words.splitlines()
+    begin = next(n for n, line in enumerate(lines) if line.startswith("    "))
+    end = next(n for n, line in enumerate(lines) if n > begin and line and line[0] != " ")
+    return textwrap.dedent("\n".join(lines[begin:end]))
+
+
+@pytest.mark.parametrize("test", [ALONE, example()], ids=["side by side", "its help"])
+def test_the_fixture_keeps_tests_apart(test: str, tmp_path: Path) -> None:
+    (tmp_path / "test_room.py").write_text(test, "utf-8")
+    (tmp_path / "pytest.ini").write_text(SETTINGS, "utf-8")
+    ran = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-n", "3", "-p", "no:cacheprovider"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=110,
+    )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_nodes_of_a_private_cluster_meet_no_others() -> None:
+    async def main() -> None:
+        async with Node(name="outside"):
+            with private_cluster():
+                async with Node(name="a") as one, Node(name="b") as other:
+                    assert [peer.name for peer in await one.met(timeout=10)] == ["b"]
+                    assert [peer.name for peer in await other.met(timeout=10)] == ["a"]
+            assert "CRDTPUBSUB_RUNTIME_DIR" not in os.environ
+
+    asyncio.run(main())
+
+
+def test_a_private_cluster_has_its_own_shared_nodes() -> None:
+    outside = SyncNode.shared()
+    for _ in range(2):
+        with private_cluster():
+            node = SyncNode.shared()
+            assert node.id != outside.id
+            with SyncNode() as other:
+                assert [peer.node for peer in other.met(timeout=10)] == [node.id]
+        assert not node.healthy
+    assert SyncNode.shared().id == outside.id
+    outside.close()

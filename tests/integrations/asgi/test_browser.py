@@ -1,0 +1,245 @@
+"""The npm package `phoenix` in a real browser, and three workers behind a balancer."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import pytest
+
+for needed in ("starlette", "uvicorn", "websockets"):
+    pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
+
+from crdtpubsub import Node  # noqa: E402
+from tests.integrations.asgi.app import PHOENIX  # noqa: E402
+from tests.integrations.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
+from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
+from tests.project.examples.browser import Browser, Tab, browser, installed  # noqa: E402
+from tests.support.coroutines import async_test  # noqa: E402
+
+pytestmark = [
+    pytest.mark.net,
+    pytest.mark.skipif(
+        not installed(), reason="chromium is not installed: apt-get install chromium"
+    ),
+    pytest.mark.skipif(
+        not PHOENIX.exists(),
+        reason="phoenix is not installed: npm install --no-save --prefix examples/chat phoenix",
+    ),
+]
+
+WAIT_S: Final = 60.0
+
+JOIN: Final = """(() => {
+  const said = window.said = { messages: [], absent: [], replies: [], closed: 0, refused: 0 }
+  const socket = window.socket = new Socket(URL, { params: PARAMS, reconnectAfterMs: () => 50,
+                                   rejoinAfterMs: () => 50 })
+  const channel = window.channel = socket.channel("room:1", PARAMS)
+  const presence = window.presence = new Presence(channel)
+  presence.onLeave((key, current) => { if (!current.metas.length) said.absent.push(key) })
+  channel.on("message", (message) => said.messages.push(message))
+  channel.on("file", (bytes) => said.messages.push([...new Uint8Array(bytes)]))
+  channel.onClose(() => said.closed++)
+  channel.join().receive("error", ({ reason }) => said.refused = reason)
+  socket.connect()
+})()"""
+ONLINE: Final = """Object.fromEntries(presence.list((key, { metas }) => [key, metas]))"""
+
+
+class Page:
+    """A tab in which a user has joined the room."""
+
+    def __init__(self, tab: Tab) -> None:
+        self.tab = tab
+
+    async def online(self) -> dict[str, list[tuple[str, int]]]:
+        """Return who is online: key -> name and worker of each connection."""
+        found = await self.tab.eval(ONLINE)
+        return {key: [(one["name"], one["worker"]) for one in found[key]] for key in found}
+
+    async def said(self) -> dict[str, Any]:
+        """Return what the page has noted."""
+        found: dict[str, Any] = await self.tab.eval("said")
+        return found
+
+    async def until(self, read: Callable[[Page], Any], holds: Callable[[Any], Any]) -> Any:
+        """Wait until that holds for what is read."""
+        deadline = time.monotonic() + WAIT_S
+        while not holds(found := await read(self)):
+            assert time.monotonic() < deadline, found
+            await asyncio.sleep(0.02)
+        return found
+
+    async def sees(self, people: dict[str, list[tuple[str, int]]]) -> None:
+        """Wait for that list."""
+        wanted = {key: sorted(metas) for key, metas in people.items()}
+        await self.until(
+            Page.online,
+            lambda found: {key: sorted(metas) for key, metas in found.items()} == wanted,
+        )
+
+    async def wait_for_messages(self, count: int) -> list[Any]:
+        """Wait for `count` messages, and return all."""
+        found = await self.until(Page.said, lambda said: len(said["messages"]) >= count)
+        messages: list[Any] = found["messages"]
+        return messages
+
+    async def push(self, event: str, payload: str) -> None:
+        """Push an event; `payload` is JavaScript."""
+        await self.tab.eval(
+            f"void channel.push({event!r}, {payload})"
+            ".receive('ok', () => said.replies.push('ok'))"
+            ".receive('error', ({ reason }) => said.replies.push(reason))"
+        )
+
+
+class Site:
+    """The browser, and the workers behind their balancer."""
+
+    def __init__(self, chromium: Browser, servers: list[Worker], front: Balancer) -> None:
+        self.chromium = chromium
+        self.workers = servers
+        self.front = front
+
+    async def visit(self, worker: Worker, host: str = "127.0.0.1", **params: Any) -> Page:
+        """Open a page, and join with these parameters through that worker."""
+        tab = await self.chromium.tab(f"http://{host}:{self.front.port}/")
+        deadline = time.monotonic() + WAIT_S
+        while await tab.eval("typeof Socket") != "function":
+            assert time.monotonic() < deadline
+            await asyncio.sleep(0.02)
+        self.front.plan.append(worker)
+        url = f"ws://127.0.0.1:{self.front.port}/socket"
+        await tab.eval(JOIN.replace("PARAMS", json.dumps(params)).replace("URL", f"{url!r}"))
+        return Page(tab)
+
+
+@asynccontextmanager
+async def site(command: Sequence[str] = UVICORN) -> AsyncIterator[Site]:
+    """Three workers, one port and a browser."""
+    program = installed()
+    assert program is not None
+    async with (
+        workers(3, command) as servers,
+        balancer(servers) as front,
+        browser(program) as chromium,
+    ):
+        yield Site(chromium, servers, front)
+
+
+@async_test
+async def test_users_on_three_workers_share_a_room() -> None:
+    async with site() as here:
+        one, two, three = here.workers
+        ann = await here.visit(one, name="Ann")
+        bob = await here.visit(two, name="Bob")
+        people = {"ann": [("Ann", one.pid)], "bob": [("Bob", two.pid)]}
+        await ann.sees(people)
+        await bob.sees(people)
+
+        # A message arrives once, unchanged, with its true sender.
+        text = "Grüße <img src=x onerror=alert(1)> \u2028 🎉"
+        await ann.push("message", json.dumps({"text": text, "n": [0.1, 1e21], "from": "bob"}))
+        await ann.push("file", "new Uint8Array([0, 255]).buffer")
+        heard = [{"text": text, "n": [0.1, 1e21], "from": "ann"}, [0, 255]]
+        assert await bob.wait_for_messages(2) == heard
+        assert await ann.wait_for_messages(2) == heard
+
+        # A second tab of a user is no second person, and a new name no absence.
+        other = await here.visit(three, name="Ann")
+        people["ann"].append(("Ann", three.pid))
+        await bob.sees(people)
+        await other.push("rename", '{ name: "Anna" }')
+        people["ann"][1] = ("Anna", three.pid)
+        await bob.sees(people)
+
+        # A script publishes and ends.
+        script = ("pub", "web:room:1", '{"text": "from a script"}', "--parse")
+        command = (sys.executable, "-m", "crdtpubsub.cli", *script)
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.DEVNULL)
+        assert await process.wait() == 0
+        assert (await bob.wait_for_messages(3))[2:] == [{"text": "from a script"}]
+
+        # A refused user and a page of another origin get nothing.
+        nobody = await here.visit(two)
+        stranger = await here.visit(two, "localhost", name="Eve")
+        await nobody.until(Page.said, lambda said: said["refused"] == "unauthorized")
+        await ann.push("presence_diff", "{ joins: { x: { metas: [] } }, leaves: {} }")
+        await ann.push("message", '{ text: "the last" }')
+        replies = ["ok", "ok", "unknown event", "ok"]
+        await ann.until(Page.said, lambda said: said["replies"] == replies)
+        assert (await bob.wait_for_messages(4))[3:] == [{"text": "the last", "from": "ann"}]
+        for page in (nobody, stranger):
+            assert (await page.said())["messages"] == []
+            assert await page.online() == {}
+            await page.tab.eval("void socket.disconnect()")
+        await bob.sees(people)
+        assert (await bob.said())["absent"] == []
+
+        # The users of a worker that is killed come back by themselves, and are listed once; and
+        # those of one that is stopped.
+        here.front.plan.append(three)
+        os.kill(one.pid, signal.SIGKILL)
+        people["ann"] = [("Anna", three.pid), ("Ann", three.pid)]
+        await bob.sees(people)
+        here.front.plan.append(three)
+        await two.end(signal.SIGTERM)
+        people["bob"] = [("Bob", three.pid)]
+        for page in (ann, bob, other):
+            await page.sees(people)
+        await bob.push("message", '{ text: "still here" }')
+        assert (await ann.wait_for_messages(5))[4:] == [{"text": "still here", "from": "bob"}]
+
+
+MALFORMED: Final = (
+    "'no frame'",
+    "new Uint8Array([9]).buffer",
+    """'[null,null,"room:1","message",{"n":1e999}]'""",
+    "'['.repeat(30000) + ']'.repeat(30000)",
+    "'x'.repeat(70000)",
+)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "hypercorn", "daphne"])
+@async_test
+async def test_bad_frames_harm_only_their_sender(server: str) -> None:
+    async with site([part for part in SERVERS[server] if part != "--workers=2"]) as here:
+        ann = await here.visit(here.workers[0], name="Ann")
+        bob = await here.visit(here.workers[1], name="Bob")
+        eve = await here.visit(here.workers[0], name="Eve")
+        for page in (ann, bob, eve):
+            await page.until(Page.online, lambda online: len(online) == 3)
+        await eve.push("message", r'{ text: "\ud800" }')
+        await eve.until(Page.said, lambda said: said["replies"] == ["invalid payload"])
+        rejoined = "socket.conn !== before && channel.state === 'joined'"
+        for frame in MALFORMED:
+            await eve.tab.eval(f"void (window.before = socket.conn).send({frame})")
+            await eve.until(lambda page: page.tab.eval(rejoined), bool)
+        await eve.push("message", '{ text: "back" }')
+        for page in (ann, bob):
+            assert await page.wait_for_messages(1) == [{"text": "back", "from": "eve"}]
+            assert set((await page.said())["absent"]) <= {"eve"}
+
+
+@pytest.mark.nightly
+@async_test
+async def test_a_frozen_page_is_removed_and_costs_bounded_memory() -> None:
+    async with site((*UVICORN, "--ws-per-message-deflate", "false")) as here:
+        worker, node = here.workers[0], await Node.shared()
+        ann = await here.visit(worker, name="Ann")
+        await ann.sees({"ann": [("Ann", worker.pid)]})
+        await node.wait_for("web:room:1", timeout=WAIT_S)
+        await ann.tab.eval("void channel.on('message', () => { while (true); })")
+        before, deadline = rss_bytes(worker.pid), time.monotonic() + WAIT_S
+        while node.count("web:room:1"):
+            await node.publish("web:room:1", {"text": "x" * 60_000}, confirm=WAIT_S)
+            assert rss_bytes(worker.pid) - before < 50e6
+            assert time.monotonic() < deadline

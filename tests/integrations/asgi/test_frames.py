@@ -1,0 +1,115 @@
+"""Frames of the Phoenix protocol, without sockets."""
+
+from __future__ import annotations
+
+import json
+from math import inf, nan
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crdtpubsub.asgi import frames
+from crdtpubsub.asgi.frames import Incoming, MalformedFrameError
+
+text = st.text(st.characters(exclude_categories=["Cs"]))
+numbers = st.integers(-(2**63), 2**53) | st.floats(allow_nan=False, allow_infinity=False)
+plain = st.recursive(
+    st.none() | st.booleans() | numbers | text,
+    lambda inner: st.lists(inner) | st.dictionaries(text, inner),
+    max_leaves=8,
+)
+
+
+def text_of(frame: frames.Outgoing) -> Any:
+    """The text of a frame, whose size must be right."""
+    assert frame.size_bytes == len(frame.event["text"].encode())
+    return frame.event["text"]
+
+
+@given(st.dictionaries(text, plain), text, text)
+def test_what_a_browser_sends_arrives_unchanged(payload: Any, topic: str, event: str) -> None:
+    for ascii_only in (True, False):
+        read = frames.read(json.dumps(["1", None, topic, event, payload], ensure_ascii=ascii_only))
+        assert read == Incoming("1", None, topic, event, payload)
+    sent = text_of(frames.broadcast(topic, event, payload))
+    assert json.loads(sent) == [None, None, topic, event, payload]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "x",
+        "{}",
+        "[]",
+        '["1","2","t","e"]',
+        '["1","2","t","e",{},{}]',
+        '["1","2",3,"e",{}]',
+        '["1","2","t",null,{}]',
+        '[true,"2","t","e",{}]',
+        '["1",{},"t","e",{}]',
+        '["1","2","t","e",{"n":NaN}]',
+        '["1","2","t","e",{"n":-Infinity}]',
+        '["1","2","t","e",{"n":1e999}]',
+        '["1","2","t","e",{"n":' + "9" * 5000 + "}]",
+        '["1","2","t","e",{}]x',
+        '["' + "r" * 256 + '","2","t","e",{}]',
+        '["1","2","t","e",' + "[" * 60_000 + "]" * 60_000 + "]",
+        '["1","2","t","e",{}',
+    ],
+)
+def test_a_malformed_text_is_refused(text: str) -> None:
+    with pytest.raises(MalformedFrameError):
+        frames.read(text)
+
+
+@given(st.binary(max_size=40))
+def test_any_bytes_are_a_frame_or_refused(data: bytes) -> None:
+    try:
+        read = frames.read(data)
+    except MalformedFrameError:
+        return
+    assert data[0] == 0
+    assert isinstance(read.payload, bytes)
+
+
+def test_binary_frames_are_those_of_the_npm_client() -> None:
+    push = b"\x00\x01\x02\x06\x04" + b"1" + b"23" + b"room:1" + b"file" + b"\x00\xff"
+    read = frames.read(push)
+    assert read == Incoming("1", "23", "room:1", "file", b"\x00\xff")
+    with pytest.raises(MalformedFrameError):
+        frames.read(push[:10])
+    reply = frames.success(read, b"data").event["bytes"]
+    assert reply == b"\x01\x01\x02\x06\x02" + b"1" + b"23" + b"room:1" + b"ok" + b"data"
+    sent = frames.broadcast("room:1", "file", b"data").event["bytes"]
+    assert sent == b"\x02\x06\x04" + b"room:1" + b"file" + b"data"
+    with pytest.raises(ValueError, match="range"):
+        frames.broadcast("room:1", "x" * 256, b"data")
+
+
+def test_whole_numbers_are_read_as_javascript_has_them() -> None:
+    for number in (0, -1, 2**53, -(2**63), 10**18, 10**19, 10**20):
+        read: Any = frames.read(f'["1","2","t","e",{{"n":{number}}}]').payload
+        assert read["n"] == number
+        assert isinstance(read["n"], int) == (number < 2**63)
+
+
+def test_nan_and_infinity_are_never_sent() -> None:
+    sent = text_of(frames.broadcast("t", "e", {"n": [nan, {"m": -inf}, 1.5], "t": (inf,)}))
+    assert sent == '[null,null,"t","e",{"n":[null,{"m":null},1.5],"t":[null]}]'
+
+
+def test_lone_surrogate_is_echoed_unchanged() -> None:
+    read = frames.read('["1","2","t\\ud800","e",{}]')
+    assert text_of(frames.failure(read, "invalid topic")) == (
+        '["1","2","t\\ud800","phx_reply",{"status":"error","response":{"reason":"invalid topic"}}]'
+    )
+
+
+def test_other_data_is_wrapped() -> None:
+    for data in ("hi", 7, None, [1]):
+        assert json.loads(text_of(frames.broadcast("t", "e", data)))[4] == {"data": data}
+    with pytest.raises(TypeError):
+        frames.broadcast("t", "e", {"inner": b"bytes"})

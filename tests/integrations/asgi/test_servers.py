@@ -1,0 +1,96 @@
+"""The same behaviour on each ASGI server, with several workers where it has them."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import signal
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.integrations.asgi.client import Browser, browser
+from tests.integrations.asgi.workers import workers
+from tests.support.coroutines import async_test
+
+pytestmark = [pytest.mark.net, pytest.mark.nightly]
+
+APP: Final = "tests.integrations.asgi.app:app"
+GUNICORN: Final = (
+    *("gunicorn", "--preload", "--workers=2", "--bind", "127.0.0.1:{port}"),
+    *("--graceful-timeout", "2", APP),  # its own worker waits so long for open connections
+)
+SERVERS: Final = {
+    "uvicorn": ("uvicorn", "--workers=2", "--port", "{port}", APP),
+    "uvicorn with uvloop": ("uvicorn", "--loop", "uvloop", "--port", "{port}", APP),
+    "uvicorn with wsproto": ("uvicorn", "--ws", "wsproto", "--port", "{port}", APP),
+    "gunicorn": (*GUNICORN, "-k", "asgi"),
+    "gunicorn with uvicorn": (*GUNICORN, "-k", "uvicorn.workers.UvicornWorker"),
+    "hypercorn": ("hypercorn", "--workers=2", "--bind", "127.0.0.1:{port}", APP),
+    "daphne": ("daphne", "-p", "{port}", APP),
+}
+
+
+@pytest.mark.parametrize("name", SERVERS)
+@async_test
+async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
+    server = SERVERS[name][0]
+    pytest.importorskip(server, reason=f"{server} is not installed: pip install -e '.[nightly]'")
+    async with workers(2, SERVERS[name]) as (one, two), AsyncExitStack() as stack:
+        browsers: list[Browser] = []
+        for n in range(8):
+            port = (one, two)[n % 2].port
+            user = await stack.enter_async_context(browser(port, "/socket/websocket"))
+            await user.join("room:1", name=f"U{n}")
+            browsers.append(user)
+        names = {f"u{n}" for n in range(8)}
+        for user in browsers:
+            await user.until(lambda user=user: user.people.keys() == names)
+        assert await browsers[0].push("room:1", "message", {"text": "hi"}) == ("ok", {})
+        for user in browsers:
+            assert await user.event("message") == {"text": "hi", "from": "u0"}
+        await browsers[1].line.send(b"\x00\x01\x01\x06\x04" + b"17room:1file" + b"\x00\xff")
+        for user in browsers:
+            await user.until(lambda user=user: b"\x02\x06\x04room:1file\x00\xff" in user.frames)
+
+        await browsers[7].line.send("no frame")
+        await browsers[7].until(lambda: browsers[7].closed in {1007, 4007})
+        names.remove("u7")
+        for user in browsers[:7]:
+            await user.until(lambda user=user: user.people.keys() == names)
+
+        ended = asyncio.create_task(two.end(signal.SIGTERM))
+        for user in browsers[::2]:
+            await user.until(lambda user=user: user.people.keys() == {"u0", "u2", "u4", "u6"})
+        await ended
+
+
+def rss_bytes(pid: int) -> int:
+    """The memory of a process."""
+    return int(Path(f"/proc/{pid}/statm").read_text("utf-8").split()[1]) * resource.getpagesize()
+
+
+@pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])
+@async_test
+async def test_browsers_that_stop_reading_cost_bounded_memory(name: str) -> None:
+    command = [part for part in SERVERS[name] if part != "--workers=2"]
+    async with workers(1, command) as (one,), AsyncExitStack() as stack:
+        path, plain = "/socket/websocket", {"compression": None}
+        ann = await stack.enter_async_context(browser(one.port, path, **plain))
+        await ann.join("room:1", name="Ann")
+        before = rss_bytes(one.pid)
+        for n in range(10):
+            silent = await stack.enter_async_context(browser(one.port, path, **plain))
+            await silent.join("room:1", name=f"U{n}")
+            silent.line.transport.pause_reading()
+            stack.callback(silent.line.transport.abort)
+        most = 0
+        for n in range(2_000):  # 120 MB for each of them
+            text = {"text": f"{n}".ljust(60_000)}
+            assert await ann.push("room:1", "message", text) == ("ok", {})
+            ann.frames.clear()
+            most = max(most, rss_bytes(one.pid))
+        await ann.until(lambda: ann.people.keys() == {"ann"})
+        assert most - before < 100e6

@@ -1,0 +1,303 @@
+"""Consumers of Django Channels that end in whatever way, and those that live long."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, ClassVar, Final
+
+import pytest
+from channels.generic.websocket import AsyncJsonWebsocketConsumer
+from channels.layers import get_channel_layer
+from channels.testing import WebsocketCommunicator
+from django.test import override_settings
+
+from crdtpubsub import Client
+from crdtpubsub.django import ChannelLayer, inbox, kept, local
+from crdtpubsub.runtime.clients import message as message_module
+from tests.cluster.cluster import until
+from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
+
+pytestmark = pytest.mark.net
+
+EXPIRY_S: Final = 60.0
+DAY_S: Final = 86_400.0
+
+
+@pytest.fixture(autouse=True)
+def _sweep_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local, "SWEEP_S", 0.002)
+
+
+@pytest.fixture
+def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Return a function that sets the clock of the layer ahead by some seconds."""
+
+    def pass_by(seconds: float) -> None:
+        for module in (inbox, kept, local, message_module):
+            monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
+
+    return pass_by
+
+
+class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
+    """A consumer that never leaves its group by itself."""
+
+    groups: ClassVar[list[str]] = []
+    began, done = asyncio.Event(), asyncio.Event()
+
+    async def connect(self) -> None:
+        await self.channel_layer.group_add("room", self.channel_name)
+        await self.accept()
+
+    async def receive_json(self, content: Any, **_: Any) -> None:
+        if content == "fail":
+            raise RuntimeError
+        if content == "ask":
+            reply_to = await self.channel_layer.new_channel()
+            await self.send_json(reply_to)
+            content = (await self.channel_layer.receive(reply_to))["text"]
+        await self.channel_layer.group_send("room", {"type": "chat.message", "text": content})
+
+    async def chat_message(self, event: dict[str, Any]) -> None:
+        if event["text"] == "work":
+            Chat.began.set()
+            await Chat.done.wait()
+        await self.send_json(event["text"])
+
+
+async def connected() -> WebsocketCommunicator:
+    socket = WebsocketCommunicator(Chat.as_asgi(), "/")
+    assert (await socket.connect(timeout=WAIT_S))[0]
+    return socket
+
+
+async def said(socket: WebsocketCommunicator, text: str) -> bool:
+    """Return whether `text` is the next message to the browser."""
+    return bool(await socket.receive_json_from(timeout=WAIT_S) == text)
+
+
+async def swept(layer: ChannelLayer) -> None:
+    """Look for consumers that have ended, as the thread of the layer does."""
+    assert layer._local is not None
+    await layer._local._sweep()
+
+
+@async_test
+async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], None]) -> None:
+    one, other = await connected(), await connected()
+    layer = get_channel_layer()
+    assert len(await layer.group_channels("room")) == 2
+    await one.disconnect(timeout=WAIT_S)
+    later(inbox.GONE_S)
+
+    async def alone() -> bool:
+        return len(await layer.group_channels("room")) == 1
+
+    await until(alone)
+    await other.send_json_to("hello")
+    assert await said(other, "hello")
+    await other.disconnect(timeout=WAIT_S)
+    later(2 * inbox.GONE_S)
+    assert await wait_until_empty(layer, "room")
+
+
+@async_test
+async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float], None]) -> None:
+    """Channels does not cancel `receive` after an error of the other task."""
+    layer = get_channel_layer()
+
+    async def consumer() -> None:
+        channel = await joined(layer, "room")
+        asyncio.create_task(layer.receive(channel))  # noqa: RUF006  (nobody keeps it there, either)
+        await asyncio.sleep(0)
+
+    await asyncio.create_task(consumer())
+    later(inbox.GONE_S)
+    assert await wait_until_empty(layer, "room")
+
+
+@async_test
+async def test_live_consumer_never_expires(later: Callable[[float], None]) -> None:
+    socket = await connected()
+    layer = get_channel_layer()
+    later(DAY_S)
+    await swept(layer)
+    await layer.group_send("room", {"type": "chat.message", "text": "hello"})
+    assert await said(socket, "hello")
+    Chat.began, Chat.done = asyncio.Event(), asyncio.Event()
+    await layer.group_send("room", {"type": "chat.message", "text": "work"})
+    await Chat.began.wait()
+    later(2 * DAY_S)
+    await swept(layer)
+    assert len(await layer.group_channels("room")) == 1
+    await layer.group_send("room", {"type": "chat.message", "text": "after"})
+    Chat.done.set()
+    assert await said(socket, "work")
+    assert await said(socket, "after")
+    await socket.disconnect(timeout=WAIT_S)
+
+
+@async_test
+async def test_a_reader_may_outlive_the_task_that_named_its_channel(
+    later: Callable[[float], None],
+) -> None:
+    layer, texts = get_channel_layer(), asyncio.Queue[str]()
+
+    async def stream(channel: str) -> None:
+        while True:
+            try:
+                message = await asyncio.wait_for(layer.receive(channel), 0.01)
+            except TimeoutError:
+                continue
+            texts.put_nowait(message["text"])
+
+    async def begin() -> asyncio.Task[None]:
+        return asyncio.create_task(stream(await joined(layer, "room")))
+
+    reader = await asyncio.create_task(begin())
+    for day in range(3):
+        later(day * DAY_S)
+        await swept(layer)
+        await layer.group_send("room", HELLO)
+        assert await asyncio.wait_for(texts.get(), WAIT_S) == "hello"
+    reader.cancel()
+    await asyncio.wait([reader])
+    later(4 * DAY_S)
+    assert await wait_until_empty(layer, "room")
+
+
+@pytest.mark.parametrize("in_own_task", [False, True])
+@async_test
+async def test_reply_channels_do_not_leak_memory(
+    in_own_task: bool,
+    later: Callable[[float], None],
+) -> None:
+    layer = server()
+    channels = [await layer.new_channel() for _ in range(10)]
+    for channel in channels:
+        await layer.send(channel, HELLO)
+        receive = layer.receive(channel)
+        assert await (asyncio.create_task(receive) if in_own_task else receive) == HELLO
+    assert layer._local is not None
+    later(EXPIRY_S + 1)
+    await swept(layer)
+    assert [*layer._local.inboxes] == [channels[0], channels[-1]]
+
+
+@async_test
+async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> None:
+    here, there = server(0, capacity=2), server(1, capacity=2)
+    channel = await joined(here, "room")
+    await there.send(channel, {"sent_at": 0})
+    await there.send("jobs", {"sent_at": 0})
+    later(EXPIRY_S / 2)
+    await there.group_send("room", {"sent_at": 30})
+    await there.send("jobs", {"sent_at": 30})
+    later(EXPIRY_S + 1)
+    await there.group_send("room", {"sent_at": 61})  # in the place of the first
+    await there.send("jobs", {"sent_at": 61})
+    assert [(await got(here, channel))["sent_at"] for _ in range(2)] == [30, 61]
+    assert [(await got(here, "jobs"))["sent_at"] for _ in range(2)] == [30, 61]
+    assert await here.group_channels("room") == [channel]
+
+
+@async_test
+async def test_jobs_of_a_worker_that_is_busy_go_to_others(later: Callable[[float], None]) -> None:
+    sender, busy, idle = server(0), server(1), server(2)
+    asked = asyncio.create_task(busy.receive("jobs"))
+    await asyncio.sleep(0)
+    for number in range(5):
+        await sender.send("jobs", {"number": number})
+    assert await asked == {"number": 0}
+    later(local.READER_IDLE_S)
+    assert sorted([(await got(idle, "jobs"))["number"] for _ in range(4)]) == [1, 2, 3, 4]
+
+
+def test_layers_of_overridden_settings_leave_nothing_behind() -> None:
+    async def test() -> None:
+        layer = get_channel_layer()
+        channel = await joined(layer, "room")
+        assert await layer.group_channels("room") == [channel]
+        await layer.send("jobs", HELLO)
+        await layer.group_add("room", "jobs")
+
+    for _ in range(3):
+        with override_settings(
+            CHANNEL_LAYERS={"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
+        ):
+            asyncio.run(test())
+        gc.collect()  # warnings are errors
+
+
+@pytest.mark.parametrize("normal", [False, True])
+@async_test
+async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal: bool) -> None:
+    close, closing, resume = Client.close, threading.Event(), threading.Event()
+
+    async def stalled_close(client: Client) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            closing.set()
+            resume.wait(WAIT_S)
+        await close(client)
+
+    layer = server()
+    await layer.send("jobs", HELLO)  # starts the maintenance thread
+    await layer.group_add("room", "jobs" if normal else await layer.new_channel())
+    monkeypatch.setattr(Client, "close", stalled_close)
+    del layer
+    gc.collect()
+    try:
+        assert closing.wait(WAIT_S)
+        assert await server().group_channels("room") == []
+    finally:
+        resume.set()
+
+
+def test_channel_names_of_a_closed_event_loop_expire(later: Callable[[float], None]) -> None:
+    layer = server()
+    channel = asyncio.run(joined(layer, "room"))
+    loop = asyncio.new_event_loop()
+    asked = loop.create_task(got(layer, channel))
+    loop.run_until_complete(asyncio.sleep(0))
+    later(EXPIRY_S)
+    asyncio.run(swept(layer))
+    assert asyncio.run(layer.group_channels("room")) == [channel]
+    loop.run_until_complete(layer.group_send("room", HELLO))
+    assert loop.run_until_complete(asked) == HELLO
+    loop.close()
+    later(2 * EXPIRY_S + 1)
+    assert asyncio.run(wait_until_empty(layer, "room"))
+
+
+@async_test
+async def test_a_consumer_may_wait_on_a_second_channel() -> None:
+    socket, layer = await connected(), get_channel_layer()
+    await socket.send_json_to("ask")
+    reply_to = await socket.receive_json_from(timeout=WAIT_S)
+    await swept(layer)
+    assert len(await layer.group_channels("room")) == 1
+    await layer.send(reply_to, HELLO)
+    assert await said(socket, "hello")
+    await socket.disconnect(timeout=WAIT_S)
+
+
+@async_test
+async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], None]) -> None:
+    worker, command = server(0), server(1)
+    await worker.send("jobs", {"number": 0})
+    assert await got(worker, "jobs") == {"number": 0}
+    later(EXPIRY_S / 2)
+    await swept(worker)
+    await command.send("jobs", {"number": 1})
+    await command.close()
+    assert await got(worker, "jobs") == {"number": 1}
+    later(2 * EXPIRY_S)
+    await swept(worker)
+    assert worker._local is not None
+    assert not worker._local.inboxes

@@ -1,0 +1,307 @@
+"""The channel layer in real processes: servers, commands, forks, workers; and some of them die."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import time
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from channels.exceptions import ChannelFull
+from websockets.asyncio.client import ClientConnection
+
+from crdtpubsub.django import ChannelLayer, local
+from tests.cluster.cluster import ROOT, suspend
+from tests.integrations.asgi.workers import answers
+from tests.integrations.django.helpers import HELLO, joined, server
+from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
+from tests.integrations.socketio.servers import Cluster, visits
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+APPLICATION: Final = "tests.integrations.django.server:application"
+SETUP: Final = """
+import django
+django.setup()
+from asgiref.sync import async_to_sync
+from channels.layers import get_channel_layer
+layer = get_channel_layer()
+def say(text):
+    async_to_sync(layer.group_send)("room", {"type": "said", "text": text})
+"""
+
+
+def uvicorn(port: int, *options: str) -> tuple[str, ...]:
+    """Return the arguments that start uvicorn."""
+    return ("-m", "uvicorn", "--log-level", "error", "--port", str(port), *options, APPLICATION)
+
+
+async def command(text: str, *, strict: bool = True, code: int = 0) -> None:
+    """Run that after the project was set up, as a management command, and wait for its end."""
+    async with running("-c", SETUP + text, strict=strict) as process:
+        async with asyncio.timeout(WAIT_S):
+            assert await process.wait() == code
+
+
+async def receive_until_text(socket: ClientConnection, last: object) -> list[Any]:
+    """Return the messages to the browser, up to and including `last`."""
+    told = [await next_text(socket)]
+    while told[-1] != last:
+        told.append(await next_text(socket))
+    return told
+
+
+@async_test
+async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
+    one, other = free_port(), free_port()
+    daphne = ("-m", "daphne", "--verbosity", "0", "--port", str(other), APPLICATION)
+    async with (
+        running(*uvicorn(one)),
+        running(*daphne, strict=False),
+        browser(one) as (ann, _),
+        browser(other) as (bob, _),
+    ):
+        for said in ("hello", "again"):
+            await ann.send(json.dumps(said))
+            assert await next_text(ann) == await next_text(bob) == said
+        for port in (one, other):
+            await fetched(port, f"say/view{port}")
+            assert await next_text(ann) == await next_text(bob) == f"view{port}"
+            assert len((await fetched(port, "online"))["online"]) == 2
+        await command("say('command')")
+        assert await next_text(ann) == await next_text(bob) == "command"
+        await command("say('last words'); import os; os.kill(os.getpid(), 9)", code=-9)
+        assert await next_text(ann) == await next_text(bob) == "last words"
+
+
+@async_test
+async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> None:
+    ports = [free_port() for _ in range(3)]
+    async with running(*uvicorn(ports[0])), browser(ports[0]) as (ann, _):
+        async with running(*uvicorn(ports[1])) as killed, browser(ports[1]) as (bob, _):
+            await bob.send('"here"')
+            assert await next_text(ann) == await next_text(bob) == "here"
+            os.kill(killed.pid, signal.SIGKILL)
+            await killed.wait()
+            began_s = time.monotonic()
+            while len((await fetched(ports[0], "online"))["online"]) != 1:
+                assert time.monotonic() - began_s < WAIT_S
+        async with running(*uvicorn(ports[2])) as hanging, browser(ports[2]) as (cat, _):
+            suspend(hanging.pid)
+            try:
+                took_s = []
+                for number in range(20):
+                    began_s = time.monotonic()
+                    await ann.send(json.dumps(number))
+                    assert await next_text(ann) == number
+                    took_s.append(time.monotonic() - began_s)
+                # A busy machine delays some calls; waits for the hung worker would delay all.
+                assert sorted(took_s)[-5] < local.SEND_S, "only the first has to wait"
+                join_s: list[float] = []
+                while min(join_s, default=local.JOIN_S) >= local.JOIN_S:
+                    assert len(join_s) < 3, join_s
+                    began_s = time.monotonic()
+                    async with browser(ports[0]) as (dan, _):
+                        join_s.append(time.monotonic() - began_s)
+                        await dan.send('"new"')
+                        assert await next_text(ann) == await next_text(dan) == "new"
+                await command("say('command')")
+                assert await next_text(ann) == "command"
+            finally:
+                os.kill(hanging.pid, signal.SIGCONT)
+            told = asyncio.create_task(receive_until_text(cat, "back"))
+            while not told.done():  # after some seconds it was taken for dead
+                await ann.send('"back"')
+                await asyncio.wait([told], timeout=0.1)
+            numbers = [text for text in await told if isinstance(text, int)]
+            assert numbers == [*range(len(numbers))]
+
+
+@async_test
+async def test_forked_workers_can_send() -> None:
+    """Gunicorn forks after the import; celery after the layer was used, and again and again."""
+    one, other = free_port(), free_port()
+    bind = f"127.0.0.1:{other}"
+    gunicorn = ("-m", "gunicorn", "--preload", "--workers", "2", "--bind", bind)
+    async with (
+        running(*uvicorn(one)),
+        running(
+            *gunicorn, "--log-level", "error", "tests.integrations.django.server:wsgi", strict=False
+        ),
+        browser(one) as (ann, _),
+    ):
+        await until(lambda: answers(other), timeout=WAIT_S)
+        workers = set()
+        for number in range(100):
+            workers.add((await fetched(other, f"say/{number}"))["worker"])
+            assert await next_text(ann) == str(number)
+            if len(workers) > 1 and number > 10:
+                break
+        await command(
+            """
+from multiprocessing import get_context
+say("parent")
+with get_context("fork").Pool(3, maxtasksperchild=2) as pool:
+    pool.map(say, range(12), chunksize=1)
+say("done")
+""",
+            strict=False,  # Python 3.12 warns of each fork in a process with threads
+        )
+        assert await next_text(ann) == "parent"
+        assert sorted([await next_text(ann) for _ in range(12)]) == [*range(12)]
+        assert await next_text(ann) == "done"
+
+
+@async_test
+async def test_two_runworkers_do_each_job_once() -> None:
+    port, layer = free_port(), ChannelLayer()
+    runworker = ("-m", "django", "runworker", "jobs", "--verbosity", "0")
+    async with running(*uvicorn(port)), browser(port) as (ann, _):
+        await layer.send("jobs", {"type": "work", "job": 0})  # waits for a worker
+        async with running(*runworker), running(*runworker):
+            done = [await next_text(ann)]
+            while len({answer["worker"] for answer in done}) < 2:
+                for _ in range(10):
+                    await layer.send("jobs", {"type": "work", "job": len(done)})
+                    done.append(await next_text(ann))
+            assert [answer["job"] for answer in done] == [*range(len(done))]
+
+
+@pytest.mark.nightly
+@async_test
+async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) -> None:
+    port, settings = free_port(), tmp_path / "watched.py"
+    settings.write_text(
+        "from tests.integrations.django.settings import *\n"
+        "INSTALLED_APPS = ['daphne', *INSTALLED_APPS]\n"
+    )
+    environ = {"PYTHONPATH": f"{ROOT}:{tmp_path}", "DJANGO_SETTINGS_MODULE": "watched"}
+    runserver = ("-m", "django", "runserver", str(port))
+    async with running(*runserver, strict=False, quiet=False, **environ):
+        workers = set()
+        while True:
+            async with browser(port) as (ann, worker):
+                workers.add(worker)
+                await ann.send('"hello"')
+                assert await next_text(ann) == "hello"
+                assert len((await fetched(port, "online"))["online"]) == 1
+                if len(workers) == 2:
+                    break  # SIGTERM during another reload would orphan the new child
+                changed_at, closed = time.time(), asyncio.create_task(ann.wait_closed())
+                while not closed.done():  # it may not have looked at the file yet
+                    changed_at += 1
+                    os.utime(settings, (changed_at, changed_at))
+                    await asyncio.wait([closed], timeout=1)
+
+
+@async_test
+async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() -> None:
+    port, sender, healthy = free_port(), server(0), server(1, capacity=1)
+    async with running(*uvicorn(port)) as hanging, browser(port):
+        channel = await joined(healthy, "room")
+        await healthy.send("jobs", HELLO)
+        await healthy.receive("jobs")
+        await sender.send("jobs", HELLO)
+        suspend(hanging.pid)
+        try:
+            await sender.group_send("room", {"type": "said", "text": "hello"})
+            for full in (channel, "jobs"):
+                with pytest.raises(ChannelFull):
+                    await sender.send(full, HELLO)
+        finally:
+            os.kill(hanging.pid, signal.SIGCONT)
+
+
+@pytest.mark.nightly
+@async_test
+async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: Path) -> None:
+    pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
+    port, count, broker = free_port(), 8, {"BROKER_DIR": str(tmp_path)}
+    enqueue = (
+        f"from tests.integrations.django.tasks import send\nfor n in range({count}): send.delay(n)"
+    )
+    async with running("-c", enqueue, strict=False, quiet=False, **broker) as process:
+        assert await process.wait() == 0
+    celery = (
+        "-m",
+        "celery",
+        "-A",
+        "tests.integrations.django.tasks",
+        "worker",
+        "--pool",
+        "prefork",
+    )
+    options = ("--concurrency", "2", "--max-tasks-per-child", "1")
+    with ExitStack() as stack:
+        (socket_io,) = Cluster({**os.environ}, stack).start("asyncio")
+        async with running(*uvicorn(port)), browser(port) as (ann, _), visits() as visit:
+            bob = await visit(socket_io)
+            async with running(*celery, *options, strict=False, quiet=False, **broker):
+                pids = dict([await next_text(ann) for _ in range(count)])
+                emits = [await bob.next("said") for _ in range(2 * count)]
+    assert sorted(pids) == [*range(count)]
+    assert len(set(pids.values())) == count
+    assert sorted(emits) == [[name, n] for name in ("server", "write_only") for n in range(count)]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("preload", [(), ("--preload",)])
+@async_test
+async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
+    one, other = free_port(), free_port()
+    gunicorn = ("-m", "gunicorn", *preload, "-k", "gevent", "--bind", f"127.0.0.1:{other}")
+    async with (
+        running(*gunicorn, "tests.integrations.django.server:wsgi", strict=False, quiet=False),
+        running(*uvicorn(one)),
+        browser(one) as (ann, _),
+    ):
+        await until(lambda: answers(other), timeout=WAIT_S)
+        for number in range(10):
+            await fetched(other, f"say/{number}")
+            assert await next_text(ann) == str(number)
+
+
+@pytest.mark.nightly
+@async_test
+async def test_a_rolling_restart_loses_no_message_to_a_socket_that_stays() -> None:
+    layer, sent = ChannelLayer(), 0
+    async with AsyncExitStack() as stack:
+
+        async def start() -> tuple[asyncio.subprocess.Process, ClientConnection]:
+            port = free_port()
+            process = await stack.enter_async_context(running(*uvicorn(port)))
+            socket, _ = await stack.enter_async_context(browser(port))
+            return process, socket
+
+        async def restart() -> None:
+            for sign in (signal.SIGTERM, signal.SIGKILL) * 2:
+                workers.append(await start())
+                process, socket = workers.pop(0)
+                async with batch_lock:
+                    process.send_signal(sign)
+                    socket.transport.abort()
+                await process.wait()
+
+        workers, batch_lock = [await start(), await start()], asyncio.Lock()
+        first = dict.fromkeys([socket for _, socket in workers], 0)
+        restarts = asyncio.create_task(restart())
+        while not restarts.done():
+            async with batch_lock:
+                sockets, batch = [socket for _, socket in workers], [*range(sent, sent + 20)]
+                for number in batch:
+                    await layer.group_send("room", {"type": "said", "text": number})
+                for socket in sockets:
+                    received = await receive_until_text(socket, batch[-1])
+                    is_new = first.setdefault(socket, sent) == sent  # it joined during a batch
+                    assert (received[-len(batch) :] if is_new else received) == batch
+                sent += len(batch)
+        await restarts
+    print(f"{sent} messages")

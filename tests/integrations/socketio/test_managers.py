@@ -1,0 +1,293 @@
+"""The managers without a web server: settings, life, lists of sessions, what they log."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from enum import StrEnum
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+
+from crdtpubsub import BindError, ConfigError, Node, SyncNode
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, forked, held, until
+
+pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
+
+import socketio
+
+from crdtpubsub.socketio import AsyncManager, Manager
+
+pytestmark = pytest.mark.net
+
+
+class Server(socketio.AsyncServer):
+    """A server whose clients have no sockets: it keeps what they would receive."""
+
+    def __init__(self, name: str, **options: Any) -> None:
+        # Managers with different options have different nodes, as if in different processes.
+        super().__init__(client_manager=AsyncManager(**{"name": name, **options}))
+        self.name = name
+        self.sent: list[tuple[str, str]] = []
+
+    async def _send_eio_packet(self, eio_sid: str, eio_pkt: Any) -> None:
+        self.sent.append((eio_sid, eio_pkt.data))
+
+    async def connected(self, eio_sid: str, namespace: str = "/") -> str:
+        """Connect a client, as a web server would."""
+        if not self.manager_initialized:
+            self.manager_initialized = True
+            self.manager.initialize()
+        sid: str = await self.manager.connect(eio_sid, namespace)
+        return sid
+
+
+@asynccontextmanager
+async def servers(*names: str, **options: Any) -> AsyncIterator[list[Server]]:
+    made = [Server(name, **options) for name in names]
+    try:
+        yield made
+    finally:
+        for server in made:
+            if server.manager_initialized:
+                server.manager.thread.cancel()
+            with suppress(BindError):
+                await (await Node.shared(**server.manager._options)).close()
+
+
+# ---------------------------------------------------------------- settings
+
+
+@pytest.mark.parametrize("manager", [AsyncManager, Manager])
+def test_settings_are_checked_at_once(manager: type) -> None:
+    for refused in ({"channel": "redis://:sesame@host/0"}, {"url": "redis://:sesame@host/0"}):
+        with pytest.raises(
+            ConfigError, match=r"a name, got a URL \(redis://.*there is no server"
+        ) as said:
+            manager(**refused)
+        assert "sesame" not in str(said.value)
+    with pytest.raises(ConfigError, match="channel must be a str, got 7"):
+        manager(7)
+    with pytest.raises(ConfigError, match="the port is missing"):
+        manager(seeds=["nowhere"])
+    with pytest.raises(TypeError, match="redis_options"):
+        manager(redis_options={})
+    before = held()
+    made = manager("chat", True, logging.getLogger("mine"), json, seeds=["tcp://127.0.0.1:1"])
+    assert held() == before, "the constructor opens nothing"
+    assert (made.channel, made.write_only, made.json) == ("chat", True, json)
+    assert made._get_logger().name == "mine"
+
+
+def test_eventlet_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = SimpleNamespace(eio=SimpleNamespace(async_mode="eventlet"))
+    with pytest.raises(ConfigError, match=r"eventlet is not supported.*async_mode='threading'"):
+        Manager().set_server(server)
+    patcher = ModuleType("eventlet.patcher")
+    patcher.is_monkey_patched = lambda name: name == "thread"  # type: ignore[attr-defined]
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
+    with pytest.raises(ConfigError, match="eventlet"):
+        Manager(write_only=True)
+
+
+def test_gevent_needs_its_patch() -> None:
+    server = socketio.Server(async_mode="gevent", client_manager=Manager())
+    with pytest.raises(ConfigError, match=r"async_mode='gevent' needs gevent.monkey.patch_all\(\)"):
+        server.manager.initialize()
+
+
+# ---------------------------------------------------------------- life
+
+
+@async_test
+async def test_first_emit_reaches_a_server_that_listens() -> None:
+    async with servers("a", "b") as (a, b):
+        await b.connected("client")
+        await a.emit("news", 1)
+        await a.emit("news", 2)
+        await until(lambda: len(b.sent) == 2)
+        assert b.sent == [("client", '2["news",1]'), ("client", '2["news",2]')]
+
+
+@async_test
+async def test_listener_joins_again_and_outlives_its_node() -> None:
+    async with servers("a", "b") as (a, b):
+        await b.connected("client")
+        await a.emit("news", 1)
+        await until(lambda: len(b.sent) == 1)
+        node = await Node.shared(name="a")
+        assert await node.scope("socketio.socketio").del_channel("emits") == 1
+
+        async def wait_for_emit(number: int) -> None:
+            """Emit until it arrives: the listener needs a moment."""
+            async with asyncio.timeout(WAIT_S):
+                while not any(f"{number}]" in data for _, data in b.sent):
+                    await a.emit("news", number)
+                    await asyncio.sleep(0.005)
+
+        await wait_for_emit(2)
+        (sid,) = await a.manager.participants()
+        await (await Node.shared(name="b")).close()
+        assert await b.manager.participants() == [sid]
+        await wait_for_emit(3)
+        assert await a.manager.participants() == [sid]
+
+
+@async_test
+async def test_other_channels_and_malformed_messages_are_ignored() -> None:
+    async with servers("a", "b") as (a, b), servers("c", channel="other\n" * 99) as (c,):
+        await b.connected("client")
+        await c.connected("client")
+        scope = (await Node.shared(name="a")).scope("socketio.socketio")
+        await a.emit("news", 1)
+        for junk in (
+            None,
+            7,
+            "text",
+            [],
+            ["x"],
+            [1, 2],
+            ["x", "{"],
+            ["x", "7"],
+            {"method": "emit"},
+        ):
+            await scope.publish("emits", junk)
+        await a.emit("news", 2)
+        await until(lambda: len(b.sent) == 2)
+        assert await a.manager.participants() == await b.manager.participants()
+        assert len(await c.manager.participants()) == 1
+        assert c.sent == []
+
+
+@async_test
+async def test_async_manager_listens_in_a_given_scope_once_it_is_open() -> None:
+    async with Node() as node:
+        scope = node.scope("mine")
+        server = Server("a")
+        server.manager = AsyncManager(node=scope)
+        server.manager.set_server(server)
+        sid = await server.connected("client")
+        await scope.close()
+        await asyncio.sleep(0.01)  # the listener fails to join
+        await node.scope("mine").wait_for("emits", timeout=WAIT_S)
+        script = AsyncManager("other", write_only=True, node=scope)
+        await script.emit("news", 1)
+        await until(lambda: server.sent)
+        assert await script.participants() == [sid]
+        assert await AsyncManager("mine", node=node).participants() == []
+        server.manager.thread.cancel()
+        with pytest.raises(ConfigError, match="must be a SyncNode or a SyncScope"):
+            Manager(node=node)
+
+
+def test_manager_emits_on_a_given_node_or_scope() -> None:
+    with SyncNode() as node:
+        for given, name in ((node, "socketio.shop"), (node.scope("mine"), "mine")):
+            with node.scope(name).subscribe("emits") as emits:
+                manager = Manager("shop", write_only=True, node=given)
+                manager.emit("news", 1)
+                assert json.loads(emits.get(timeout=WAIT_S).data)["event"] == "news"
+                assert manager.participants() == []
+        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
+            Manager(node=node, cluster="shop")
+
+
+def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
+    manager = Manager(write_only=True)
+    manager.emit("news", 1)
+    parent, host_id = SyncNode.shared().id, manager.host_id
+
+    def emit() -> None:
+        assert manager.host_id != host_id  # or the servers of both would ignore each other
+        manager.emit("news", 2)
+        assert SyncNode.shared().id != parent
+        SyncNode.shared().close()
+
+    assert os.waitpid(forked(emit), 0)[1] == 0
+    manager.emit("news", 3)
+    assert (SyncNode.shared().id, manager.host_id) == (parent, host_id)
+    SyncNode.shared().close()
+    manager.emit("news", 4)  # and starts another
+    SyncNode.shared().close()
+    warning = "emit reached nobody: no server is running, or none answered in time"
+    assert caplog.messages == [warning] * 3
+
+
+@async_test
+async def test_delivery_failures_are_logged_and_usage_errors_raised(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with Node("tcp://127.0.0.1:*") as node, servers("a", bind=node.endpoint) as (a,):
+        sid = await a.connected("client")
+        await a.emit("news", 1)
+        assert a.sent == [("client", '2["news",1]')], "its own clients are served"
+        assert a.manager.is_connected(sid, "/")
+        assert any("cannot listen on" in message for message in caplog.messages)
+        with pytest.raises(TypeError, match="not JSON serializable"):
+            await AsyncManager(write_only=True).emit("news", object())
+
+
+# ---------------------------------------------------------------- sessions
+
+
+class Room(StrEnum):
+    LOBBY = "lobby"
+
+
+@async_test
+async def test_rooms_have_the_same_members_on_all_servers() -> None:
+    async with servers("a", "b") as (a, b):
+        one, two = await a.connected("1"), await b.connected("2", '/ "lobby"')
+        room = "x" * 300
+        for name in (Room.LOBBY, 7, "", "line\nbreak", "*", room):
+            await a.enter_room(one, name)
+        await until(lambda: b.manager._sessions._scope)
+        async with asyncio.timeout(WAIT_S):
+            while await b.manager.participants("/", room) != [one]:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+        for name in ("lobby", Room.LOBBY, 7, "", "line\nbreak", "*", room, one, None):
+            assert await b.manager.participants("/", name) == [one], name
+        for name in ("7", "*x", "null", two, two[:5]):
+            assert await b.manager.participants("/", name) == [], name
+        assert await a.manager.participants('/ "lobby"') == [two]
+
+
+@async_test
+async def test_session_is_listed_only_while_it_is_accepted() -> None:
+    async with servers("a") as (a,):
+        manager = a.manager
+        sid = await manager.pre_connect("1", "/")
+        await a.enter_room(sid, "lobby")
+        assert await manager.participants("/", "lobby") == []
+        await manager.connect(sid, "/")
+        assert await manager.participants("/", "lobby") == [sid]
+        manager.pre_disconnect(sid, "/")
+        assert await manager.participants("/", "lobby") == []
+        await manager.disconnect(sid, "/", ignore_queue=True)
+        assert manager.rooms == {}
+
+
+@async_test
+async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None:
+    async with servers("a") as (a,):
+        left, start = asyncio.Event(), a.manager._open
+
+        async def start_late() -> Any:
+            await left.wait()
+            return await start()
+
+        a.manager._open = start_late
+        connecting = asyncio.create_task(a.manager.pre_connect("1", "/"))
+        await until(lambda: a.manager.rooms)
+        await a._handle_disconnect("1", "/")
+        left.set()
+        assert await connecting is None
+        assert a.manager.rooms == {}
+        assert await a.manager.participants() == []

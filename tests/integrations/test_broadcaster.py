@@ -1,0 +1,86 @@
+"""encode/broadcaster on nodes. Backends with different options are as in different processes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+pytest.importorskip("broadcaster", reason="broadcaster is not installed: pip install -e '.[dev]'")
+
+from broadcaster import Broadcast
+
+from crdtpubsub import ConfigError, Node
+from crdtpubsub.broadcaster import Backend
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
+
+pytestmark = pytest.mark.net
+
+NAMES = ["room", "", "a*b", "line\nbreak", "x" * 300]
+
+
+@asynccontextmanager
+async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
+    made = [Broadcast(backend=Backend(name=name)) for name in names]
+    for one in made:
+        await one.connect()
+    try:
+        yield made
+    finally:
+        for name, one in zip(names, made, strict=True):
+            await one.disconnect()
+            await (await Node.shared(name=name)).close()
+
+
+@async_test
+async def test_messages_reach_subscribers_in_other_processes() -> None:
+    async with broadcasts("a", "b") as (a, b):
+        for name in NAMES:
+            for text in ("first", "again, after unsubscribing"):
+                async with b.subscribe(name) as here, a.subscribe(name) as there:
+                    await (await Node.shared(name="b")).scope("broadcaster").synced(timeout=WAIT_S)
+                    await a.publish(name, text)
+                    for reader in (here, there):
+                        event = await asyncio.wait_for(reader.get(), WAIT_S)
+                        assert (event.channel, event.message) == (name, text)
+
+
+@async_test
+async def test_first_message_arrives_although_its_process_disconnects() -> None:
+    async with broadcasts("a") as (a,), a.subscribe("room") as messages:
+        for number in range(3):
+            async with broadcasts(f"script {number}") as (script,):
+                await script.publish("room", f"{number}")
+            event = await asyncio.wait_for(messages.get(), WAIT_S)
+            assert event.message == f"{number}"
+
+
+@async_test
+async def test_removed_subscriber_joins_again() -> None:
+    async with broadcasts("a") as (a,), a.subscribe("room") as messages:
+        scope = (await Node.shared(name="a")).scope("broadcaster")
+        assert await scope.del_channel("room") == 1
+        await scope.wait_for("room", timeout=WAIT_S)
+        await a.publish("room", "still here")
+        assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "still here"
+
+
+@async_test
+async def test_given_node_or_scope_is_used_and_stays_open() -> None:
+    async with Node() as node:
+        mine = node.scope("mine")
+        for backend, scope in (
+            (Backend(node=node), node.scope("broadcaster")),
+            (Backend(node=mine), mine),
+        ):
+            async with Broadcast(backend=backend) as one, one.subscribe("room") as messages:
+                await scope.publish("room", "hello")
+                assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "hello"
+            assert scope.count("room") == 0
+        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
+            Backend(node=node, cluster="shop")
+        with pytest.raises(ConfigError, match="a Node or a Scope, got 7"):
+            Backend(node=7)  # type: ignore[arg-type]

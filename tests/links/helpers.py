@@ -1,0 +1,26 @@
+"""Outboxes and counters without a `Sender`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from crdtpubsub.links.budget import Budget
+from crdtpubsub.links.outbox import Outbox, SendCounters
+from crdtpubsub.names import NodeId
+
+
+def send_counters() -> SendCounters:
+    return SendCounters(lambda _report: None, lambda _node_id, _count: None)
+
+
+def unbound_outbox(
+    bytes_max: int,
+    credit_bytes: int,
+    *,
+    sent: SendCounters | None = None,
+    budget: Budget | None = None,
+    age: Callable[[NodeId, int, int], bytes | None] = lambda *_: None,
+) -> Outbox:
+    """Return an outbox that sends no `Terms`, by default with an unlimited budget."""
+    budget = Budget(1 << 62) if budget is None else budget
+    return Outbox(bytes_max, credit_bytes, sent or send_counters(), budget, lambda _: None, age)

@@ -1,0 +1,162 @@
+"""The harness and the table of `benchmarks.peers`, without processes."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+from benchmarks.harness.question import combined, run_case
+from benchmarks.harness.roles import channels_of, rows_of
+from benchmarks.harness.stats import percentile
+from benchmarks.peers import QUESTIONS
+from benchmarks.report.table import LINES, Target, markdown, number, ratio
+from benchmarks.systems.pg import term
+from benchmarks.systems.registry import FLOORS, OURS, SYSTEMS
+
+FACTS = {
+    "commit": "abc",
+    "python": "3.11",
+    "pyzmq": "27",
+    "libzmq": "4.3",
+    "cpu": "a cpu",
+    "cores": 2,
+    "load": [0.1, 0.1, 0.1],
+    "versions": {"msgpack": "1.2"},
+}
+
+
+def line(system: str, **more: Any) -> dict[str, Any]:
+    return {
+        "benchmark": "throughput",
+        "case": "1->1 100 B",
+        "system": system,
+        "facts": FACTS,
+        **more,
+    }
+
+
+def test_percentiles_are_nearest_ranks() -> None:
+    assert percentile([5.0, 1.0, 4.0, 2.0, 3.0], 50) == 3.0
+    assert percentile(list(range(1, 101)), 99) == 99
+    assert percentile([7.0], 99) == 7.0
+
+
+def test_combined_takes_medians_and_sums_losses() -> None:
+    rows = [
+        {"per_s": 10.0, "lost": 1.0},
+        {"per_s": 30.0, "lost": 0.0},
+        {"per_s": 20.0, "lost": 2.0},
+    ]
+    assert combined(rows) == {"per_s": 20.0, "lost": 3.0}
+    assert combined([{"seconds": 1.0}, {"seconds": None}]) == {"seconds": None}
+
+
+def test_number_formatting() -> None:
+    shown = [number(n) for n in (0.123456, 12.34, 999.6, 9_949, 986_543)]
+    assert shown == ["0.123", "12.3", "1,000", "9,949", "987 k"]
+
+
+def test_table_shows_losses_ratios_and_reasons() -> None:
+    text = markdown(
+        [
+            line(OURS, numbers={"per_s": 500_000.0, "lost": 0.0}),
+            line("bare-batched", numbers={"per_s": 1_000_000.0, "lost": 0.0}),
+            line("zenoh", numbers={"per_s": 400_000.0, "lost": 7.0}),
+            line("redis-set", reason="its messages are those of redis"),
+            line("pg", numbers={"per_s": None}, unfinished="45000 after 60 s"),
+        ],
+        "Title",
+    )
+    row = next(x for x in text.splitlines() if x.startswith("| throughput 1->1"))
+    cells = [cell.strip() for cell in row.strip("|").split("|")]
+    assert cells[1:] == [
+        "500 k",
+        "1,000 k",
+        "**not done**",
+        "-",
+        "400 k (**7 lost**)",
+        "0.50",
+        "≥ 0.5x bare-batched, ahead of zenoh",
+        "yes",
+    ]
+    assert "- throughput, redis-set: its messages are those of redis" in text
+    assert "45000 after 60 s" in text
+    assert "Commit abc" in text
+
+
+def test_target_is_reached_missed_or_unknown() -> None:
+    def cells(**numbers: float | None) -> dict[str, dict[str, Any]]:
+        return {name: {"numbers": {"x": value}} for name, value in numbers.items()}
+
+    fast = Target(0.5, "bare", higher=True, ahead=("zenoh",))
+    assert fast.reached(cells(ours=50, bare=100, zenoh=49), "x") is True
+    assert fast.reached(cells(ours=49, bare=100, zenoh=40), "x") is False
+    assert fast.reached(cells(ours=60, bare=100, zenoh=60), "x") is False
+    assert fast.reached(cells(ours=60, bare=100), "x") is None
+    assert fast.reached(cells(ours=60, zenoh=50), "x") is None
+    late = Target(1.5, "bare")
+    assert late.reached(cells(ours=150, bare=100), "x") is True
+    assert late.reached(cells(ours=151, bare=100), "x") is False
+    assert Target(20).reached(cells(ours=20), "x") is True
+    assert Target(20).reached(cells(ours=None), "x") is None
+    assert (str(fast), str(late)) == ("≥ 0.5x bare, ahead of zenoh", "≤ 1.5x bare")
+
+
+def test_ratio_is_empty_without_a_baseline() -> None:
+    assert ratio({OURS: {"numbers": {"ms": 4.0}}}, "ms", "bare") == ""
+    assert ratio({}, "ms", "") == ""
+
+
+def test_table_rows_refer_to_known_cases() -> None:
+    for row in LINES:
+        assert row.case in QUESTIONS[row.question].cases
+        assert row.floor == "" or row.floor in FLOORS
+        if row.target is not None:
+            assert row.target.of in ("", row.floor)
+            assert set(row.target.ahead) <= set(SYSTEMS)
+    for question in QUESTIONS.values():
+        assert set(question.slow) < set(question.cases)
+
+
+def test_every_unsupported_question_has_a_reason() -> None:
+    for system in SYSTEMS.values():
+        assert {key.partition(",")[0] for key in system.cannot} <= set(QUESTIONS)
+        assert all(system.cannot.values())
+    gone = [s.name for s in SYSTEMS.values() if s.missing() and not s.get]
+    assert gone == []
+
+
+def test_failing_system_does_not_abort_the_run() -> None:
+    def breaks(system: str, *args: object) -> dict[str, float | None]:
+        if system == "bare":
+            raise RuntimeError("first line\nit broke")
+        return {"ms": 1.0}
+
+    question = replace(QUESTIONS["join"], measure=breaks)
+    ours, bare, batched = run_case(question, "seen elsewhere", (), [OURS, *FLOORS], 3)
+    assert ours["numbers"] == {"ms": 1.0}
+    assert bare["failed"]
+    assert bare["reason"] == "failed: it broke"
+    assert batched["reason"] == SYSTEMS["bare-batched"].cannot["join"]
+    assert not batched["failed"]
+    assert json.loads(json.dumps(ours)) == ours
+
+
+def test_our_line_has_the_ratios_to_the_baseline() -> None:
+    def measure(system: str) -> dict[str, float]:
+        return {"ms": 3.0 if system == OURS else 2.0, "lost": 0}
+
+    ours, _ = run_case(replace(QUESTIONS["join"], measure=measure), "a case", (), [OURS, "bare"], 1)
+    assert ours["ratios"] == {"bare": {"ms": 1.5}}
+
+
+def test_erlang_term_encoding() -> None:
+    assert term(["subscriber", [], [1, 0.5, None]]) == '[<<"subscriber">>,[],[1,0.5,none]]'
+    assert term({"ten": 10}) == '[{<<"ten">>,10}]'
+
+
+def test_membership_rows_match_their_shape() -> None:
+    assert len(rows_of([3, 4])) == 12
+    assert {channel for channel, _ in rows_of([3, 4])} == set(channels_of([3, 4]))
+    assert len({client for _, client in rows_of([3, 4], shared=True)}) == 4

@@ -1,0 +1,103 @@
+"""Each benchmark runs, at its smallest: its `main`, real nodes, real processes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from multiprocessing import forkserver
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import benchmarks
+from benchmarks import detection, growth, micro, publish_throughput
+from benchmarks.harness import namespace
+from benchmarks.suite import BENCHMARKS
+from benchmarks.systems.registry import SYSTEMS
+
+pytestmark = pytest.mark.net
+
+Run = Callable[[str, str], list[dict[str, Any]]]
+
+LONGER = {
+    "publish_throughput": "--repeat 1 --only ours --receivers 4 --payload-bytes 4096",
+    "joins_bulk": "--joins 200 --tracemalloc",
+    "detection": "--kills 1 --silences 1",
+    "idle": "--nodes 10 --seconds 1 --settle-s 0",
+    "confirmed_under_resets": "--messages 20000 --reset-every-s 0.5",
+    "growth": (
+        "--nodes 5 --simulated 4 10 --channels 10 1000 --idle-s 1"
+        " --members 1000 3000 --churn 10 1000 --heal 20000 --cut 400"
+    ),
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _small() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(namespace.VARIABLE, "0")  # entering one would replace this process
+        patch.setattr(detection, "MEMBERS", 10)
+        patch.setattr(growth, "SETTLED_S", 0.1)
+        patch.setattr(growth, "CHURN_S", 0.1)
+        patch.setattr(micro, "SMALLER", 100)
+        patch.setattr(publish_throughput, "WARM", 50)
+        patch.setattr(publish_throughput, "RUN_S", 0.05)
+        yield
+    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Return a function that runs a benchmark, checks its lines, and returns them."""
+
+    def run(name: str, arguments: str) -> list[dict[str, Any]]:
+        monkeypatch.setattr("sys.argv", [name, *arguments.split()])
+        exit_code = import_module(f"benchmarks.{name}").main()
+        output = capsys.readouterr()
+        assert not exit_code, output
+        lines = [json.loads(line) for line in output.out.splitlines()]
+        assert lines
+        for line in lines:
+            assert line["facts"]["python"]
+            assert "unfinished" not in line
+            assert not any(line.get("numbers", line).get(key) for key in ("lost", "disordered"))
+        return lines
+
+    return run
+
+
+@pytest.mark.parametrize("name", BENCHMARKS)
+def test_benchmark_runs_at_its_smallest(name: str, run: Run) -> None:
+    for line in run(name, BENCHMARKS[name].smallest):
+        assert "system" in line if BENCHMARKS[name].compared else line["benchmark"] == name
+
+
+def test_full_and_sharded_scopes_are_compared(run: Run) -> None:
+    held, spread = run("growth", "--sharded --quick")
+    assert held["sharded_mb"] < held["full_mb"]
+    assert spread["sharded_first_bytes_join"] < spread["full_first_bytes_join"]
+    assert spread["sharded_second_frames_join"] <= 0.01
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", LONGER)
+def test_benchmark_runs_its_other_cases(name: str, run: Run) -> None:
+    run(name, LONGER[name])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("system", ["pg", "redis", "nats", "zenoh"])
+def test_installed_system_runs_the_latency_question(system: str, run: Run) -> None:
+    if missing := SYSTEMS[system].missing():
+        pytest.skip(f"{', '.join(missing)} is not installed: {SYSTEMS[system].get}")
+    _, line = run("publish_latency", f"--only {system} --repeat 1 --messages 50")
+    assert line["numbers"]["samples"] == 50
+
+
+def test_every_runnable_module_is_listed() -> None:
+    modules = Path(benchmarks.__file__).parent.glob("*.py")
+    runnable = {path.stem for path in modules if "\ndef main(" in path.read_text("utf-8")}
+    assert runnable == {*BENCHMARKS, "__main__", "peers", "record", "regress"}

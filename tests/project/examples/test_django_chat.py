@@ -1,0 +1,111 @@
+"""The chat on Django Channels: three workers on one port, a view, a command, and a real browser."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
+from tests.project.examples.browser import Tab, installed
+from tests.project.examples.browser import browser as chromium
+from tests.support.coroutines import async_test
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+SETTINGS: Final = {"DJANGO_SETTINGS_MODULE": "examples.django_chat.settings"}
+APPLICATION: Final = "examples.django_chat.chat:application"
+WORKERS: Final = 3
+
+
+@asynccontextmanager
+async def served() -> AsyncIterator[int]:
+    """The command of the example; the port at which it answers."""
+    port = free_port()
+    options = ("--workers", str(WORKERS), "--port", str(port), "--log-level", "critical")
+    command = ("-m", "uvicorn", *options, APPLICATION)
+    async with running(*command, strict=False, quiet=False, **SETTINGS):
+        yield port
+
+
+async def receive_until(socket: Any, matches: Callable[[Any], object], first: Any = None) -> None:
+    """Receive until a message matches. `first` is a message that the caller has already read."""
+    message = first or await next_text(socket)
+    while not matches(message):
+        message = await next_text(socket)
+
+
+async def say(text: str) -> None:
+    """The command of the example."""
+    async with running("examples/django_chat/manage.py", "say", text, **SETTINGS) as process:
+        assert await asyncio.wait_for(process.wait(), WAIT_S) == 0
+
+
+@async_test
+async def test_users_are_listed_on_every_worker_until_theirs_dies() -> None:
+    async with served() as port, AsyncExitStack() as stack:
+        sockets, first_lists = {}, {}
+        workers: dict[str, int] = {}
+        while len(set(workers.values())) < 2:
+            name = f"v{len(sockets)}"
+            sockets[name], online = await stack.enter_async_context(browser(port, f"?name={name}"))
+            first_lists[name] = online  # it has the visitor's own name, and may be complete already
+            workers[name] = int(re.findall(rf"\b{name} on worker (\d+)", str(online))[0])
+        for name, socket in sockets.items():
+            await receive_until(
+                socket, lambda t: len(t.get("online", ())) == len(sockets), first_lists[name]
+            )
+            await socket.send(json.dumps(f"{name} speaks"))
+        for socket in sockets.values():
+            await receive_until(socket, lambda t: t.get("text") == f"{name} speaks")
+        await fetched(port, "ring", "POST")
+        await say("lunch is ready")
+        for socket in sockets.values():
+            await receive_until(socket, lambda t: t.get("text") == "Somebody rings.")
+            await receive_until(socket, lambda t: t.get("text") == "lunch is ready")
+        os.kill(workers["v0"], signal.SIGKILL)
+        left = [name for name, worker in workers.items() if worker != workers["v0"]]
+        for name in left:
+            await receive_until(sockets[name], lambda t: len(t.get("online", ())) == len(left))
+            del sockets[name]
+
+
+async def shows(tab: Tab, selector: str, expected: Callable[[str], object]) -> None:
+    """Wait until the page shows that there."""
+    found = f"document.querySelector({selector!r})?.innerText"
+    async with asyncio.timeout(WAIT_S):
+        while not expected(str(await tab.eval(found))):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
+@async_test
+async def test_two_browsers_share_presence_and_messages() -> None:
+    async with (
+        served() as port,
+        browser(port, "?name=Cid"),  # waits until the server answers
+        chromium(installed() or "") as opened,
+    ):
+        ann, bob = [await opened.tab(f"http://127.0.0.1:{port}/") for _ in range(2)]
+        for tab, name in ((ann, "Ann"), (bob, "Bob")):
+            await shows(tab, "#state", "who are you?".__eq__)
+            await tab.type(name)
+            await shows(tab, "#state", name.__eq__)
+        for tab in (ann, bob):
+            await shows(tab, "#online", lambda text: "Ann on worker" in text and "Bob" in text)
+        await ann.type("Hello <b>Bob</b>")
+        await shows(bob, "#talk", lambda text: "Ann" in text and "Hello <b>Bob</b>" in text)
+        await bob.eval("document.getElementById('ring').click()")
+        await shows(ann, "#talk", lambda text: "Somebody rings." in text)
+        if pictures := os.environ.get("CRDTPUBSUB_PICTURES"):
+            await ann.picture(Path(pictures, "django-chat.png"))

@@ -1,0 +1,121 @@
+"""The chat of examples/socketio_chat: uvicorn workers on one port, with real clients."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
+pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e '.[dev]'")
+
+import socketio
+
+from tests.cluster.cluster import suspend
+from tests.integrations.asgi.workers import workers
+from tests.project.examples.browser import browser, installed
+from tests.project.examples.test_chat import WAIT_S, shows
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
+
+pytestmark = pytest.mark.net
+
+COMMAND = ("examples.socketio_chat", "--workers", "3", "--port", "{port}")
+SERVER = (
+    *("uvicorn", "--workers", "3", "--port", "{port}", "--log-level", "warning"),
+    "examples.socketio_chat.app:app",
+)
+"""What the command starts once npm has installed the client of the page."""
+
+
+class Page:
+    """What the page of a visitor shows."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.sio = socketio.AsyncClient(reconnection_delay=0.1, reconnection_delay_max=0.1)
+        self.worker = 0
+        self.online: list[dict[str, Any]] = []
+        self.said: list[tuple[str, str]] = []
+        self.sio.on("connect", self._enter)
+        self.sio.on("people", lambda people: self.online.__setitem__(slice(None), people))
+        self.sio.on("said", lambda said: self.said.append((said["name"], said["text"])))
+
+    async def _enter(self) -> None:
+        self.worker = await self.sio.call("enter", self.name, timeout=WAIT_S)
+
+    async def connect(self, port: int) -> None:
+        url = f"http://127.0.0.1:{port}"
+        await self.sio.connect(url, transports=["websocket"], wait_timeout=WAIT_S)
+        await until(lambda: self.worker, timeout=WAIT_S)
+
+    async def sees(self, *names: str) -> None:
+        await until(
+            lambda: sorted(person["name"] for person in self.online) == sorted(names),
+            timeout=WAIT_S,
+        )
+
+
+@async_test
+async def test_pages_of_all_workers_share_presence_and_messages() -> None:
+    names = [f"v{number}" for number in range(8)]
+    pages = [Page(name) for name in names]
+    async with workers(1, SERVER) as (server,):
+        try:
+            await pages[0].connect(server.port)
+            suspend(pages[0].worker)  # so that another worker takes the next
+            try:
+                await pages[1].connect(server.port)
+            finally:
+                os.kill(pages[0].worker, signal.SIGCONT)
+            for page in pages[2:]:
+                await page.connect(server.port)
+            for page in pages:
+                await page.sees(*names)
+            assert await pages[0].sio.call("say", " hello ", timeout=WAIT_S) == len(pages)
+            for page in pages:
+                await until(lambda page=page: page.said == [("v0", "hello")], timeout=WAIT_S)
+            for junk in (None, 7, {"x": 1}, ""):
+                assert await pages[1].sio.call("say", junk, timeout=WAIT_S) == len(pages)
+
+            # Those of a killed worker are gone, and come back on others.
+            died, survivor = pages[0].worker, pages[1]
+            assert survivor.worker != died
+            os.kill(died, signal.SIGKILL)
+            await until(
+                lambda: all(person["worker"] != died for person in survivor.online), timeout=WAIT_S
+            )
+            for page in pages:
+                await page.sees(*names)
+        finally:
+            for page in pages:
+                await page.sio.disconnect()
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
+@pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed: apt-get install npm")
+@async_test
+async def test_one_command_shows_the_chat_in_a_browser() -> None:
+    program = installed()
+    assert program is not None
+    async with workers(1, COMMAND) as (server,), browser(program) as chromium:
+        ann, bob = [await chromium.tab(f"http://127.0.0.1:{server.port}/") for _ in range(2)]
+        for tab, name in ((ann, "Ann"), (bob, "Bob")):
+            await shows(tab, "#text:focus", lambda seen: len(seen) == 1)
+            await tab.type(name)
+        for tab in (ann, bob):
+            await shows(tab, "#people b", ["Ann", "Bob"].__eq__)
+        await ann.type("<b>Good</b> morning!")
+        await shows(bob, "#talk p span", ["<b>Good</b> morning!"].__eq__)
+        if pictures := os.environ.get("CRDTPUBSUB_PICTURES"):
+            await ann.size(width=1000, height=560)
+            await ann.picture(Path(pictures, "socketio.png"))
+        (before,) = await bob.eval("[document.body.dataset.worker]")
+        os.kill(int(before), signal.SIGKILL)
+        await shows(bob, "#people .me small", lambda seen: bool(seen) and before not in seen[0])
+        await shows(ann, "#people b", ["Ann", "Bob"].__eq__)

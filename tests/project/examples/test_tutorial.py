@@ -1,0 +1,70 @@
+"""The chat of docs/tutorial.md, started as its reader would: two chats, and who is online."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event, Thread
+from typing import Final
+
+import pytest
+
+from tests.project.test_docs import programs
+
+pytestmark = pytest.mark.net
+
+PAGE: Final = "docs/tutorial.md"
+
+
+def start(stack: ExitStack, directory: Path, *command: str) -> subprocess.Popen[str]:
+    process = stack.enter_context(
+        subprocess.Popen(
+            [sys.executable, "-u", *command],
+            cwd=directory,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+    )
+    stack.callback(process.kill)
+    return process
+
+
+def line_of(process: subprocess.Popen[str]) -> str:
+    assert process.stdout is not None
+    return process.stdout.readline().strip()
+
+
+def type_until(process: subprocess.Popen[str], text: str, read: Event) -> None:
+    """Two chats that have just started may not know each other yet."""
+    assert process.stdin is not None
+    while not read.wait(0.1):
+        process.stdin.write(text)
+        process.stdin.flush()
+
+
+def test_two_chats_exchange_messages_and_are_listed(tmp_path: Path) -> None:
+    for name, text in programs(PAGE).items():
+        (tmp_path / name).write_text(text, "utf-8")
+    with ExitStack() as stack:
+        online = start(stack, tmp_path, "online.py")
+        assert line_of(online) == "online: []"
+        ann = start(stack, tmp_path, "chat.py", "Ann")
+        assert line_of(online) == "Ann came"
+        bob = start(stack, tmp_path, "chat.py", "Bob")
+        assert line_of(online) == "Bob came"
+        assert line_of(bob) == "type a line; Ctrl-D leaves"
+        read = Event()
+        typing = Thread(target=type_until, args=(ann, "hello\n", read))
+        typing.start()
+        assert line_of(bob) == "Ann: hello"
+        read.set()
+        typing.join()
+        assert ann.stdin is not None
+        ann.stdin.close()
+        assert line_of(online) == "Ann left"
+        assert ann.wait(60) == 0
+        bob.kill()
+        assert line_of(online) == "Bob left"

@@ -1,0 +1,40 @@
+"""Rules of the source layout that the import contracts cannot express."""
+
+from __future__ import annotations
+
+import ast
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+PACKAGE = Path(__file__).resolve().parents[2] / "crdtpubsub"
+
+
+def test_api_uses_neither_the_lock_nor_the_engine() -> None:
+    uses = [
+        f"{path.name}:{node.lineno}: .{node.attr}"
+        for path in PACKAGE.glob("api/*.py")
+        for node in ast.walk(ast.parse(path.read_text("utf-8")))
+        if isinstance(node, ast.Attribute) and node.attr.strip("_") in ("core", "engine", "lock")
+    ]
+    assert uses == []
+
+
+def test_package_root_holds_public_modules_only() -> None:
+    public = {"broadcaster", "codec", "config", "errors", "metrics", "names", "socketio", "testing"}
+    assert {path.stem for path in PACKAGE.glob("*.py")} == {"__init__", *public}
+
+
+def test_only_annotations_of_public_classes_form_import_cycles() -> None:
+    imports = {}
+    for path in PACKAGE.rglob("*.py"):
+        module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+        tree = ast.parse(path.read_text("utf-8"))
+        nodes = tree.body if path.parent.name == "api" else ast.walk(tree)
+        imports[module] = {
+            name
+            for node in nodes
+            if isinstance(node, ast.ImportFrom)
+            for name in (node.module, *[f"{node.module}.{alias.name}" for alias in node.names])
+        }
+    assert len(imports) > 100
+    TopologicalSorter(imports).prepare()  # raises CycleError

@@ -1,0 +1,89 @@
+"""Every public call rejects invalid arguments before it changes anything.
+
+An unchecked argument such as `watch(prefix=b"room")` could close the node at a later join. Each
+call must raise a public error that names the argument, and leave both nodes able to communicate.
+New public calls are covered too; a new argument name may need a valid value in
+`tests/robustness/bad_arguments.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.conftest import NIGHTLY, scaled
+from tests.project.surface import Called
+from tests.robustness.bad_arguments import ASKED, INVALID, SOON_S, SPARED, parameters, world
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
+
+CALLS: Final = {str(called): called for called in ASKED}
+CLASSES: Final = sorted({name.partition(".")[0] for name in CALLS})
+
+
+def invalid_values(called: Called, name: str) -> list[str]:
+    """Choose invalid values for an argument: all nightly, else a quarter that varies by call."""
+    some = INVALID if NIGHTLY else list(INVALID)[len(str(called) + name) % 4 :: 4]
+    return [label for label in some if (name, label) not in SPARED]
+
+
+@pytest.mark.parametrize("cls", CLASSES)
+@async_test
+async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str) -> None:
+    complaints: list[str] = []
+    async with world() as harness:
+        for called in [called for name, called in CALLS.items() if name.startswith(f"{cls}.")]:
+            harness.patience_s = WAIT_S
+            if complaint := await harness.ask(called, {}):
+                complaints.append(f"{called}, with what is right, {complaint}")
+            harness.patience_s = SOON_S
+            for name in parameters(called):
+                complaints += [
+                    f"{called}({name}: {label}) {complaint}"
+                    for label in invalid_values(called, name)
+                    if (complaint := await harness.ask(called, {name: label}))
+                ]
+                await harness.well()
+    assert not complaints, "\n".join(complaints)
+
+
+@async_test
+async def test_missing_check_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("crdtpubsub.api.presence.check_prefix", lambda _: None)
+    async with world() as harness:
+        complaint = await harness.ask(CALLS["Node.watch"], {"prefix": "bytes"})
+    assert complaint is not None
+    assert "raises TypeError" in complaint
+
+
+@st.composite
+def several(draw: st.DrawFn) -> tuple[str, dict[str, str]]:
+    """Draw a call and two or more invalid arguments, if the call takes that many."""
+    call = draw(st.sampled_from([name for name in CALLS if not name.startswith("Sync")]))
+    names = list(parameters(CALLS[call]))
+    wrong = draw(st.lists(st.sampled_from(names), min_size=min(2, len(names)), unique=True))
+    return call, {name: draw(st.sampled_from(invalid_values(CALLS[call], name))) for name in wrong}
+
+
+def test_several_invalid_arguments() -> None:
+    """The call also gets all of its other arguments."""
+    with asyncio.Runner() as runner:
+        harness = runner.run((context := world()).__aenter__())
+
+        @settings(
+            max_examples=scaled(2_000) if NIGHTLY else 50, derandomize=not NIGHTLY, database=None
+        )
+        @given(several())
+        def asked(what: tuple[str, dict[str, str]]) -> None:
+            call, wrong = what
+            assert runner.run(harness.ask(CALLS[call], wrong, full=True)) is None
+            runner.run(harness.well())
+
+        try:
+            asked()
+        finally:
+            runner.run(context.__aexit__(None, None, None))

@@ -1,0 +1,121 @@
+"""A node after gevent's `monkey.patch_all()`: gunicorn -k gevent, Flask-SocketIO."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.cluster.cluster import ROOT
+
+pytestmark = pytest.mark.net
+
+PATCHED_FIRST = "from gevent import monkey; monkey.patch_all()\n"
+PATCHED_LATE = "import crdtpubsub\nfrom gevent import monkey; monkey.patch_all()\n"
+"""As a server does that loads the application before it starts its workers."""
+
+WORK = """
+import gevent
+from crdtpubsub import SyncNode
+
+ticks = 0
+
+def tick():
+    global ticks
+    while True:
+        ticks += 1
+        gevent.sleep(0.001)
+
+def read(reader):
+    return [reader.get(timeout=10).data for _ in range(20)]
+
+def answer(worker):
+    while True:
+        request = worker.get()
+        gevent.sleep(0.001)
+        request.reply(request.data + 1)
+
+gevent.spawn(tick)
+with SyncNode("tcp://127.0.0.1:*") as here, SyncNode(seeds=[here.endpoint]) as there:
+    readers = [there.subscribe("room") for _ in range(30)]
+    reading = [gevent.spawn(read, reader) for reader in readers]
+    worker = there.client()
+    worker.join("jobs")
+    gevent.spawn(answer, worker)
+    here.wait_for("room", 30, timeout=10)
+    here.wait_for("jobs", 1, timeout=10)
+    for number in range(20):
+        assert here.publish("room", number, confirm=10).members == 30
+    for done in gevent.joinall(reading, timeout=10):
+        assert done.get() == list(range(20))
+    asked = [gevent.spawn(here.request, "jobs", n, timeout=10) for n in range(20)]
+    assert [each.get(timeout=10).data for each in asked] == list(range(1, 21))
+    before = ticks
+    try:
+        readers[0].get(timeout=0.3)
+    except TimeoutError:
+        assert ticks > before, "the other greenlets stood still"
+print("done")
+"""
+
+
+SUBPROCESSES = """
+import gevent, subprocess, tempfile
+from crdtpubsub import SyncNode
+
+with SyncNode(), tempfile.TemporaryFile("a+b", 0) as file:
+    for _ in range(5):
+        job = gevent.spawn(file.write, b".")
+        subprocess.run("true")
+        job.join()
+    assert file.seek(0, 2) == 5, "a forked child ran the job too"
+print("done")
+"""
+
+CLOSE_IN_THE_HUB = """
+import gevent
+from crdtpubsub import SyncNode
+
+with SyncNode() as node, node.subscribe("room") as messages:
+    gevent.get_hub().loop.run_callback(node.close)  # where an idle process handles signals
+    assert list(messages) == []
+print("done")
+"""
+
+LOG_HANDLER = """
+import logging
+from crdtpubsub import SyncNode
+
+class Publish(logging.Handler):
+    def emit(self, record):
+        if record.name == "app":  # the node logs this peer while the handler is locked
+            with SyncNode(seeds=[node.endpoint]) as peer:
+                peer.wait_for("logs", 1, timeout=10)
+        node.publish("logs", record.name, confirm=10)
+
+with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("logs") as logs:
+    logging.basicConfig(level=logging.DEBUG, handlers=[Publish()])
+    logging.getLogger("app").info("hello")
+    assert [logs.get(timeout=10).data for _ in range(2)] == ["app", "crdtpubsub"]
+print("done")
+"""
+
+
+@pytest.mark.parametrize(
+    "work",
+    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER],
+    ids=["wait", "fork", "signal", "log"],
+)
+@pytest.mark.parametrize("patch", [PATCHED_FIRST, PATCHED_LATE], ids=["first", "late"])
+def test_greenlets_share_a_node(patch: str, work: str) -> None:
+    ran = subprocess.run(
+        [sys.executable, "-c", patch + work],
+        cwd=ROOT,
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr
+    assert "BlockingSwitchOutError" not in ran.stderr

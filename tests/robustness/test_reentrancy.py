@@ -1,0 +1,355 @@
+"""Re-entrant calls from signal handlers and finalizers.
+
+A handler is called at each place at which CPython may run one, while another thread competes for
+the lock of the node.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from operator import attrgetter
+from types import FrameType
+
+import pytest
+
+from crdtpubsub import (
+    ClosedError,
+    Missed,
+    SyncClient,
+    SyncEvents,
+    SyncNode,
+    WouldBlockError,
+)
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, mailbox_of, runtime_of
+from tests.support.nodes import WAIT_S, nodes, wait_until
+
+pytestmark = pytest.mark.net
+
+
+def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
+    """Run `act`, call `handler` wherever a signal handler may run, and return the call count.
+
+    Work that `handler` has deferred is exempt, or the run would never end.
+    """
+    places = postponed = 0
+
+    def on_call(frame: FrameType, event: str, _arg: object) -> None:
+        nonlocal places, postponed
+        if frame.f_code.co_name == "_run_postponed" and event in ("call", "return"):
+            postponed += 1 if event == "call" else -1
+        elif event in ("call", "c_return") and not postponed:
+            places += 1
+            handler()  # no event comes of what is called here
+
+    sys.setprofile(on_call)
+    try:
+        act()
+    finally:
+        sys.setprofile(None)
+    return places - 1  # the last is `setprofile` itself
+
+
+@contextmanager
+def rival(node: SyncNode) -> Iterator[None]:
+    """Another thread that takes the lock as often as it can."""
+    over = threading.Event()
+
+    def compete() -> None:
+        while not over.is_set():
+            node.channels()
+            node.publish_nowait("elsewhere", 1)
+
+    thread = threading.Thread(target=compete)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[SyncNode, SyncNode]]:
+    """Two nodes that know each other; the second is in `room` and `elsewhere`."""
+    with (
+        SyncNode("tcp://127.0.0.1:*", name="here") as here,
+        SyncNode("tcp://127.0.0.1:*", name="there", seeds=[here.endpoint]) as there,
+    ):
+        for channel in ("room", "elsewhere"):
+            there.client(f"reader of {channel}").join(channel)
+            here.wait_for(channel, 1, timeout=WAIT_S)
+        yield here, there
+
+
+def writes(node: SyncNode, client: SyncClient) -> dict[str, Callable[[], object]]:
+    """Provide one write operation of each kind."""
+    others = [node.client() for _ in range(3)]
+    return {
+        "join": lambda: node.join("hall", client, meta={"n": 1}),
+        "update": lambda: client.update("hall", meta={"n": 2}),
+        "join_many": lambda: node.join_many(("hall", other) for other in others),
+        "publish": lambda: node.publish("hall", "hello"),
+        "publish elsewhere": lambda: node.publish("room", "hello"),
+        "send": lambda: node.send(client.address, "hello"),
+        "read": lambda: (client.get_many(), node.members("hall"), node.stats()),
+        "leave_many": lambda: node.leave_many(("hall", other) for other in others),
+        "leave": lambda: client.leave("hall"),
+        "declare": lambda: node.add_channel("hall"),
+        "delete": lambda: node.del_channel("hall"),
+        "make": lambda: node.client("brief").close(),
+    }
+
+
+def test_reentrant_reads_succeed(pair: tuple[SyncNode, SyncNode]) -> None:
+    here, _ = pair
+    client = here.client("me")
+
+    def read_all() -> None:
+        assert [member.id for member in here.members("room")] == ["reader of room"]
+        assert here.count("room") == 1
+        assert {"room", "elsewhere"} <= set(here.channels())
+        assert len(here.members("hall")) <= 4
+        assert [peer.name for peer in here.peers()] == ["there"]
+        assert here.stats().peers == {"alive": 1}
+        assert client.pending >= 0
+
+    with rival(here):
+        for what, write in writes(here, client).items():
+            assert everywhere(write, read_all) > 10, what
+    assert here.members("hall") == ()
+
+
+def test_writes_in_the_middle_of_a_call_are_done_when_it_returns(
+    pair: tuple[SyncNode, SyncNode],
+) -> None:
+    here, there = pair
+    client = here.client("me")
+    log = here.client("log", max_pending=1_000_000)
+    log.join("log")
+    there.wait_for("log", 1, timeout=WAIT_S)
+    sent = 0
+
+    def write() -> None:
+        nonlocal sent
+        assert here.publish_nowait("log", sent) == 1
+        guest = here.client()
+        guest.join("guests")
+        guest.close()
+        sent += 1
+
+    with rival(here):
+        for what, act in writes(here, client).items():
+            before = sent
+            assert everywhere(act, write) > 10, what
+            got: list[object] = []
+            while len(got) < sent - before:
+                got += [item.data for item in log.get_many(timeout=WAIT_S)]
+            assert sorted(got) == list(range(before, sent)), what
+    assert here.count("guests") == 0
+    here.synced(timeout=WAIT_S)
+    assert there.count("guests") == there.count("hall") == 0
+
+
+@pytest.mark.parametrize(("excluded", "count"), [("ann", 1), ("outsider", 2)])
+def test_postponed_publication_counts_as_an_immediate_one(excluded: str, count: int) -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        clients = {name: node.client(name) for name in ("ann", "bob", "outsider")}
+        node.join_many(("room", clients[name]) for name in ("ann", "bob"))
+        counts = set()
+        everywhere(
+            node.channels,
+            lambda: counts.add(node.publish("room", 1, exclude=clients[excluded]).members),
+        )
+        assert counts == {count}
+
+
+def test_handler_may_fill_the_full_queue_that_is_being_read() -> None:
+    """Messages that do not fit are dropped and counted; none is read twice."""
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        client, sent, got = node.client(max_pending=4), 0, list[object]()
+        client.join("room")
+
+        def publish() -> None:
+            nonlocal sent
+            node.publish_nowait("room", sent)
+            sent += 1
+            if client.pending > 2:
+                with suppress(WouldBlockError):
+                    got.append(client.get(timeout=WAIT_S).data)
+
+        for _ in range(3):
+            publish()
+            publish()
+            everywhere(lambda: got.append(client.get(timeout=WAIT_S).data), publish)
+            everywhere(lambda: got.extend(item.data for item in client.get_many()), publish)
+        while client.pending:
+            got.append(client.get(timeout=WAIT_S).data)
+        assert len(set(got)) == len(got)
+        assert len(got) + client.dropped == sent
+
+
+def test_handler_in_the_middle_of_a_read_does_not_block() -> None:
+    """A publisher with the lock of the node must not wait for a reader that wants this lock."""
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        client = node.client(max_pending=2)
+        client.join("room")
+        for number in range(2):
+            node.publish_nowait("room", number)
+        assert client.pending == 2
+        others = [threading.Thread(target=node.publish_nowait, args=("room", n)) for n in (2, 3, 4)]
+        with mailbox_of(client)._reader_lock:  # as in the middle of `get`
+            for other in others:
+                other.start()
+            node.publish_nowait("room", 5)  # allowed in a handler
+            wait_until(lambda: node.channels() == ("room",) and client.dropped == 4)
+        for other in others:
+            other.join()
+        assert [client.get(timeout=WAIT_S).data for _ in range(2)] == [0, 1]
+
+
+def test_reentrant_events_calls_lose_no_notice() -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        events, more = node.events(), list[SyncEvents]()
+        board = runtime_of(node).board
+
+        def ask() -> None:
+            more.append(node.events())
+
+        everywhere(node.events, ask)
+        everywhere(lambda: board.post(Missed(1)), ask)
+        board.post(Missed(2))
+        for each in more:  # none of them was forgotten
+            while next(each) != Missed(2):
+                pass
+        assert next(events) == Missed(1)
+
+
+def test_subscription_ends_when_its_generator_is_collected(
+    pair: tuple[SyncNode, SyncNode],
+) -> None:
+    """The garbage collector may run in the middle of any call."""
+    here, there = pair
+    client = here.client("me")
+
+    def listen() -> Iterator[None]:
+        with here.subscribe("guests"):
+            yield
+
+    for what, act in writes(here, client).items():
+        guests = [listen() for _ in range(300)]
+        assert [next(guest) for guest in guests] == [None] * 300
+        assert everywhere(act, lambda: guests and guests.pop() and None) > 10, what  # noqa: B023
+        guests.clear()
+        here.synced(timeout=WAIT_S)
+        assert here.count("guests") == there.count("guests") == 0, what
+
+
+@pytest.mark.parametrize("place", range(0, 120, 7))
+def test_node_may_be_closed_in_the_middle_of_its_own_call(place: int) -> None:
+    """As a SIGTERM handler does."""
+    left = place
+    with SyncNode("tcp://127.0.0.1:*") as node:
+        client = node.client()
+
+        def close() -> None:
+            nonlocal left
+            left -= 1
+            if left == -1:
+                node.close()
+
+        def work() -> None:
+            client.join("room")
+            node.publish("room", "hello")
+            client.leave("room")
+
+        with suppress(ClosedError):
+            everywhere(work, close)
+        node.close()
+        with pytest.raises(ClosedError):
+            node.members("room")
+
+
+@pytest.mark.parametrize(
+    "lock", ["core.lock._turnstile", "core.transport._sleep._closing", "board._lock"]
+)
+def test_handler_never_waits_with_a_lock_that_the_io_thread_needs(lock: str) -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node, attrgetter(lock)(runtime_of(node)):
+        with pytest.raises(WouldBlockError):
+            node.drain()
+        node.close()
+    assert runtime_of(node).ended()
+
+
+def test_calls_that_wait_for_an_answer_are_refused_in_the_middle(
+    pair: tuple[SyncNode, SyncNode],
+) -> None:
+    """The calls raise a clear error instead of hanging, and work when they interrupt no other."""
+    here, there = pair
+    client, refused = here.client("me"), Counter[str]()
+    there.client("worker").join("jobs")
+    here.wait_for("jobs", 1, timeout=WAIT_S)
+    waits: dict[str, Callable[[], object]] = {
+        "confirm": lambda: here.publish("room", "hello", confirm=WAIT_S),
+        "request": lambda: here.request("jobs", "work", timeout=WAIT_S),
+        "wait_for": lambda: here.wait_for("jobs", 1, timeout=WAIT_S),
+        "synced": lambda: here.synced(timeout=WAIT_S),
+        "converged": lambda: here.converged(timeout=WAIT_S),
+        "met": lambda: here.met(timeout=WAIT_S),
+        "drain": here.drain,
+        "get": lambda: client.get(timeout=WAIT_S),
+    }
+
+    def ask() -> None:
+        if not core_of(here).lock.held_here():
+            return
+        for what, wait in waits.items():
+            try:
+                wait()
+            except WouldBlockError:
+                refused[what] += 1
+
+    everywhere(lambda: here.join("hall", client), ask)
+    assert refused.keys() == waits.keys()
+    assert len(set(refused.values())) == 1
+    assert here.publish("room", "hello", confirm=WAIT_S).members == 1
+
+
+@async_test
+async def test_event_loop_that_receives_may_be_interrupted_anywhere() -> None:
+    """For single messages, the event loop does the work of the I/O thread."""
+    async with nodes(2) as (here, there), there.subscribe("room") as messages:
+        await here.wait_for("room", 1, timeout=WAIT_S)
+        asked, got = 0, list[object]()
+
+        def ask() -> None:
+            nonlocal asked
+            asked += 1
+            assert there.count("room") == 1
+            assert there.stats().linked == 1
+            there.publish_nowait("room", "from a handler")
+
+        place = 0
+
+        def sometimes(_frame: FrameType, event: str, _arg: object) -> None:
+            nonlocal place
+            place += event in ("call", "c_return")
+            if place % 17 == 0 and asked < 500:
+                ask()
+
+        sys.setprofile(sometimes)
+        try:
+            for number in range(200):
+                here.publish_nowait("room", number)
+                while number not in got:
+                    got.append((await messages.get(timeout=WAIT_S)).data)
+        finally:
+            sys.setprofile(None)
+        while len(got) < 200 + asked:
+            got.append((await messages.get(timeout=WAIT_S)).data)
+        assert [data for data in got if data != "from a handler"] == list(range(200))
+        assert asked > 100

@@ -1,0 +1,120 @@
+"""The cumulative counters of `Node.stats` never decrease."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+
+import pytest
+
+from crdtpubsub import LIMITS, Node
+from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.links.outbox import URGENT_MAX
+from crdtpubsub.runtime.clients.mailbox import Mailbox
+from tests.support.coroutines import async_test
+from tests.support.internals import cluster_of, core_of
+from tests.support.nodes import WAIT_S, nodes, until
+
+pytestmark = pytest.mark.net
+
+
+@async_test
+async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
+    """Prometheus takes a counter that falls for a restart, which spoils its rates."""
+    async with nodes(2) as [here, there]:
+        core = core_of(here)
+        with core.lock:  # nothing is sent meanwhile
+            for _ in range(URGENT_MAX + 3):
+                core.sender.put_urgent(there.endpoint, b"x")
+            for _ in range(70):
+                core.sender.put_gossip(there.endpoint, bytes(1 << 20))
+                core.sender.publish(there.endpoint, bytes(1 << 20), [])
+            before = core.snapshot()
+        dropped = ("dropped_urgent", "dropped_gossip", "dropped_publications")
+        assert all(before[counter] for counter in dropped)
+        await there.close()
+        await until(lambda: core.sender.links.get(there.endpoint) is None)
+        after = here.stats().counters
+        assert all(after[counter] >= before[counter] for counter in dropped)
+
+
+@async_test
+async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
+    """The I/O thread adds counters without the lock."""
+    switch_s = sys.getswitchinterval()
+    async with nodes(2) as [node, _]:  # else the engine has counted nothing, and it went well
+        counters, stop = core_of(node).counters, threading.Event()
+
+        def count() -> None:
+            for number in range(5_000):
+                counters[f"noted_{number}"] += 1
+                if number % 50 == 0:
+                    time.sleep(0)
+            stop.set()
+
+        thread = threading.Thread(target=count)
+        sys.setswitchinterval(1e-6)
+        try:
+            thread.start()
+            while not stop.is_set():
+                node.stats()
+        finally:
+            sys.setswitchinterval(switch_s)
+            thread.join()
+        assert node.stats().counters["noted_0"] == 1
+
+
+@async_test
+async def test_stats_are_an_atomic_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A peer that fails during the call must not count as `down` while its members still count."""
+    async with nodes(2) as [here, there]:
+        await there.client("ann").join("room")
+        await here.wait_for("room", timeout=WAIT_S)
+        core, lock = core_of(here), core_of(here).lock
+
+        class Overtaken:
+            def __enter__(self) -> None:
+                lock.__enter__()
+
+            def __exit__(self, *raised: object) -> None:
+                lock.__exit__(*raised)
+                with lock:
+                    cluster_of(core.engine).peers[there.id].state = PeerState.DOWN
+
+        with monkeypatch.context() as patched:
+            patched.setattr(core, "lock", Overtaken())
+            stats = here.stats()
+        with lock:
+            cluster_of(core.engine).peers[there.id].state = PeerState.ALIVE
+        assert (stats.members, dict(stats.peers)) == (1, {"alive": 1})
+
+
+@async_test
+async def test_counters_of_events_that_never_happened_are_0() -> None:
+    """An alarm on the growth of a missing counter would miss its first event."""
+    async with Node() as node:
+        counters = node.stats().counters
+        assert [limit for limit in LIMITS if counters[limit]] == []
+        metrics = pytest.importorskip("crdtpubsub.metrics", exc_type=ImportError)
+        assert counters.keys() >= {*metrics.COUNTERS, *metrics.GAUGES}
+
+
+@async_test
+async def test_queues_of_all_clients_are_added_up_without_the_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With 100,000 clients each scrape held up all other calls for 70 ms."""
+    async with Node() as node:
+        client, held_here = node.client(), core_of(node).lock.held_here
+        await client.join("room")
+        await node.publish("room", "hello")
+        queued_bytes = Mailbox.queued_bytes.fget
+        assert queued_bytes is not None
+
+        def without_lock(mailbox: Mailbox) -> int:
+            assert not held_here()
+            return queued_bytes(mailbox)
+
+        monkeypatch.setattr(Mailbox, "queued_bytes", property(without_lock))
+        assert node.stats().counters["mailbox_bytes"] == client.pending_bytes > 0

@@ -1,0 +1,176 @@
+"""The I/O thread, one iteration at a time: races between iterations."""
+
+from __future__ import annotations
+
+from time import monotonic
+from unittest.mock import patch
+
+import pytest
+
+from crdtpubsub import Config, NodeId
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine import events as ev
+from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.io import thread as loop
+from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.transport.base import Connected, FrameIn, TransportEvent, Writable
+from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.header import cluster_tag
+
+SENDER = NodeId("0" * 32)
+PEER = NodeId("2" * 32)
+PEER_ENDPOINT = "tcp://127.0.0.1:2"
+TAG = cluster_tag("")
+
+
+class SteppedNode:
+    """A node whose I/O loop the test runs step by step, with a fake network and one peer."""
+
+    def __init__(self) -> None:
+        self.happened: list[TransportEvent] = []
+        self.sent: list[msg.Message] = []
+        self.room = True
+        self.stats: dict[str, int] = {}
+        self.runtime = Runtime(
+            bind="tcp://127.0.0.1:1",
+            seeds=(),
+            advertise=None,
+            name="me",
+            cluster="",
+            config=Config(),
+        )
+        with patch("crdtpubsub.runtime.runtime.ZmqTransport", return_value=self):
+            self.loop = self.runtime._open()
+        self._seq = 0
+        self.info = msg.NodeInfo(PEER, "her", PEER_ENDPOINT, 0, (DEFAULT_SCOPE,))
+        self.finish(self.frame_of(msg.Hello(self.info, 7), to=msg.ANYBODY))
+        self.finish(Connected(PEER_ENDPOINT))
+        (hello,) = [m for m in self.sent if isinstance(m, msg.Hello)]
+        self.finish(self.frame_of(msg.Welcome(hello.nonce, 8, self.info, ())))
+        self.finish()
+        assert self.runtime.core.engine.peers()[0].linked
+        members = MemberSet(PEER)
+        members.add_many(("room", f"client {number}") for number in range(2000))
+        runs = [(first, first + 400) for first in range(1, 2001, 400)]
+        self.large_deltas = [msg.Deltas(DEFAULT_SCOPE, (members.delta(PEER, run),)) for run in runs]
+
+    def frame_of(self, *messages: msg.Message, to: NodeId | None = None) -> FrameIn:
+        """Build a frame from the peer."""
+        header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, 0)
+        self._seq += 1
+        encoder = Encoder()
+        return FrameIn(frame(encoder.header(header), list(map(encoder.message, messages))))
+
+    def join(self, channel: str) -> Mailbox:
+        """Open a client in `channel`, and return its mailbox."""
+        mailbox = Mailbox(DEFAULT_SCOPE, "ann", max_pending=1)
+        self.runtime.clients.open(mailbox, replace=False)
+        self.runtime.memberships.join(channel, mailbox)
+        return mailbox
+
+    def turn(self, *happened: TransportEvent) -> None:
+        """Run one loop iteration with these transport events."""
+        self.happened += happened
+        self.loop.turn()
+
+    def finish(self, *happened: TransportEvent) -> None:
+        """Run iterations until these events are handled: a slow one leaves work for the next."""
+        self.turn(*happened)
+        while self.left() or self.happened:
+            self.turn()
+
+    def left(self) -> bool:
+        """Return whether the last iteration left work for the next."""
+        return self.runtime.core.mid_frame
+
+    def poll(self, _timeout_s: float) -> list[TransportEvent]:
+        happened, self.happened = self.happened, []
+        return happened
+
+    def try_send(self, _endpoint: str, data: bytes) -> bool:
+        if self.room:
+            self.sent += Decoder(TAG).decode(data).messages
+        return self.room
+
+    def bind(self, endpoint: str) -> str:
+        return endpoint
+
+    def connect(self, _endpoint: str, _at: str | None) -> None: ...
+    def restore(self, _endpoint: str) -> None: ...
+    def take_back(self) -> None: ...
+    def wake(self) -> None: ...
+
+    def waking_here(self) -> bool:
+        return False
+
+
+def test_link_that_drains_while_the_node_closes_gets_the_goodbye(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It drains in the last iteration of the I/O thread."""
+    here = SteppedNode()
+    here.room = False
+    here.join("hall")
+    here.finish()
+    here.room = True
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    here.turn(here.frame_of(*here.large_deltas), Writable(PEER_ENDPOINT))
+    assert here.left()
+    here.loop.shut_down()
+    assert msg.Goodbye() in here.sent
+
+
+def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An acknowledgement after the first slice would cover messages that are not delivered yet."""
+    here = SteppedNode()
+    mailbox = here.join("hall")
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    here.turn(here.frame_of(*here.large_deltas, msg.Publication(DEFAULT_SCOPE, "hall", b"")))
+    while not len(mailbox):
+        here.loop.loop_receiver._send_after_tasks()  # nor does the event loop say so
+        here.turn()
+        assert msg.FrameAck(1, 2) not in here.sent
+    while here.left():
+        here.turn()
+    assert msg.FrameAck(1, 2) in here.sent
+
+
+def test_answer_received_during_a_stall_is_read_before_the_clock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A late answer behind many other messages must not make its sender a suspect."""
+    here, clock = SteppedNode(), [monotonic()]
+    monkeypatch.setattr(loop, "monotonic", lambda: clock[0])
+    while not (probes := [m for m in here.sent if isinstance(m, msg.Probe)]):
+        clock[0] += 0.01
+        here.turn()
+    clock[0] += 1.5
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    here.turn(here.frame_of(*here.large_deltas), here.frame_of(msg.Ack(probes[0].nonce, here.info)))
+    assert here.left()
+    while here.left():
+        here.turn()
+    assert [peer.state for peer in here.runtime.core.engine.peers()] == [PeerState.ALIVE]
+    assert not any(isinstance(m, msg.Accuse) for m in here.sent)
+
+
+def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
+    here, handled = SteppedNode(), list[ev.Event]()
+    core = here.runtime.core
+    handle = core.engine.handle
+
+    def record(event: ev.Event, now: float) -> None:
+        handled.append(event)
+        handle(event, now)
+
+    core.engine.handle = record
+    core.sender.links[PEER_ENDPOINT].outbox.lagging = True  # as after a dropped record
+    core.handle(ev.LinkLagging(PEER_ENDPOINT))
+    core.sender.to_drain.add(PEER_ENDPOINT)
+    here.finish()
+    lag = [event for event in handled if not isinstance(event, ev.Tick)]
+    assert lag == [ev.LinkLagging(PEER_ENDPOINT), ev.LinkDrained(PEER_ENDPOINT)]

@@ -1,0 +1,323 @@
+"""Batching of consecutive publications delivers each message once and in order."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from threading import Thread
+from typing import Any
+
+import pytest
+
+from crdtpubsub import Client, ClosedError, Config, InvalidNameError, Message, Node, SyncNode
+from crdtpubsub.links.sender import Sender
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.support import speedups
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, runtime_of
+from tests.support.interrupts import interrupted
+from tests.support.nodes import WAIT_S, nodes, until
+
+pytestmark = [
+    pytest.mark.net,
+    pytest.mark.skipif(not speedups.enabled, reason="a speed-up, which is off"),
+]
+
+SPARED = frozenset({"recover", "wake_all", "_rebuild"})
+
+
+@asynccontextmanager
+async def stage(*channels: str, config: Config | None = None) -> AsyncIterator[tuple[Node, Client]]:
+    """Set up a publisher, and a client on another node that is in all of these channels."""
+    async with nodes(2, config=config or Config()) as (node, other):
+        client = other.client("reader")
+        for channel in channels:
+            await client.join(channel)
+            await node.wait_for(channel, 1, timeout=WAIT_S)
+        yield node, client
+
+
+@contextmanager
+def batches_held_open() -> Iterator[None]:
+    """Stop the I/O threads from taking publish batches, so that the batches stay open."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Sender, "drain", lambda *_: [])
+        yield
+
+
+async def data(client: Client, count: int) -> list[object]:
+    """Return the data of the next messages."""
+    sent = []
+    for _ in range(count):
+        item = await client.get(timeout=WAIT_S)
+        assert isinstance(item, Message)
+        sent.append(item.data)
+    return sent
+
+
+@async_test
+async def test_messages_arrive_in_the_order_of_the_calls() -> None:
+    async with stage("a", "b") as (node, client):
+        lone = node.client("lone")
+        for number in range(0, 400, 8):
+            with batches_held_open():
+                for n, channel in enumerate("aaabbaa"):
+                    headers = {"k": "v"} if n == 5 else None
+                    await node.publish(channel, number + n, headers=headers)
+                await (lone.join("c") if number % 16 else lone.leave("c"))
+                await node.publish("a", number + 7)
+            assert await data(client, 8) == list(range(number, number + 8))
+        stats = node.stats().counters
+        assert stats["publications"] == stats["publications_sent"] == 400
+        there = client.node.stats().counters
+        assert (there["publications_received"], there.get("publications_lost", 0)) == (400, 0)
+
+
+@async_test
+async def test_two_messages_are_sent_directly_and_the_third_is_batched(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If the second message woke the I/O thread, both would be delayed on two cores."""
+    async with stage("room") as (node, client):
+        core = core_of(node)
+        await node.publish("room", 0)
+        assert await data(client, 1) == [0]
+        monkeypatch.setattr("crdtpubsub.links.sender.DIRECT_INTERVAL_S", 10.0)
+        for _ in range(50):  # a heartbeat that wakes the I/O thread spoils an attempt
+            await node.flush(timeout=WAIT_S)
+            await until(lambda: core.sleeping)
+            core.sender._direct_at = float("-inf")
+            with batches_held_open():
+                before = core.transport.stats["frames_out"]
+                left = []
+                for number in (1, 2, 3):
+                    await node.publish("room", number)
+                    left.append(core.transport.stats["frames_out"] - before)
+            core.transport.wake()
+            assert await data(client, 3) == [1, 2, 3]
+            if left == [1, 2, 2]:
+                break
+        assert left == [1, 2, 2]
+
+
+@async_test
+async def test_batched_message_arrives_after_earlier_changes() -> None:
+    async with stage("room") as (node, client):
+        mine = node.client("mine")
+        for number in range(20):
+            with batches_held_open():
+                await node.publish("room", "before")
+                await mine.join(f"channel-{number}")
+                await node.publish("room", "after")
+            assert await data(client, 2) == ["before", "after"]
+            assert [m.id for m in client.node.members(f"channel-{number}")] == ["mine"]
+
+
+@async_test
+async def test_batch_closes_when_the_members_or_the_scope_change() -> None:
+    async with stage("room") as (node, client):
+        first = await node.publish("room", 1)
+        mine = node.client("mine")
+        with batches_held_open():
+            await node.publish("room", 2)
+            await mine.join("room")
+            second = await node.publish("room", 3)
+        assert (first.members, second.members) == (1, 2)
+        assert await data(mine, 1) == [3]
+        assert await data(client, 3) == [1, 2, 3]
+        there, here = client.node.scope("jobs"), node.scope("jobs")
+        reader = there.client("also")
+        await reader.join("room")
+        await here.wait_for("room", 1, timeout=WAIT_S)
+        with batches_held_open():
+            await here.publish("room", 4)
+            await here.close()
+            with pytest.raises(ClosedError):
+                await here.publish("room", 5)
+        assert await data(reader, 1) == [4]
+
+
+@async_test
+async def test_invalid_channel_is_refused_when_no_batch_is_open() -> None:
+    async with stage("room") as (node, _):
+        core = core_of(node)
+        for channel in (["room"], {"room": 1}, b"room", 5):
+            await until(lambda: core.sleeping and core.sender.open is None)
+            with pytest.raises(InvalidNameError):
+                node.publish_nowait(channel, 1)  # type: ignore[arg-type]
+
+
+@async_test
+async def test_closing_node_accepts_nothing_into_an_open_batch() -> None:
+    async with stage("room") as (node, _):
+        with batches_held_open():
+            await node.publish("room", 1)
+            runtime_of(node).stop()
+            with pytest.raises(ClosedError):
+                await node.publish("room", 2)
+        await node.close()
+
+
+@async_test
+async def test_batched_messages_count_towards_the_high_water_mark() -> None:
+    """A publisher is stopped as early as one that sends single messages."""
+    async with stage("room", config=Config(outbox_high_water_bytes=8192)) as (node, client):
+        sender = core_of(node).sender
+        with batches_held_open():
+            sent = 0
+            while sender.room_at(client.node.endpoint) is None:
+                node.publish_nowait("room", bytes(100))
+                sent += 1
+            line = sender.links.get(client.node.endpoint)
+            assert line is not None
+            assert 8192 < line.outbox.queued_bytes + sender.gathered * 103 < 8192 + 300
+        assert await data(client, sent) == [bytes(100)] * sent
+
+
+@async_test
+async def test_interrupt_anywhere_keeps_the_batch_gathered_before() -> None:
+    """Each message arrives exactly once, since its publisher has a receipt."""
+    async with nodes(3) as (node, *others):
+        clients = [other.client("reader") for other in others]
+        for client in clients:
+            await client.join("room")
+        await node.wait_for("room", 2, timeout=WAIT_S)
+        place, broken = 0, True
+        while broken:
+            with batches_held_open():
+                for word in ("one", "two"):
+                    await node.publish("room", word)
+                # This message is not batched, so the open batch is encoded and queued first.
+                broken = interrupted(
+                    place,
+                    partial(node.publish_nowait, "room", "broken", headers={"k": "v"}),
+                    spared=SPARED,
+                )
+                await node.publish("room", "last")
+            for client in clients:
+                got: list[object] = []
+                while not got or got[-1] != "last":
+                    got += await data(client, 1)
+                assert [word for word in got if word != "broken"] == ["one", "two", "last"]
+            place += 1
+        assert place > 10
+
+
+@async_test
+async def test_interrupt_in_the_fast_path_queues_all_or_nothing() -> None:
+    async with stage("room") as (node, client):
+        place, broken = 0, True
+        while broken:
+            with batches_held_open():
+                await node.publish("room", "one")
+                sent = partial(node.publish_nowait, "room", "broken")
+                broken = interrupted(place, sent, spared=SPARED)
+                await node.publish("room", "last")
+            got: list[object] = []
+            while not got or got[-1] != "last":
+                got += await data(client, 1)
+            assert got in (["one", "broken", "last"], ["one", "last"])
+            place += 1
+        assert place > 5
+        await until(lambda: not core_of(node).sender.has_publications)
+
+
+class ClosesOnce(list[bytes]):
+    """A publish batch that the I/O thread closes just before a message is added."""
+
+    def __init__(self, payloads: list[bytes], core: Core) -> None:
+        super().__init__(payloads)
+        self.core = core
+        self.closed = False
+
+    def append(self, payload: bytes, /) -> None:
+        if not self.closed:
+            self.closed = True
+            with self.core.lock:
+                self.core.sender.seal()
+        super().append(payload)
+
+
+@async_test
+async def test_interrupt_while_a_batch_closes_delays_no_message() -> None:
+    """A message left behind would go out with the next batch, after later messages."""
+    async with stage("room") as (node, client):
+        core = core_of(node)
+        place, broken = 0, True
+        while broken:
+            with batches_held_open():
+                while (stream := core.sender.open) is None:
+                    await node.publish("room", "one")
+                payloads = stream.payloads = ClosesOnce(stream.payloads, core)
+                sent = partial(node.publish_nowait, "room", "broken")
+                broken = interrupted(place, sent, spared=SPARED | {"append"})
+                payloads.closed = True
+                await node.publish("room", "after", headers={"k": "v"})
+                await node.publish("room", "last")
+            got: list[object] = []
+            while not got or got[-1] != "last":
+                got += await data(client, 1)
+            assert [word for word in got if word != "one"] in (
+                ["broken", "after", "last"],
+                ["after", "last"],
+            )
+            place += 1
+        assert place > 10
+
+
+@async_test
+async def test_message_for_a_closing_batch_is_sent_another_way() -> None:
+    """No lock is taken to add a message: the I/O thread may close the batch right before."""
+    async with stage("room") as (node, client):
+        core = core_of(node)
+        sent = 0
+        with batches_held_open():
+            while (stream := core.sender.open) is None:  # the first may leave at once
+                await node.publish("room", sent)
+                sent += 1
+            payloads = stream.payloads = ClosesOnce(stream.payloads, core)
+            await node.publish("room", sent)  # the last: none that follows takes it along
+            assert payloads.closed
+        assert await data(client, sent + 1) == list(range(sent + 1))
+
+
+def test_threads_that_publish_at_once_keep_their_own_order() -> None:
+    """Long messages, headers, a second channel and the I/O thread close the batch repeatedly."""
+    threads, each = 4, 5_000
+    with (
+        SyncNode("tcp://127.0.0.1:*") as here,
+        SyncNode("tcp://127.0.0.1:*", seeds=[here.endpoint]) as there,
+    ):
+        reader = there.client("reader")
+        for channel in ("a", "b"):
+            reader.join(channel)
+            here.wait_for(channel, 1, timeout=WAIT_S)
+
+        def publish(thread: int) -> None:
+            for number in range(each):
+                pad = bytes(9_000) if number % 997 == thread else b""
+                headers = {"k": "v"} if number % 101 == thread else None
+                channel = "b" if number % 13 == thread else "a"
+                here.publish(channel, [thread, number, pad], headers=headers)
+
+        publishers = [Thread(target=publish, args=(thread,)) for thread in range(threads)]
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(1e-5)  # else hardly one meets another in the few lines that matter
+        try:
+            for publisher in publishers:
+                publisher.start()
+            received: list[list[int]] = [[] for _ in publishers]
+            while sum(map(len, received)) < threads * each:
+                for item in reader.get_many(timeout=WAIT_S):
+                    assert isinstance(item, Message)
+                    sent: Any = item.data
+                    received[sent[0]].append(sent[1])
+        finally:
+            sys.setswitchinterval(interval_s)
+            for publisher in publishers:
+                publisher.join()
+        assert received == [list(range(each))] * threads
+        counters = here.stats().counters
+        assert counters["publications"] == counters["publications_sent"] == threads * each

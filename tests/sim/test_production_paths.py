@@ -1,0 +1,161 @@
+"""Random worlds run the functions that real nodes use for joins, leaves and publications."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any, Final
+
+import pytest
+
+from crdtpubsub.engine.effects import Cause, Changed
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.links.dispatcher import Dispatcher
+from crdtpubsub.links.sender import Sender
+from crdtpubsub.names import DECLARATION
+from crdtpubsub.sim import run_world
+from crdtpubsub.support import speedups
+from tests.support.nodes import joined, message, nodes
+
+pytestmark = pytest.mark.skipif(not speedups.enabled, reason="the default paths are switched off")
+
+DEADLINE_S: Final = 60.0
+WORLDS_MAX: Final = 12
+PACKAGES: Final = ("crdtpubsub.engine.", "crdtpubsub.links.", "crdtpubsub.crdt.")
+
+Function = Callable[..., object]
+
+JOIN: Final = {Replication.join, Sender.send_directly}
+LEAVE: Final = {Replication.leave}
+BURST: Final = {Dispatcher.publish, Sender.gather}
+SINGLE: Final = {Dispatcher.publish, Sender.publish_directly, Engine.receive_in_order}
+
+SHORTCUTS: Final = {
+    f.__qualname__ for f in (Sender.gather, Sender.publish_directly, Engine.receive_in_order)
+}
+"""These decline by returning None or False, which does not count as a call."""
+
+
+class Calls:
+    """The functions of `PACKAGES` that were called in any thread."""
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+
+    def missing(self, functions: set[Function]) -> list[str]:
+        return sorted(f.__qualname__ for f in functions if f.__qualname__ not in self.names)
+
+    def _profile(self, frame: FrameType, event: str, result: object) -> None:
+        if event == "return" and frame.f_globals.get("__name__", "").startswith(PACKAGES):
+            name = frame.f_code.co_qualname
+            if result or name not in SHORTCUTS:
+                self.names.add(name)
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record this thread, and the threads that start inside the block."""
+        before = sys.getprofile(), threading.getprofile()
+        sys.setprofile(self._profile)
+        threading.setprofile(self._profile)
+        try:
+            yield
+        finally:
+            sys.setprofile(before[0])
+            threading.setprofile(before[1])
+
+    async def repeat_until_called(
+        self, functions: set[Function], operation: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Repeat the operation, since a shortcut applies only while the I/O thread is idle."""
+        self.names.clear()
+        deadline = time.monotonic() + DEADLINE_S
+        while missing := self.missing(functions):
+            assert time.monotonic() < deadline, f"{operation.__name__} never calls {missing}"
+            await asyncio.sleep(0.01)
+            await operation()
+
+
+@pytest.mark.net
+def test_real_nodes_call_the_key_functions() -> None:
+    calls = Calls()
+
+    async def scenario() -> None:
+        async with nodes(2) as (here, there):
+            reader, member = await joined(there, "reader", "room"), await joined(here, "member")
+
+            async def join_and_leave() -> None:
+                await member.join("hall")
+                await member.leave("hall")
+
+            async def burst() -> None:
+                for number in range(50):
+                    await here.publish("room", number)
+                assert [(await message(reader)).data for _ in range(50)] == list(range(50))
+
+            async def single() -> None:
+                await here.publish("room", "one")
+                assert (await message(reader)).data == "one"
+
+            await calls.repeat_until_called(JOIN | LEAVE, join_and_leave)
+            await calls.repeat_until_called(BURST, burst)
+            await calls.repeat_until_called(SINGLE, single)
+
+    with calls.recording():
+        asyncio.run(scenario())
+
+
+def test_random_worlds_call_the_key_functions() -> None:
+    calls, functions = Calls(), JOIN | LEAVE | BURST | SINGLE
+    for seed in range(WORLDS_MAX):
+        with calls.recording():
+            summary = run_world(seed)
+        assert summary.converged, summary.failure
+        if not calls.missing(functions):
+            break
+    assert calls.missing(functions) == []
+
+
+@contextmanager
+def reported_by_the_caller(
+    writer: Replication, scope: str, channel: str, client: str
+) -> Iterator[None]:
+    """Emit the `Changed` that `report=False` omits, from the state before and after the write."""
+    members, out = writer.scopes[scope].members, writer.cluster.out
+
+    def rows() -> tuple[Any, ...]:
+        seq = members.clients(writer.me, channel).get(client)
+        return () if seq is None else ((channel, client, seq, members.attributes(writer.me, seq)),)
+
+    before, flush_at, position = rows(), writer.next_flush(), len(out)
+    yield
+    after = rows()
+    if bool(before) != bool(after) and client != DECLARATION:
+        assert not [effect for effect in out[position:] if isinstance(effect, Changed)]
+        # Otherwise a real node performs nothing, and its I/O thread sleeps on.
+        assert out or writer.rescheduled or writer.next_flush() == flush_at
+        out.insert(position, Changed(scope, writer.me, after, before, (), Cause.OP))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_worlds_hold_with_unreported_joins_and_leaves(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Real nodes pass `report=False` for a channel without watchers."""
+
+    def unreported(write: Callable[..., int]) -> Callable[..., int]:
+        def wrapper(self: Replication, scope: str, channel: str, client: str, *a: Any, **k: Any):
+            with reported_by_the_caller(self, scope, channel, client):
+                return write(self, scope, channel, client, *a, **k, report=False)
+
+        return wrapper
+
+    monkeypatch.setattr(Replication, "join", unreported(Replication.join))
+    monkeypatch.setattr(Replication, "leave", unreported(Replication.leave))
+    summary = run_world(seed)
+    assert summary.converged, summary.failure

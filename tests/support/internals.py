@@ -1,0 +1,116 @@
+"""Where tests reach the internals of public objects: a rename inside the package touches this file.
+
+`node`, `client` and `watch` may be those of the asyncio or of the blocking API.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from crdtpubsub import Client, Events, Member, Node, SyncClient, SyncNode, SyncWatch, Watch
+from crdtpubsub.api.watch import WatchReader
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.liveness import Liveness
+from crdtpubsub.engine.membership.peers import PeerEvent
+from crdtpubsub.engine.messaging.confirmed_receiver import ConfirmedReceiver
+from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
+from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.views import Views
+from crdtpubsub.runtime.reports.notices import NoticeFeed
+from crdtpubsub.runtime.runtime import Runtime
+
+
+def node_of(node: Node | SyncNode) -> Node:
+    """Return the asyncio node behind a blocking one."""
+    inner: Node = getattr(node, "_node", node)
+    return inner
+
+
+def runtime_of(node: Node | SyncNode) -> Runtime:
+    """Return the runtime, which starts, runs and stops a node."""
+    return node_of(node)._runtime
+
+
+def core_of(node: Node | SyncNode) -> Core:
+    """Return the state that the threads of a node share, including its lock."""
+    return runtime_of(node).core
+
+
+def engine_of(node: Node | SyncNode) -> Engine:
+    """Return the protocol state machine of a node."""
+    return core_of(node).engine
+
+
+def views_of(node: Node | SyncNode) -> Views[Member]:
+    """Return the views of members, peers and counters."""
+    return node_of(node)._views
+
+
+def mailbox_of(client: Client | SyncClient) -> Mailbox:
+    """Return a client's queue of unread items."""
+    inner: Client = getattr(client, "_client", client)
+    return inner._mailbox
+
+
+def reader_of(watch: Watch | SyncWatch) -> WatchReader:
+    """Return the queue of changes that a watch has not read."""
+    inner: Watch = getattr(watch, "_watch", watch)
+    return inner._reader
+
+
+def feed_of(events: Events) -> NoticeFeed:
+    """Return the queue of events that were not read."""
+    return events._feed
+
+
+def cluster_of(engine: Engine) -> Cluster:
+    """Return the table of nodes and links."""
+    return engine.cluster
+
+
+def replication_of(engine: Engine) -> Replication:
+    """Return the component that replicates members."""
+    return engine.replication
+
+
+def liveness_of(engine: Engine) -> Liveness:
+    """Return the failure detector."""
+    return engine._liveness
+
+
+def confirmed_sender_of(engine: Engine) -> ConfirmedSender:
+    """Return the publisher's side of confirmed messages."""
+    return engine.confirmed_sender
+
+
+def confirmed_receiver_of(engine: Engine) -> ConfirmedReceiver:
+    """Return the receiver's side of confirmed messages."""
+    return engine.confirmed_receiver
+
+
+def hide(here: Node, there: Node) -> None:
+    """Make `here` mark `there` as down, as in a partition, until `there` answers."""
+    core = core_of(here)
+    with core.lock:
+        peer = cluster_of(core.engine).peers[there.id]
+        cluster_of(core.engine).transition(peer, PeerEvent.REFUSED_TWICE, time.monotonic())
+        core.perform()
+    core.run_deferred(wake=True)
+
+
+def expecting(node: Node) -> int:
+    """Count the pending `wait_for` calls."""
+    tables = [*core_of(node).member_caches.waiters.bells.values()]
+    return sum([len(bell) for bells in tables for bell in [*bells]])
+
+
+@asynccontextmanager
+async def stalled(node: Node) -> AsyncIterator[None]:
+    """Stall the node's I/O thread, so that the node receives nothing."""
+    with core_of(node).lock:
+        yield

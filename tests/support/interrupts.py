@@ -1,0 +1,137 @@
+"""Inject a KeyboardInterrupt at each point where CPython may raise one.
+
+CPython checks for signals when a Python function starts, when a C call returns, and when a loop
+jumps back. A `sys.setprofile` hook runs at the first two, and its exception propagates from that
+call. (A line tracer would also raise between the body of a `with` and its exit, where CPython
+never checks.) Detecting the third depends on the Python version: see `_jumps_back`.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from tests.conftest import NIGHTLY
+
+DENSE, SPARSE = 10, 5
+"""The first ten places, and every fifth of the others."""
+
+TOOL: Final = 3
+"""The first identifier of `sys.monitoring` that no known tool takes."""
+
+
+def interrupted(
+    at: int, act: Callable[[], object], *, spared: frozenset[str] = frozenset()
+) -> bool:
+    """Interrupt `act` at its `at`-th point, and return whether that point was reached.
+
+    Functions named in `spared` (recovery code) are never interrupted. Only nightly runs try every
+    point; other runs skip some after the first ones.
+    """
+    left, within, broken = at, 0, False
+    if not NIGHTLY and at > DENSE:
+        left = DENSE + SPARSE * (at - DENSE)
+
+    def strike() -> None:
+        nonlocal left, broken
+        if within or broken:
+            return
+        left -= 1
+        if left < 0:
+            sys.setprofile(None)
+            broken = True
+            raise KeyboardInterrupt
+
+    def on_call(frame: FrameType, event: str, _arg: object) -> None:
+        nonlocal within
+        if frame.f_code.co_name in spared and event in ("call", "return"):
+            within += 1 if event == "call" else -1
+        elif event in ("call", "c_return") and frame.f_code is not here:
+            strike()
+
+    here = sys._getframe().f_code
+    collecting = gc.isenabled()
+    gc.disable()  # or an unrelated `__del__` could be interrupted
+    try:
+        with _jumps_back(strike):
+            sys.setprofile(on_call)
+            try:
+                act()
+            finally:
+                sys.setprofile(None)
+    except KeyboardInterrupt:
+        if not broken:
+            raise
+    finally:
+        if collecting:
+            gc.enable()
+    return broken
+
+
+if sys.version_info >= (3, 13):
+
+    @contextmanager
+    def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
+        """Call `strike` where a loop of this thread jumps back.
+
+        Use the instruction event: an exception from the jump event misses the handlers there.
+        """
+        thread = threading.get_ident()
+
+        def on_instruction(code: CodeType, offset: int) -> object:
+            if offset not in _loop_ends(code):
+                return sys.monitoring.DISABLE
+            if threading.get_ident() == thread:
+                strike()
+            return None
+
+        instruction = sys.monitoring.events.INSTRUCTION
+        sys.monitoring.use_tool_id(TOOL, __name__)
+        sys.monitoring.register_callback(TOOL, instruction, on_instruction)
+        sys.monitoring.set_events(TOOL, instruction)
+        try:
+            yield
+        finally:
+            sys.monitoring.set_events(TOOL, sys.monitoring.events.NO_EVENTS)
+            sys.monitoring.free_tool_id(TOOL)
+
+    @cache
+    def _loop_ends(code: CodeType) -> frozenset[int]:
+        """Find the backward jumps at which CPython checks for signals."""
+        return frozenset(
+            step.offset for step in dis.Bytecode(code) if step.opname == "JUMP_BACKWARD"
+        )
+
+elif sys.version_info >= (3, 12):
+
+    @contextmanager
+    def _jumps_back(_strike: Callable[[], None]) -> Iterator[None]:
+        """Do nothing: 3.12 raises after the jump, where no tracer can."""
+        yield
+
+else:
+
+    @contextmanager
+    def _jumps_back(strike: Callable[[], None]) -> Iterator[None]:
+        """Call `strike` where a loop of this thread jumps back."""
+
+        def on_opcode(frame: FrameType, event: str, _arg: object) -> Any:
+            frame.f_trace_opcodes, frame.f_trace_lines = True, False
+            if event == "opcode":
+                name = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+                if "JUMP_BACKWARD" in name and not name.endswith("NO_INTERRUPT"):
+                    strike()
+            return on_opcode
+
+        sys.settrace(on_opcode)
+        try:
+            yield
+        finally:
+            sys.settrace(None)

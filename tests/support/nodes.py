@@ -1,0 +1,187 @@
+"""Helpers for API tests: running coroutines, waiting, forking and counting leaks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import threading
+import time
+import warnings
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import pytest
+
+from crdtpubsub import Client, Config, Exit, Message, Node
+
+T = TypeVar("T")
+
+WAIT_S: Final = 10.0
+
+PATIENT: Final = Config(suspicion_mult=100, forget_after_s=1e6)
+"""A peer that a test stalls is not declared down, however slowly the test runs."""
+
+
+async def until(holds: Callable[[], object], *, timeout: float = WAIT_S) -> None:
+    """Wait until `holds()`."""
+    deadline_s = time.monotonic() + timeout
+    while not holds():
+        assert time.monotonic() < deadline_s, "the condition did not hold in time"
+        await asyncio.sleep(0.002)
+
+
+async def until_raises(
+    kind: type[Exception], pattern: str, call: Callable[[], Awaitable[object]]
+) -> None:
+    """Repeat a call with a short timeout until its error no longer names a peer that was slow."""
+    deadline_s = time.monotonic() + WAIT_S
+    while True:
+        with pytest.raises(kind) as raised:
+            await call()
+        if re.search(pattern, str(raised.value)):
+            return
+        assert time.monotonic() < deadline_s, str(raised.value)
+
+
+def wait_until(
+    holds: Callable[[], object], *, timeout: float = WAIT_S, why: Callable[[], str] | None = None
+) -> None:
+    """The blocking twin of `until`; `why` describes a failure."""
+    deadline_s = time.monotonic() + timeout
+    while not holds():
+        assert time.monotonic() < deadline_s, why() if why else "the condition did not hold in time"
+        time.sleep(0.002)
+
+
+@asynccontextmanager
+async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
+    """Start a full mesh of nodes in this process."""
+    made: list[Node] = []
+    try:
+        for n in range(count):
+            seeds = [made[0].endpoint] if made else []
+            given = {"bind": "tcp://127.0.0.1:*", **options}
+            made.append(await Node(name=f"n{n}", seeds=seeds, **given).start())
+        await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in made))
+        yield made
+    finally:
+        for node in made:
+            await node.close()
+
+
+async def message(client: Client) -> Message:
+    """Return the next item, which must be a message."""
+    item = await client.get(timeout=WAIT_S)
+    assert isinstance(item, Message)
+    return item
+
+
+async def joined(node: Node, id: str, *channels: str) -> Client:
+    """Return a new client once all peers know its memberships."""
+    client = node.client(id)
+    for channel in channels:
+        await client.join(channel, wait="all", timeout=WAIT_S)
+    return client
+
+
+async def nothing_before(client: Client, node: Node) -> None:
+    """Check that no other message was on its way: the next one is sent now."""
+    await node.send(client.address, "the next")
+    assert (await message(client)).data == "the next"
+
+
+async def exits(client: Client) -> Exit:
+    """Return the next item, which must be an exit."""
+    item = await client.get(timeout=WAIT_S)
+    assert isinstance(item, Exit)
+    return item
+
+
+def at_once(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that need not wait for anything, without an event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("it waits")
+
+
+Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[object]]
+
+
+@asynccontextmanager
+async def serving(handler: Handler) -> AsyncIterator[int]:
+    """Serve connections with `handler` and yield the port. Close all connections on exit."""
+    tasks: set[asyncio.Task[object]] = set()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        tasks.add(task)
+        try:
+            await handler(reader, writer)
+        finally:
+            writer.transport.abort()
+            tasks.discard(task)
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield server.sockets[0].getsockname()[1]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.sleep(0)  # aborted connections close in the next loop iteration
+
+
+def forked(act: Callable[[], object]) -> int:
+    """Run a function in a forked child and return the pid. The child exits with 0 on success."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # of fork beside threads, from 3.12
+        pid = os.fork()
+    if pid:
+        return pid
+    code = 1
+    try:
+        # A hung child would block its parent, and any reader of the parent's output.
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(int(3 * WAIT_S))
+        act()
+        code = 0
+    finally:
+        os._exit(code)
+
+
+def in_a_child(calls: list[Callable[[], object]]) -> list[str]:
+    """Make the calls in a forked child, and return what each one raised."""
+    read, write = os.pipe()
+    pid = forked(lambda: os.write(write, "\n".join(map(_raised_by, calls)).encode()))
+    os.close(write)
+    with os.fdopen(read) as pipe:
+        raised = pipe.read()
+    os.waitpid(pid, 0)
+    return raised.split("\n")
+
+
+def _raised_by(call: Callable[[], object]) -> str:
+    try:
+        call()
+    except BaseException as error:  # noqa: BLE001 - the test wants to know
+        return type(error).__name__
+    return "None"
+
+
+def held() -> tuple[list[str], int, int]:
+    """Count the library's threads, all threads outside asyncio's executor, and open files.
+
+    The log thread of a running node does not count, because the node may start it at any time.
+    """
+    ours = [t.name for t in threading.enumerate() if t.name.startswith("crdtpubsub")]
+    logs = {f"{name}-log" for name in ours}.intersection(ours)
+    tasks, files = Path("/proc/self/task"), Path("/proc/self/fd")
+    executors = sum(thread.name.startswith("asyncio_") for thread in threading.enumerate())
+    threads = len(list(tasks.iterdir())) - executors - len(logs)
+    return [name for name in ours if name not in logs], threads, len(list(files.iterdir()))

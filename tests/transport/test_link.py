@@ -1,0 +1,131 @@
+"""The schedules of redials, after failed handshakes and for new links; no sockets, no clock."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import zmq
+
+from crdtpubsub.transport import link as link_module
+from crdtpubsub.transport.link import (
+    EAGER_S,
+    LATE_S,
+    SILENT,
+    WAIT_S,
+    EarlyDials,
+    Link,
+    Retries,
+    why_outbound,
+)
+
+HERE: Final = "tcp://127.0.0.1:1"
+CUT_SHORT: Final = 32  # EPIPE
+
+
+def test_every_key_is_tried_before_the_delay_doubles() -> None:
+    retries = Retries(3)
+    now_s, waits, keys = 0.0, [], []
+    for _ in range(30):
+        keys.append(retries.key(HERE))
+        retries.failed(HERE, now_s)
+        wait_s = retries.timeout_s(None, now_s)
+        assert wait_s is not None
+        if wait_s:
+            assert retries.due(now_s + wait_s - 1e-6) == []
+            waits.append(wait_s)
+        now_s += wait_s
+        assert retries.due(now_s) == [HERE]
+        assert retries.due(now_s) == [], "said once"
+    assert keys == [0, 1, 2] * 10
+    assert len(waits) == 10
+    for wait_s, wanted_s in zip(waits, (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0, 5.0), strict=False):
+        assert 0.8 * wanted_s - 1e-6 <= wait_s <= 1.2 * wanted_s + 1e-6
+
+
+def test_last_working_key_is_tried_first() -> None:
+    retries = Retries(2)
+    assert retries.key(HERE) == 0
+    assert retries.failed(HERE, 0.0) == 0
+    assert retries.key(HERE) == 1
+    retries.worked(HERE)
+    assert retries.key(HERE) == 1
+    retries.forget(HERE)
+    assert retries.key(HERE) == 1
+    assert retries.failed(HERE, 0.0) == 0
+    assert retries.key(HERE) == 0, "the other one, at once"
+    retries.worked(HERE)
+    assert retries.key(HERE) == 0
+    assert retries._other == {}
+
+
+def test_finished_retries_are_forgotten_and_bounded() -> None:
+    retries = Retries(2)
+    for number in range(link_module.REMEMBERED_MAX + 10):
+        retries.failed(f"tcp://h:{number}", 0.0)
+        retries.worked(f"tcp://h:{number}")
+    assert len(retries._other) == link_module.REMEMBERED_MAX
+    assert retries._failing == {}
+    assert len(retries.due(1.0)) == 0
+    assert retries.due_at == []
+
+
+def test_forgotten_endpoint_is_not_dialled() -> None:
+    retries = Retries(1)
+    retries.failed(HERE, 0.0)
+    retries.forget(HERE)
+    assert retries.due(100.0) == []
+    assert retries.timeout_s(7.0, 100.0) == 7.0
+
+
+def test_single_disconnect_or_slow_peer_is_no_wrong_secret() -> None:
+    assert why_outbound(SILENT, CUT_SHORT, 0, secret=True) is None
+    assert why_outbound(SILENT, CUT_SHORT, 1, secret=True) is None
+    assert "the secret differs" in str(why_outbound(SILENT, CUT_SHORT, 2, secret=True))
+    assert why_outbound(SILENT, 11, 99, secret=True) is None
+    auth = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+    assert "the secret differs" in str(why_outbound(auth, 400, 1, secret=True))
+
+
+# ---------------------------------------------------------------- nobody listens yet
+
+
+class Dialled(Link):
+    """A link without sockets."""
+
+    def __init__(self) -> None:
+        super().__init__(HERE, HERE)
+        self.eager_until_s = EAGER_S  # made at 0
+        self.dialled = True
+        self.again = 0
+
+    def dial_again(self) -> None:
+        self.again += 1
+
+
+def test_refused_connection_is_retried_quickly_for_a_while() -> None:
+    eager, link = EarlyDials(), Dialled()
+    now_s = 0.0
+    eager.refused(link, now_s)
+    while (wait_s := eager.timeout_s(None, now_s)) is not None:
+        assert wait_s <= WAIT_S + 1e-9
+        eager.dial(now_s + wait_s / 2)
+        now_s += wait_s + 1e-6
+        before = link.again
+        eager.dial(now_s)
+        assert link.again == before + 1
+        eager.refused(link, now_s)
+    assert EAGER_S <= now_s <= EAGER_S + 2 * WAIT_S
+    assert link.again > 10
+
+
+def test_no_quick_retry_when_connected_refused_or_late() -> None:
+    for spoil in ("connected", "eager_until_s", "late"):
+        eager, link = EarlyDials(), Dialled()
+        eager.refused(link, 0.0)
+        if spoil == "connected":
+            link.connected = True
+        elif spoil == "eager_until_s":
+            link.eager_until_s = 0.0
+        eager.dial(WAIT_S + 2 * LATE_S if spoil == "late" else WAIT_S)
+        assert link.again == 0, spoil
+        assert eager.timeout_s(1.0, 0.0) == 1.0, "it waits for nothing"
