@@ -1,6 +1,6 @@
 """Run every check that must pass before a change lands: `python -m tests [pytest arguments]`.
 
-`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: about 30 minutes on two
+`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: about 20 minutes on two
 cores. `--scale N` multiplies their counts by N, for example 20 or 0.1.
 
 The linters run first and print one line each on success. pytest runs last, so that its summary is

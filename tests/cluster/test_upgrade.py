@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import signal
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -22,6 +20,7 @@ from crdtpubsub import Codec, SyncNode
 from tests.cluster.cluster import ROOT
 from tests.support.internals import engine_of
 from tests.support.ports import free_port
+from tests.support.releases import unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -66,21 +65,9 @@ node.close()
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The first release, less a socket option that makes libzmq abort at random."""
-    place = unpack("87ef7b9", tmp_path_factory)
+    place = unpack_release("87ef7b9", tmp_path_factory)
     with (place / "crdtpubsub/transport/security.py").open("a") as source:
         source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
-    return place
-
-
-def unpack(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    packed = subprocess.run(
-        ["git", "archive", commit, "crdtpubsub"], cwd=ROOT, check=False, capture_output=True
-    )
-    if packed.returncode:
-        pytest.skip("the history of this repository is not here")
-    place = tmp_path_factory.mktemp("released")
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(place, filter="data")
     return place
 
 
@@ -170,7 +157,7 @@ def test_all_releases_detect_failures_together(
     released: Path, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """One node of each release is stopped, resumes and is killed; the other three watch."""
-    packages = (released, unpack("a6a80e1", tmp_path_factory), ROOT) * 2
+    packages = (released, unpack_release("a6a80e1", tmp_path_factory), ROOT) * 2
     ports = [free_port() for _ in packages]
     for number, (package, port) in enumerate(zip(packages, ports, strict=True)):
         workers.append(Worker(package, port, f"w{number}", [f"tcp://127.0.0.1:{ports[0]}"]))

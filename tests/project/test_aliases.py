@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import pickle
 import subprocess
 import sys
-import tarfile
 from importlib import import_module
 from pathlib import Path
 
@@ -17,8 +15,7 @@ import pytest
 import crdtpubsub
 from crdtpubsub import sim
 from crdtpubsub.support.aliases import MOVED
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.releases import unpack_release
 
 MODULES_OF_CLASSES = """
 import json, crdtpubsub, crdtpubsub.sim
@@ -65,14 +62,7 @@ asyncio.run(main())
 
 @pytest.fixture(scope="module", params=["87ef7b9", "a6a80e1"])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    command = ["git", "archive", request.param, "crdtpubsub"]
-    packed = subprocess.run(command, cwd=ROOT, check=False, capture_output=True)
-    if packed.returncode:
-        pytest.skip("the history of this repository is not here")
-    directory = tmp_path_factory.mktemp("release")
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(directory, filter="data")
-    return directory
+    return unpack_release(request.param, tmp_path_factory)
 
 
 def run_in(release: Path, program: str) -> bytes:
