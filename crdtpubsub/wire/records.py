@@ -47,13 +47,8 @@ class Layout:
         self.writers = tuple([(name, field.write) for name, field in types.items()])
 
 
-def _number(maximum: int, minimum: int = 0) -> Field:
-    def read(value: object) -> int:
-        if type(value) is not int or not minimum <= value <= maximum:
-            bad("number", value)
-        return value
-
-    return Field(read)
+def _number(maximum: int) -> Field:
+    return Field(lambda value: fields.number("number", value, maximum))
 
 
 def _bytes(what: str, is_valid: Callable[[int], bool] = lambda _size: True) -> Field:
@@ -88,7 +83,8 @@ def _read_answers(packed: object) -> tuple[tuple[int, int, int], ...]:
     return tuple(zip(flat[0::3], flat[1::3], flat[2::3], strict=True))
 
 
-U32, U64, POSITIVE, SEQ = _number(U32_MAX), _number(U64_MAX), _number(U64_MAX, 1), _number(SEQ_MAX)
+U32, U64, SEQ = _number(U32_MAX), _number(U64_MAX), _number(SEQ_MAX)
+POSITIVE: Final = Field(lambda value: U64.read(value) or bad("id or counter", value))
 FLAG: Final = Field(fields.flag)
 SCOPE, CHANNEL, CLIENT = _name("scope"), _name("channel"), _name("client id")
 ANY_CHANNEL, ANY_CLIENT = _name("channel", or_empty=True), _name("client id", or_empty=True)
