@@ -636,8 +636,7 @@ def test_failed_handshakes_leave_nothing_behind() -> None:
 def test_three_hundred_dead_or_foreign_endpoints_are_cheap(make: Make) -> None:
     """Unreachable ones with two secrets to try, and beside them those that hold another secret."""
     a = make(OLD, NEW)
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
+    port = free_port()
     for number in range(300):
         a.connect(f"tcp://127.1.{number // 200}.{1 + number % 200}:{port}")
     quiet(a, 15.0)  # until the back-off has reached its 5 s

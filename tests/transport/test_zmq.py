@@ -348,8 +348,7 @@ def test_sigkill_is_noticed_and_refused_at_once(make: Make) -> None:
 
 def test_first_dial_of_a_closed_port_is_refused_once(make: Make) -> None:
     a = make()
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        there = f"tcp://127.0.0.1:{nobody.getsockname()[1]}"
+    there = f"tcp://127.0.0.1:{free_port()}"
     a.connect(there)
     until(a, Refused(there))
     assert quiet(a, 1.0) == []
@@ -924,8 +923,7 @@ def test_transport_raises_in_a_forked_child() -> None:
 @pytest.mark.nightly
 def test_three_hundred_unreachable_endpoints_are_cheap(make: Make) -> None:
     a = make()
-    with socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
+    port = free_port()
     for number in range(300):
         a.connect(f"tcp://127.1.{number // 200}.{1 + number % 200}:{port}")
     quiet(a, 15.0)  # until the back-off has reached its 5 s
