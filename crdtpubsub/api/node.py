@@ -427,7 +427,7 @@ _entries_lock = RLock()
 async def shared_node(
     make: Callable[[], tuple[Node, Runtime]], options: Mapping[str, object]
 ) -> Node:
-    """Return the running node of these options; `make` creates it if there is none."""
+    """Return the shared node for these options, creating and starting it with `make` if needed."""
     key = tuple([(name, _hashable(options[name])) for name in sorted(options)])
     with _entries_lock:
         entry = _entries.get(key)
