@@ -86,6 +86,18 @@ def test_a_crash_is_known_before_any_probe_fails() -> None:
     assert _gone_after(world, 4) < 0.1
 
 
+def test_crashes_in_quick_succession_are_each_detected_at_once() -> None:
+    world = World(5, nodes=24, settle=True)
+    for i in range(4, 24):
+        world.join(i, f"g{i}", "p")
+    world.run_until_quiet()
+    for i in range(4, 24):
+        world.crash(i)
+        world.run_for(0.02)
+        assert world.views(f"g{i}") == {frozenset()}
+        world.run_for(0.1)
+
+
 @pytest.mark.parametrize(("stay", "die"), [(1, 4), (2, 8), (3, 16)])
 def test_processes_that_die_together_are_detected_like_one(stay: int, die: int) -> None:
     """Survivors must not wait for the opinion of other dead peers."""

@@ -48,9 +48,10 @@ CANDIDATE_PROBES: Final = 2
 """Further probes of a round for unverified peers alone, so that the others cannot starve them."""
 ASK_GAP_MIN_S: Final = 0.001
 ASK_GAP_GROWTH: Final = 1.5
+ASK_GAP_HALF_LIFE_S: Final = 0.04
 """Requests to helpers leave in batches, which share their frames. The gap between two batches
-grows up to `Config.probe_timeout_min_s` while they follow each other. So one death is confirmed at
-once, and a thousand cost a few frames."""
+grows with each batch, up to `Config.probe_timeout_min_s`, and decays while none waits. So single
+deaths are confirmed at once, and a thousand cost a few frames."""
 INFOS_PER_PROBE: Final = 6
 NEWS_S: Final = 10.0
 """For this long after a change, a probe piggybacks `INFOS_PER_PROBE` node infos, and later only
@@ -150,10 +151,9 @@ class Liveness:
     def _send_batch(self, now: float) -> None:
         """Send the pending probe requests and rumours, all to the same few peers."""
         cluster, gap_max_s = self._cluster, self._cluster.config.probe_timeout_min_s
-        if now - self._ask_at > gap_max_s:
-            self._ask_gap_s = ASK_GAP_MIN_S
-        self._ask_at = now + self._ask_gap_s
-        self._ask_gap_s = min(ASK_GAP_GROWTH * self._ask_gap_s, gap_max_s)
+        decay = 0.5 ** ((now - self._ask_at) / ASK_GAP_HALF_LIFE_S)
+        gap_s = max(ASK_GAP_MIN_S, decay * self._ask_gap_s)
+        self._ask_at, self._ask_gap_s = now + gap_s, min(ASK_GAP_GROWTH * gap_s, gap_max_s)
         wanted = max(cluster.config.indirect_probes, FAN_OUT) + 1  # one may be the target
         prompt: list[NodeId] = []
         slow: list[NodeId] = []
