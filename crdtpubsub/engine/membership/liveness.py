@@ -48,7 +48,7 @@ CANDIDATE_PROBES: Final = 2
 """Further probes of a round for unverified peers alone, so that the others cannot starve them."""
 ASK_GAP_MIN_S: Final = 0.001
 ASK_GAP_GROWTH: Final = 1.5
-ASK_GAP_HALF_LIFE_S: Final = 0.04
+ASK_GAP_HALF_LIFE_S: Final = 0.08
 """Requests to helpers leave in batches, which share their frames. The gap between two batches
 grows with each batch, up to `Config.probe_timeout_min_s`, and decays while none waits. So single
 deaths are confirmed at once, and a thousand cost a few frames."""
