@@ -83,6 +83,10 @@ class Config:
             checksums before they list the memberships. There is no need to change it. 1 to 4,096.
 
     Connections:
+        resume_s: Messages for a peer whose connection broke, or that is silent, are held for this
+            time, and delivered when it is connected again. Beyond it they are dropped, and its
+            clients are told by `on_gap`. Raise it to survive longer partitions; lower it to free
+            memory sooner. A node that is forgotten (`forget_after_s`) loses them in any case.
         hello_interval_s: A node that has not answered yet is contacted again after this time. Raise
             it for less traffic to endpoints that do not answer.
         redial_interval_s: Each interval the node tries again to reach its seeds, the nodes that are
@@ -113,13 +117,14 @@ class Config:
             longer pauses of a peer.
         outboxes_bytes_max: Maximum size of the queues for all peers together; a long message counts
             once for all of them. Each queue can take what is left of it, and at least 256 KiB: a
-            few slow peers get much each, and many get little. Raise it if `LimitReached` reports
-            `outboxes_full`. At least 17 MiB, which the longest message needs.
+            few slow peers get much each, and many get little. Messages for peers that are paused
+            or not connected get only the rest, and are dropped first. Raise it if `LimitReached`
+            reports `outboxes_full`. At least 17 MiB, which the longest message needs.
         outbox_high_water_bytes: `await publish()` waits while the queue for a healthy peer is
             longer than this. Lower it for shorter delays, raise it for more throughput to slow
             peers. At most `outbox_bytes_max`.
         publish_stall_s: If a peer above that mark accepts nothing for this time, publishers no
-            longer wait for it: messages to it are refused until its queue is empty. Raise it if
+            longer wait for it, and its queue grows up to `outbox_bytes_max`. Raise it if
             publishers should wait for peers that pause for longer.
         publish_wait_max_s: The longest time that one `await publish()` waits for a peer that is
             slow but does accept messages. Lower it if publishers must not be held up for so long.
@@ -155,6 +160,7 @@ class Config:
     transfer_births: int = 400
     sums_births: int = 4096
 
+    resume_s: float = 60.0
     hello_interval_s: float = 0.5
     redial_interval_s: float = 1.0
     discovery_interval_s: float = 5.0

@@ -50,6 +50,8 @@ class Client:
     _finalizer: _Finalizer | None = None
     """Set if a `Subscription` owns this client, so that garbage collection closes it."""
 
+    _replaces = False
+
     def __init__(self, scope: ScopeBase, client_id: str, mailbox: Inbox) -> None:
         """Use `Node.client` instead."""
         self._scope = scope
@@ -124,7 +126,7 @@ class Client:
         If cancelled, the client may or may not be a member.
         """
         scope = self._scope
-        if meta is queue is wait is timeout is None and visible is True:  # nearly always
+        if meta is queue is wait is timeout is None and visible is True and not self._replaces:
             scope._join_plain(channel, self)  # noqa: SLF001
             return
         await scope.join(

@@ -11,7 +11,7 @@ from typing import Final
 from crdtpubsub.api.addressing import addressed, excluded
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.waits import wait_for_outcome
+from crdtpubsub.api.waits import wait_for_members, wait_for_outcome
 from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.errors import (
     ClosedError,
@@ -54,6 +54,8 @@ class Requester:
         requests, until = self._runtime.requests, monotonic() + timeout
         refusals: dict[tuple[str, NodeId], str] = {}
         skip = self._excluded(to, exclude)
+        if self._runtime.awaited(self._scope):
+            await self._wait_for_recipient(message, skip, timeout)
         while (left_s := until - monotonic()) > 0:
             pending = PendingRequest()
             try:
@@ -72,6 +74,22 @@ class Requester:
             if not isinstance(to, str):
                 raise UnreachableError(self._describe_refusals(refusals))
         raise TimeoutError(f"no answer within {timeout:g} s; {self._describe_refusals(refusals)}")
+
+    async def _wait_for_recipient(
+        self, message: Outgoing, skip: set[tuple[str, NodeId]], timeout_s: float
+    ) -> None:
+        """On a node that has just started, wait until a recipient is known, or none can be.
+
+        Raises:
+            TimeoutError: a node that may have the recipient has not answered.
+        """
+        found = partial(self._runtime.requests.has_recipient, message, skip)
+        awaited = await wait_for_members(self._runtime, self._scope, timeout_s, found)
+        if awaited and not found() and not self._runtime.status.cannot_wait():
+            raise TimeoutError(
+                f"no answer within {timeout_s:g} s from {', '.join(awaited[:8])}, whose members "
+                "are not known yet; nothing was sent"
+            )
 
     def _excluded(self, to: object, exclude: Client | Member | None) -> set[tuple[str, NodeId]]:
         skip = excluded(exclude)
@@ -134,6 +152,9 @@ class Requester:
         until = monotonic() + wait_s
         target = Outgoing(self._scope, channel, b"", owner=member.node, client=member.id)
         requests, queries = self._runtime.requests, self._runtime.queries
+        await wait_for_members(
+            self._runtime, self._scope, wait_s / 2, partial(queries.is_linked, member.node)
+        )
         membership = partial(queries.membership, self._scope, channel, member.node, member.id)
         before = membership()
         pending = PendingRequest()

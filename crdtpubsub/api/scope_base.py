@@ -6,7 +6,9 @@ import os
 import threading
 import warnings
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from crdtpubsub.api.addressing import addressed, excluded, in_ms
@@ -17,6 +19,7 @@ from crdtpubsub.api.requests import Requester
 from crdtpubsub.api.types import Address, Member, Peer, Stats, check_recipient, stats_of
 from crdtpubsub.api.validation import (
     check_flag,
+    check_on_gap,
     check_prefix,
     check_queue,
     check_seconds,
@@ -25,6 +28,7 @@ from crdtpubsub.api.validation import (
     is_whole,
 )
 from crdtpubsub.api.waits import (
+    wait_for_members,
     wait_for_outcome,
     wait_for_room,
     wait_until_seen,
@@ -181,6 +185,7 @@ class ScopeBase:
             meta is queue is wait is timeout is None
             and visible is True
             and isinstance(client, Client)
+            and not client._replaces  # noqa: SLF001
         ):
             self._join_plain(channel, client)  # nearly always
             return
@@ -205,6 +210,10 @@ class ScopeBase:
         if isinstance(client, Address):
             client = Member(channel, client.client, client.node)
         if isinstance(client, Client):
+            if client._replaces:  # noqa: SLF001
+                limit_s = runtime.config.publish_wait_max_s if timeout is None else timeout
+                await wait_for_members(runtime, self._scope_name, limit_s)
+                self._check_own(client)
             runtime.memberships.join(channel, client._mailbox, group, packed)  # noqa: SLF001
         elif client.node == owner:
             mailbox = runtime.clients.mailbox_by_id(self._scope_name, client.id)
@@ -378,6 +387,7 @@ class ScopeBase:
         overflow: Overflow = "drop_oldest",
         replace: bool = False,
         max_age_s: float | None = None,
+        on_gap: Callable[[], object] | None = None,
     ) -> Client:
         """Create a client on this node: a queue of messages that can join channels.
 
@@ -397,9 +407,15 @@ class ScopeBase:
                 open on this node, it is closed. If it is on another node, its memberships end in
                 all channels that the new client joins. The old client gets an `Exit` for each. If
                 two clients join at the same time on different nodes, the one with the smaller node
-                id ends. Pass True for all clients of this id.
+                id ends. Pass True for all clients of this id. On a node that has just started, a
+                join first waits for the members: for its `timeout`, or else for a second.
             max_age_s: drop each message whose `Message.age_s` is greater when it is read, or when a
                 full queue needs its place. `dropped` counts them. None: no limit.
+            on_gap: a function without arguments, called when the client may have missed messages:
+                its queue overflowed, messages for this node were dropped, or this node was paused
+                or cut off for seconds. The call that reads the queue runs it, after the messages
+                before the gap and before those behind it, and raises its errors. Messages that
+                `max_age_s` drops are no gap.
 
         Raises:
             ConfigError: a client of this id is open on this node, or a limit is not valid.
@@ -412,11 +428,15 @@ class ScopeBase:
             check_flag("replace", replace)
         if max_age_s is not None:
             check_seconds("max_age_s", max_age_s)
+        if on_gap is not None:
+            check_on_gap(on_gap, max_pending)
         client_id = f"c-{os.urandom(8).hex()}" if id is None else check_client(id)
         mailbox = runtime.clients.create_inbox(
-            self._scope_name, client_id, max_pending, max_pending_bytes, overflow, max_age_s
+            self._scope_name, client_id, max_pending, max_pending_bytes, overflow, max_age_s, on_gap
         )
         client = Client(self, client_id, mailbox)
+        if replace:
+            client._replaces = True  # noqa: SLF001
         runtime.clients.open(mailbox, replace=replace)
         return client
 
@@ -433,6 +453,7 @@ class ScopeBase:
         overflow: Overflow = "drop_oldest",
         replace: bool = False,
         max_age_s: float | None = None,
+        on_gap: Callable[[], object] | None = None,
     ) -> Subscription:
         """Create a client that joins `channels`, and return an iterator over their messages.
 
@@ -458,6 +479,7 @@ class ScopeBase:
             overflow: what to do if the queue is full, as for `client`.
             replace: replace an older client of this id, as for `client`.
             max_age_s: the greatest age of a message in seconds, as for `client`.
+            on_gap: called by the reader when messages may be missing, as for `client`.
 
         Raises:
             ConfigError: there is no channel and no pattern, or an argument is not valid.
@@ -491,6 +513,7 @@ class ScopeBase:
             overflow=overflow,
             replace=replace,
             max_age_s=max_age_s,
+            on_gap=on_gap,
         )
         return Subscription(client, channels, meta, queue, pattern=pattern, visible=visible)
 
@@ -507,11 +530,14 @@ class ScopeBase:
     ) -> Receipt:
         """Send a message to all members of `channel`.
 
-        Each member receives the message at most once. Messages from one node to another arrive in
-        order while the connection between them lasts. If a healthy peer reads slowly, this waits,
-        for at most `Config.publish_wait_max_s`. If a peer has accepted nothing for
-        `Config.publish_stall_s`, messages to it are refused until its queue is empty, and the
-        receipt says so.
+        Each member receives the message once, and the messages of one node in order, also across
+        pauses and broken connections of up to `Config.resume_s`. A node that has just started keeps
+        its messages for the nodes that it has yet to reach.
+
+        If a healthy peer reads slowly, this waits, for at most `Config.publish_wait_max_s`. It does
+        not wait for a peer that has accepted nothing for `Config.publish_stall_s`. Once the queue
+        for a peer is full, messages to it are refused: the receipt says so, and `on_gap` tells its
+        clients.
 
         With `confirm`, the nodes of the members answer, and a message that is lost on the way is
         sent again. No client receives it twice. A client whose queue is full does not receive it,
@@ -574,8 +600,8 @@ class ScopeBase:
                 return await self._confirmed(message, confirm, max_age_s)
             full: list[str] = []
             receipt = self._runtime.publisher.publish(message, full)
-            for endpoint in full:
-                await wait_for_room(self._runtime, endpoint)
+            if full:
+                await wait_for_room(self._runtime, full)
         self._burst_bytes += len(payload) + _MESSAGE_COST_BYTES  # `_pace`, without a call
         if self._burst_bytes >= _BURST_BYTES:
             await self._pace(b"")
@@ -602,8 +628,9 @@ class ScopeBase:
             max_age_s: seconds after which the message is dropped, as for `publish`.
 
         Returns:
-            A `Receipt` for the node of the client. The message is refused if that node is down or
-            not connected.
+            A `Receipt` for the node of the client. If that node is not connected, the message is
+            held for it as by `publish`, or else refused. With `confirm`, a node that is down
+            refuses it.
 
         Raises:
             PayloadError, PayloadTooLargeError, QueueFullError: as for `publish`.
@@ -619,8 +646,8 @@ class ScopeBase:
             return await self._confirmed(message, confirm, max_age_s)
         full: list[str] = []
         receipt = self._runtime.publisher.publish(message, full)
-        for endpoint in full:
-            await wait_for_room(self._runtime, endpoint)
+        if full:
+            await wait_for_room(self._runtime, full)
         await self._pace(payload)
         return receipt
 
@@ -807,9 +834,10 @@ class ScopeBase:
     async def met(self, count: int = 1, *, timeout: float | None = None) -> tuple[Peer, ...]:
         """Wait until this node has met the other nodes, and knows their members.
 
-        Right after `start` a node knows no others, so a script that publishes and ends should call
-        this first. On one host it takes some 20 ms. A node that does not answer holds it up for a
-        second; `peers` then lists that node with `linked=False` if other nodes know it.
+        Right after `start` a node knows no others, so call this before you read `members`, `count`
+        or `channels`. Publishing does not need it. On one host it takes some 20 ms. A node that
+        does not answer holds it up for a second; `peers` then lists that node with `linked=False`
+        if other nodes know it.
 
         Args:
             count: wait for at least this many nodes. With 0 the call also returns if there are no
@@ -896,12 +924,27 @@ class ScopeBase:
     ) -> Receipt:
         check_seconds("confirm", confirm)
         confirm_s = confirm if max_age_s is None else min(confirm, max_age_s)
+        unanswered: list[str] = []
+        if self._runtime.awaited(self._scope_name):
+            began_at, owner = monotonic(), message.owner
+            # Leave time to send the message to those that are known.
+            limit_s = confirm_s - min(confirm_s / 2, self._runtime.config.publish_wait_max_s)
+            known = bool if owner is None else partial(self._runtime.queries.is_linked, owner)
+            unanswered = await self._wait_for_members(message, limit_s, known)
+            confirm_s = max(confirm_s - (monotonic() - began_at), confirm_s - limit_s)
         ticket = self._runtime.confirmations.send(message, confirm_s)
+        if message.owner is None:
+            ticket.unanswered = [*unanswered, *self._runtime.overdue()]
         if ticket.open:
             await wait_for_outcome(ticket)
         else:
             await self._pace(message.payload)
         return ticket.receipt(self._runtime.queries.names_of)
+
+    async def _wait_for_members(
+        self, message: Outgoing, timeout_s: float, enough: Callable[[], object]
+    ) -> list[str]:
+        return await wait_for_members(self._runtime, message.scope, timeout_s, enough)
 
     async def _pace(self, payload: bytes) -> None:
         """Count a message that was sent without waiting, and yield at the end of a burst."""

@@ -14,12 +14,13 @@ from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, check_token
-from crdtpubsub.api.waits import wait_until_seen, wait_until_seen_here
+from crdtpubsub.api.waits import wait_for_members, wait_until_seen, wait_until_seen_here
 from crdtpubsub.api.watch import Change, Snapshot, Watch
 from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
+from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
@@ -81,6 +82,23 @@ class ShardedScope(Scope):
                 again_s=_RENEW_S,
                 again=lambda: shard.follow(channel),
             )
+
+    async def _follow_once_found(
+        self, channel: str, timeout_s: float, enough: Callable[[], bool]
+    ) -> None:
+        """Follow `channel` while the nodes of the start are being found, until `enough`."""
+        if self._runtime.awaited(self._scope_name):
+            self._shard.follow(check_channel(channel))
+            await wait_for_members(self._runtime, self._scope_name, timeout_s, enough)
+
+    async def _wait_for_members(
+        self, message: Outgoing, timeout_s: float, enough: Callable[[], object]
+    ) -> list[str]:
+        until = monotonic() + timeout_s
+        awaited = await super()._wait_for_members(message, timeout_s, enough)
+        if message.owner is None and self._shard.may_miss_groups(message.channel):
+            await self._find_groups(message.channel, _seconds_left(until))
+        return awaited
 
     def _names(self, owners: Iterable[NodeId]) -> str:
         return ", ".join(sorted(self._runtime.queries.names_of(owners)))
@@ -306,7 +324,9 @@ class ShardedScope(Scope):
         check_seconds("timeout", timeout)
         began_at = monotonic()
         if isinstance(to, str):
-            await self._follow(to, timeout, partial(self._shard.can_request, to))
+            await self._follow_once_found(to, timeout, partial(self._shard.has_members, to))
+            left_s = _seconds_left(began_at + timeout)
+            await self._follow(to, left_s, partial(self._shard.can_request, to))
         left_s = _seconds_left(began_at + timeout)
         return await super().request(to, data, timeout=left_s, headers=headers, exclude=exclude)
 

@@ -437,6 +437,7 @@ class SyncScopeBase:
         overflow: Overflow = "drop_oldest",
         replace: bool = False,
         max_age_s: float | None = None,
+        on_gap: Callable[[], object] | None = None,
     ) -> SyncClient:
         """See `Node.client`."""
         client = self._base.client(
@@ -446,6 +447,7 @@ class SyncScopeBase:
             overflow=overflow,
             replace=replace,
             max_age_s=max_age_s,
+            on_gap=on_gap,
         )
         return SyncClient(self.node, client)
 
@@ -462,6 +464,7 @@ class SyncScopeBase:
         overflow: Overflow = "drop_oldest",
         replace: bool = False,
         max_age_s: float | None = None,
+        on_gap: Callable[[], object] | None = None,
     ) -> SyncSubscription:
         """Blocking version of `Node.subscribe`."""
         subscription = self._base.subscribe(
@@ -476,6 +479,7 @@ class SyncScopeBase:
             overflow=overflow,
             replace=replace,
             max_age_s=max_age_s,
+            on_gap=on_gap,
         )
         return SyncSubscription(self.node, run(subscription.__aenter__()))
 

@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import json
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from math import inf, isnan
 from sys import maxsize
 
@@ -122,12 +122,25 @@ def check_many(at_most: object, timeout: float | None) -> None:
         )
 
 
-def check_handler(handler: object) -> None:
+def check_handler(handler: object, name: str = "handler") -> None:
     """Raise `ConfigError` unless `handler` is a function that is not a coroutine function."""
     if not callable(handler) or inspect.iscoroutinefunction(handler):
         raise ConfigError(
-            f"handler must be a function, and not a coroutine function, got {short_repr(handler)}"
+            f"{name} must be a function, and not a coroutine function, got {short_repr(handler)}"
         )
+
+
+def check_on_gap(on_gap: Callable[[], object], max_pending: int | None) -> None:
+    """Raise `ConfigError` now, and not at the first gap, if `on_gap` cannot be called."""
+    check_handler(on_gap, "on_gap")
+    if max_pending == 0:
+        raise ConfigError("on_gap cannot be combined with max_pending=0, which takes no messages")
+    try:
+        inspect.signature(on_gap).bind()
+    except ValueError:  # some built-in functions have no signature
+        pass
+    except TypeError:
+        raise ConfigError(f"on_gap must take no arguments, got {short_repr(on_gap)}") from None
 
 
 def check_seconds(name: str, seconds: float) -> None:

@@ -63,21 +63,41 @@ async def wait_for_outcome(ticket: Answer, timeout_s: float | None = None) -> No
         await next_signal(ticket.bell, lambda: ticket.ready, left_s)
 
 
-async def wait_for_room(runtime: Runtime, endpoint: str) -> None:
-    """Wait while the outbox for `endpoint` is above its high-water mark, unless it stalls."""
+async def wait_for_room(runtime: Runtime, queues: list[str]) -> None:
+    """Wait while these queues are above their high-water marks, unless they stall."""
     if runtime.status.cannot_wait():
         return
-    config, publisher = runtime.config, runtime.publisher
+    config, room_at = runtime.config, runtime.publisher.room_at
     asked_at = monotonic()
-    while (progress_at := publisher.room_at(endpoint)) is not None:
-        now = monotonic()
-        left_s = max(asked_at, progress_at) + config.publish_stall_s - now
-        if left_s <= 0:
-            publisher.stall(endpoint)
-            return
-        if now - asked_at >= config.publish_wait_max_s:
-            return
-        await next_signal(runtime.bell, lambda: publisher.room_at(endpoint) is None, left_s)
+    for queue in queues:
+        while (progress_at := room_at(queue)) is not None:
+            now = monotonic()
+            left_s = max(asked_at, progress_at) + config.publish_stall_s - now
+            if left_s <= 0:
+                runtime.publisher.stall(queue)
+                break
+            if now - asked_at >= config.publish_wait_max_s:
+                break
+            await next_signal(runtime.bell, lambda: room_at(queue) is None, left_s)  # noqa: B023
+
+
+async def wait_for_members(
+    runtime: Runtime, scope: str, timeout_s: float | None, enough: Callable[[], object] = bool
+) -> list[str]:
+    """Wait for the members that existed before this node or `scope` started, or for `enough`.
+
+    Return the names of the nodes whose members are still missing.
+    """
+    if not (awaited := runtime.awaited(scope)) or runtime.status.cannot_wait():
+        return awaited
+    with contextlib.suppress(TimeoutError):
+        await wait_until(
+            runtime.bell,
+            lambda: bool(enough()) or not runtime.awaited(scope),
+            timeout_s=timeout_s,
+            again_s=_POLL_S,
+        )
+    return runtime.awaited(scope)
 
 
 async def wait_until_closed(runtime: Runtime) -> None:
@@ -125,9 +145,12 @@ async def wait_until_flushed(runtime: Runtime, timeout_s: float) -> None:
     began_at = monotonic()
     backlog = runtime.begin_flush()
     try:
-        runtime.request_acks()
         with contextlib.suppress(TimeoutError):
-            await wait_until(runtime.bell, backlog.done, timeout_s=timeout_s, again_s=_POLL_S)
+            await wait_until(runtime.bell, backlog.discovered, timeout_s=timeout_s, again_s=_POLL_S)
+        runtime.request_acks()
+        left_s = max(0.0, began_at + timeout_s - monotonic())
+        with contextlib.suppress(TimeoutError):
+            await wait_until(runtime.bell, backlog.done, timeout_s=left_s, again_s=_POLL_S)
     finally:
         missing = backlog.close()
     if missing:

@@ -54,6 +54,11 @@ class Seeds:
         self.current = tuple(dict.fromkeys(found))
         return self.current
 
+    @property
+    def resolving(self) -> bool:
+        """Whether a lookup is running for a name that has no address yet."""
+        return self.names is not None and self.names.busy
+
     def unresolved(self) -> dict[str, str]:
         """Return the error for each seed whose name failed to resolve."""
         failed = {} if self.names is None else self.names.failed

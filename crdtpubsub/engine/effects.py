@@ -75,6 +75,36 @@ class Bind:
 
     endpoint: str
     node_id: NodeId
+    resumes: bool = False  # the node understands resent publications
+
+
+@fast_dataclass
+class Hold:
+    """Keep the publications for `node_id`, unacknowledged and new, until `Resume` or `Release`."""
+
+    node_id: NodeId
+    replay: bool  # begin with what this node has published since its start
+
+
+@fast_dataclass
+class Resume:
+    """Send the held publications on the link that is now bound to `node_id`."""
+
+    node_id: NodeId
+
+
+@fast_dataclass
+class Release:
+    """Drop the publications for `node_id`, and flag a gap in case it returns."""
+
+    node_id: NodeId
+
+
+@fast_dataclass
+class FlagGap:
+    """Tell `node_id`, behind the publications so far, that it may have missed some."""
+
+    node_id: NodeId
 
 
 @fast_dataclass
@@ -84,6 +114,7 @@ class FramesAcked:
     endpoint: str
     link: int
     seq: int
+    resend_from: int | None = None  # it lacks the publications from this number on
 
 
 @fast_dataclass
@@ -91,7 +122,7 @@ class Send:
     """Send `message` on each of these links, best effort, in the order of the effects.
 
     Encoded once for all. A link without a connection is skipped: anti-entropy catches its
-    peer up, and a publication is at most once by contract.
+    peer up, and a confirmed message is resent.
     """
 
     endpoints: tuple[str, ...]  # sorted, so that equal decisions read equal
@@ -136,6 +167,11 @@ class DeliverRun:
 
 
 @fast_dataclass
+class Missed:
+    """Publications for local clients may be lost: signal a gap in their queues."""
+
+
+@fast_dataclass
 class Exited:
     """A local client was removed from a channel and gets one `Exit`."""
 
@@ -165,6 +201,14 @@ class DigestMatched:
 
     scope: str
     node: NodeId
+
+
+@fast_dataclass
+class Learned:
+    """This node knows more of the peers that ran before it started, or before it opened `scope`."""
+
+    scope: str  # '' for all scopes
+    node: NodeId | None  # the peer whose members have arrived, if any
 
 
 @fast_dataclass
@@ -204,6 +248,12 @@ Effect = (
     | Redial
     | Greet
     | Bind
+    | Hold
+    | Resume
+    | Release
+    | FlagGap
+    | Missed
+    | Learned
     | FramesAcked
     | Send
     | Deliver

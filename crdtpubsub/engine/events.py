@@ -55,6 +55,7 @@ class SeedsChanged:
     """The list of seeds changed, for example because a host name resolves differently."""
 
     seeds: tuple[str, ...]
+    resolving: bool = False  # the first lookup of a name is still running
 
 
 @fast_dataclass
@@ -62,6 +63,7 @@ class Tick:
     """`Engine.next_deadline()` has come."""
 
     overdue: Sequence[str] = ()  # endpoints whose acknowledgement of publications is overdue
+    accepted: Sequence[str] = ()  # endpoints that accepted a connection since the last tick
 
 
 Event = (

@@ -6,7 +6,9 @@ from typing import Final
 
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.links.receipt import receipt_of
-from crdtpubsub.names import NAME_BYTES_MAX
+from crdtpubsub.links.replay import Audience
+from crdtpubsub.links.streams import Entry
+from crdtpubsub.names import NAME_BYTES_MAX, NodeId
 
 GATHERED_BYTES_MAX: Final = 192 * 1024
 PLACE_BYTES: Final = 48
@@ -23,15 +25,17 @@ class PublishBatch:
     """
 
     __slots__ = (
+        "audience",
         "channel",
         "closed",
-        "encoded",
+        "entry",
         "head_bytes",
         "left",
         "links",
         "payloads",
         "receipt",
-        "record",
+        "receivers",
+        "refused",
         "remote_only",
         "room_bytes",
         "route",
@@ -47,8 +51,13 @@ class PublishBatch:
         self.routes = state.router.routes
         self.unpushed = state.gossip.unpushed  # membership changes that must leave first
         self.links = route.links
-        self.remote_only = bool(route.links) and not (
-            route.unlinked or route.clients or route.groups
+        self.receivers = (*route.links, *[(owner, "") for owner in route.held])
+        """The nodes that get each publication, with the endpoints of those that are linked."""
+        self.refused = tuple([owner for owner in route.unlinked if owner not in route.held])
+        groups = frozenset([group for group, _ in route.groups])
+        self.audience = Audience(state.scope, channel, groups) if route.learning else None
+        self.remote_only = bool(self.receivers or self.audience) and not (
+            self.refused or route.clients or route.groups
         )
         self.receipt = receipt_of(state.members.me, route, {}, None)  # while every link has room
         self.head_bytes = 2 * NAME_BYTES_MAX + PLACE_BYTES  # upper bound on the record's overhead
@@ -57,9 +66,8 @@ class PublishBatch:
         self.room_bytes = 0
         # If True, a lock-free publisher must check whether its payload was queued.
         self.closed = True
-        self.encoded: list[bytes] = []  # the leading payloads, which `record` encodes
-        self.record = b""  # set while `Sender.seal` queues the record
-        self.left: list[str] = []  # endpoints whose outboxes still lack `record`
+        self.entry: Entry | None = None  # the leading payloads, while `Sender.seal` queues them
+        self.left: list[tuple[NodeId, str]] = []  # the receivers that still lack `entry`
 
     def take(self, payload: bytes) -> bool:
         """Add `payload` to the batch. Return False if it does not fit."""

@@ -63,3 +63,24 @@ class Budget:
         """Reset the count, so that the outboxes can charge again after an interrupt."""
         self.bytes = 0
         self._holders.clear()
+
+
+class SpareBudget(Budget):
+    """Counts what is queued for peers that are paused or unlinked. They get what is left."""
+
+    __slots__ = ("_live",)
+
+    def __init__(self, live: Budget) -> None:
+        super().__init__(live.bytes_max)
+        self._live = live
+
+    @property
+    def excess_bytes(self) -> int:
+        """How much must be dropped, since the live peers need the room."""
+        return self.bytes + self._live.bytes - self.bytes_max
+
+    def fits(self, record: bytes, queued_bytes: int) -> bool:
+        del queued_bytes
+        fits = self.excess_bytes + len(record) <= 0
+        self._live.refused += not fits
+        return fits

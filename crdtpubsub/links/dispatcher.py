@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import field, replace
 from functools import partial
 from typing import Final, Protocol
 
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.effects import Learned, Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.links.batch import PublishBatch
 from crdtpubsub.links.performer import Driver
 from crdtpubsub.links.receipt import Receipt, receipt_of
+from crdtpubsub.links.replay import Audience
 from crdtpubsub.links.sender import FrameSink, Sender
+from crdtpubsub.links.streams import Entry, Stamp
 from crdtpubsub.names import NodeId
 from crdtpubsub.support import speedups
 from crdtpubsub.support.dataclass import fast_dataclass
-from crdtpubsub.wire.messages import Addressed
+from crdtpubsub.wire.assembly import ONE_RECORD
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.messages import Addressed, Publication, Publications
 
 BATCHES_MAX: Final = 4096
 """Maximum number of cached batches, one for each channel. The cache is cleared when it is full."""
@@ -67,7 +72,7 @@ class LocalDelivery(Driver, Protocol):
 class Dispatcher:
     """The one way of unconfirmed messages out of a node. All methods require the lock.
 
-    Each sending method appends to `full` the endpoints that are above their high-water mark.
+    Each sending method appends to `full` the queues that publishers should wait for.
     """
 
     def __init__(
@@ -101,26 +106,24 @@ class Dispatcher:
         route = batch.route
         plain = not (message.headers or message.exclude or message.after or message.max_age_ms)
         # Encoding publications together takes 2.5 instead of 9 us for each.
-        batched = bool(plain and route.links and self.speedups) and (
+        remote = batch.receivers or batch.audience
+        batched = bool(plain and remote and self.speedups) and (
             (direct is not None and sender.publish_directly(direct, batch, payload))
             or sender.gather(batch, payload)
         )
         if batched and batch.remote_only:
             return batch.receipt
-        refused = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
+        refused = dict.fromkeys(batch.refused, Outcome.REFUSED_NO_LINK)
         ahead = () if message.after is None else self._engine.seen_tokens.deltas(message.after)
-        if route.links and not batched:
-            record = sender.encoder.publication(
-                scope,
-                channel,
-                payload,
-                headers=message.headers,
-                exclude=message.exclude,
-                after=ahead,
-            )
-            for owner, endpoint in route.links:
-                if not sender.publish(endpoint, record, full, message.max_age_ms):
+        if remote and not batched:
+            entry = self._entry_of(message, ahead)
+            for owner, _ in batch.receivers:
+                if not sender.publish(owner, entry, full):
                     refused[owner] = Outcome.REFUSED_LAGGING
+            if batch.audience is not None:
+                sender.keep_for_replay(entry, batch.audience, full)
+        for owner in refused:
+            sender.flag_gap(owner)
         if route.clients:
             self._driver.deliver_local(message, route.clients)
         self._engine.counters["publications"] += not batched  # the sender counts the others
@@ -133,6 +136,31 @@ class Dispatcher:
             self._count_refusals(refused)
         return receipt
 
+    def _entry_of(self, message: Outgoing, ahead: tuple[Delta, ...] = ()) -> Entry:
+        record = self._sender.encoder.publication(
+            message.scope,
+            message.channel,
+            message.payload,
+            headers=message.headers,
+            exclude=message.exclude,
+            after=ahead,
+        )
+        return self._sender.entry(record, 1, message.max_age_ms)
+
+    def hold_unasked(self, message: Outgoing, route: Route) -> tuple[NodeId, ...]:
+        """Hold a confirmed publication for the nodes that are not asked to confirm; return them."""
+        held = tuple([owner for owner in route.held if owner not in route.unlinked])
+        if not held and not route.learning:
+            return ()
+        sender, entry = self._sender, self._entry_of(message)
+        if route.learning:
+            groups = frozenset([group for group, _ in route.groups])
+            sender.keep_for_replay(entry, Audience(message.scope, message.channel, groups), [])
+        refused = [owner for owner in held if not sender.publish(owner, entry, [])]
+        for owner in refused:
+            sender.flag_gap(owner)
+        return tuple([owner for owner in held if owner not in refused])
+
     def send(self, message: Outgoing, full: list[str]) -> Receipt:
         """Queue `message` for one client."""
         owner = message.owner
@@ -143,12 +171,17 @@ class Dispatcher:
                 int(took), {owner: Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY}
             )
         self.push_pending_changes(message.scope)
-        outcome = Outcome.REFUSED_NO_LINK
-        if (endpoint := self._engine.link_of(owner)) is not None:
-            record = self._sender.encoder.message(message.addressed())
-            if self._sender.publish(endpoint, record, full, message.max_age_ms):
-                return Receipt(1, {owner: Outcome.QUEUED})
+        sender, cluster = self._sender, self._engine.cluster
+        entry = sender.entry(sender.encoder.message(message.addressed()), 1, message.max_age_ms)
+        linked, outcome = cluster.link_of(owner) is not None, Outcome.REFUSED_NO_LINK
+        queued = Receipt(1, {owner: Outcome.QUEUED}, held=() if linked else (owner,))
+        if linked or cluster.is_held(owner):
+            if sender.publish(owner, entry, full):
+                return queued
             outcome = Outcome.REFUSED_LAGGING
+        elif cluster.discovery.awaited() and owner not in (*cluster.peers, *cluster.left):
+            sender.keep_for_replay(entry, Audience(message.scope, "", owner=owner), full)
+            return queued
         self._count_refusals({owner: outcome})
         return Receipt(0, {owner: outcome})
 
@@ -161,7 +194,7 @@ class Dispatcher:
                 int(linked), {owner: Outcome.QUEUED if linked else Outcome.REFUSED_NO_LINK}
             )
         route = self._engine.route(message.scope, message.channel)
-        refused = dict.fromkeys(route.unlinked, Outcome.REFUSED_NO_LINK)
+        refused = {x: Outcome.REFUSED_NO_LINK for x in route.unlinked if x not in route.held}
         ungrouped = receipt_of(me, route, refused, self.excluded_member(message))
         owners = {members[0][1]: Outcome.QUEUED for _, members in route.groups}
         groups = {group: Outcome.QUEUED for group, _ in route.groups}
@@ -212,7 +245,11 @@ class Dispatcher:
             owners.setdefault(first, outcome)
             if outcome is not Outcome.REFUSED_NOBODY:  # a local client that an overflow closed
                 refused.setdefault(first, outcome)
-        return Receipt(members, owners, groups=groups)
+        held = {
+            *ungrouped.held,
+            *[x for x in owners if x in self._sender.held and x not in refused],
+        }
+        return Receipt(members, owners, groups=groups, held=tuple(sorted(held)))
 
     def _pick(
         self,
@@ -222,6 +259,8 @@ class Dispatcher:
         candidates: Sequence[GroupMember],
         refused: dict[NodeId, Outcome],
         full: list[str],
+        *,
+        stamp: Stamp | None = None,
     ) -> tuple[NodeId | None, Outcome]:
         """Try the candidates in turn; return the owner that accepted, or None, and the outcome."""
         me, sender = self._engine.me, self._sender
@@ -230,17 +269,17 @@ class Dispatcher:
             Outcome.REFUSED_NO_LINK,
         )
         slow = partial(self._is_slow, len(message.payload))
-        for client, owner in round_robin.order(message.channel, group, candidates, slow=slow):
-            if (owner, client) == message.exclude:
+        order = round_robin.order(message.channel, group, candidates, slow=slow, unlinked=True)
+        for client, owner in order:
+            reachable = owner == me or owner in sender.held or self._engine.link_of(owner)
+            if (owner, client) == message.exclude or not reachable:
                 continue
             if owner == me:
                 took = self._driver.deliver_to(message, client, group)
             else:
                 record = sender.encoder.picked(message.addressed(), group, client, ahead)
-                endpoint = self._engine.link_of(owner) or ""
-                took = owner not in refused and sender.publish(
-                    endpoint, record, full, message.max_age_ms
-                )
+                entry = (record, 1, stamp) if stamp else sender.entry(record, 1, message.max_age_ms)
+                took = owner not in refused and sender.publish(owner, entry, full)
             if took:
                 round_robin.took(message.channel, group, (client, owner))
                 return owner, Outcome.DELIVERED if owner == me else Outcome.QUEUED
@@ -251,5 +290,48 @@ class Dispatcher:
         client, owner = member
         if owner == self._engine.me:
             return not self._driver.has_room(client, size_bytes)
-        endpoint = self._engine.link_of(owner) or ""
-        return endpoint not in self._sender.links or self._sender.room_at(endpoint) is not None
+        return self._sender.is_slow(owner)
+
+    # ---------------------------------------------------------------- members that are found late
+
+    def on_learned(self, effect: Learned) -> None:
+        """Serve the queue groups of a peer whose members have arrived; end the replay log."""
+        self._sender.seal()
+        log, state, peer = self._sender.replay, self._scopes.get(effect.scope), effect.node
+        if state is not None and peer is not None:
+            audiences = [x for x in log.served if x.scope == effect.scope and x.owner is None]
+            state.request_groups(peer, [x.channel for x in audiences], self._sender.clock())
+            late: dict[Audience, set[str]] = {}
+            for audience in audiences:
+                groups = {*state.members.grouped(peer, audience.channel).values()}
+                if groups := groups - audience.groups - log.served[audience]:
+                    late[audience] = groups
+                    log.served[audience] |= groups
+            for entry, audience in [*log.entries] if late else ():
+                for group in sorted(late.get(audience, ())):
+                    self._serve_late(entry, group)
+        if log.entries and not self._engine.learning:
+            for entry, audience in log.entries:
+                cluster = self._engine.cluster
+                if audience.owner is not None and audience.owner not in cluster.peers:
+                    self._sender.sent.skip(self._sender.sent.stream(audience.owner), entry[1])
+            log.clear()
+
+    def _serve_late(self, entry: Entry, group: str) -> None:
+        for message in _messages_in(entry):
+            members = dict(self._engine.route(message.scope, message.channel).groups).get(group, ())
+            owner, outcome = self._pick(message, (), group, members, {}, [], stamp=entry[2])
+            if owner is None and members and outcome is not Outcome.REFUSED_NOBODY:
+                self._count_refusals({members[0][1]: outcome})
+
+
+def _messages_in(entry: Entry) -> Iterator[Outgoing]:
+    """Decode an entry of the replay log. Keeping its messages would double the log's memory."""
+    record, _, (_, max_age_ms) = entry
+    decoded = Decoder(b"").record(ONE_RECORD + record)
+    assert isinstance(decoded, Publication | Publications)
+    message = Outgoing(decoded.scope, decoded.channel, b"", max_age_ms=max_age_ms)
+    if isinstance(decoded, Publication):
+        message = replace(message, headers=decoded.headers, exclude=decoded.exclude)
+    for payload in decoded.payloads if isinstance(decoded, Publications) else (decoded.payload,):
+        yield replace(message, payload=payload)

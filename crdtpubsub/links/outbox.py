@@ -3,16 +3,29 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
-from struct import Struct
 from typing import Final
 
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.links.budget import SHARED_BYTES, Budget
+from crdtpubsub.links.streams import (
+    CONFIRMED_KIND,
+    GAP,
+    GOSSIP,
+    NO_STAMP,
+    Entry,
+    SendCounters,
+    Stamp,
+    Stream,
+)
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.encode import chunk
+from crdtpubsub.wire.encode import Encoder, chunk
 from crdtpubsub.wire.messages import (
+    ACK_REQUEST,
+    ANYBODY,
+    RESENT,
+    RETAINED,
     Ack,
     Addressed,
     Answers,
@@ -22,23 +35,24 @@ from crdtpubsub.wire.messages import (
     ProbeFor,
     RelayedAck,
     Reply,
+    Resend,
     Terms,
 )
 
-URGENT: Final = (Probe, Ack, ProbeFor, RelayedAck, FrameAck, Answers)
+URGENT: Final = (Probe, Ack, ProbeFor, RelayedAck, FrameAck, Resend, Answers)
 """Probes and acknowledgements. They depend on no other record, so they may skip the queue."""
 
 CONFIRMED: Final = (Addressed, Reply, Invite, Terms)
 """Messages that are resent until answered, so a drop is not a loss. They keep their order."""
 
-_GOSSIP, _PUBLICATION, _CONFIRMED, _STAMP = 0, 1, -1, -2
-"""Kinds of queue entries. A positive kind is a number of publications. Stamps are never sent: see
-`Outbox._stamp`."""
+GAP_ENTRY: Final[Entry] = (Encoder().message(ACK_REQUEST), GAP, NO_STAMP)
+"""Its record only makes sure that a frame carries the new count of gaps."""
 
 STAMP_EVERY_S: Final = 0.01
 """Publications within this interval share a timestamp. A shorter wait counts as age 0."""
 
-_Stamp: Final = Struct(">dI")
+RESENDS_MAX: Final = 8
+"""Publications that the receiver asks for this often in a row are given up: it cannot take them."""
 
 URGENT_MAX: Final = 1024
 URGENT_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -57,6 +71,8 @@ WAIT_HIGH_S: Final = 0.25
 """Thresholds for the queueing delay, which is the round-trip time above the best one seen. The
 window grows below the first and halves above the second (the idea of LEDBAT, RFC 6817)."""
 
+_UNBOUND: Final = Stream(NodeId(""))
+
 
 class Outbox:
     """The queue of one link, from encoded records to frames.
@@ -65,21 +81,23 @@ class Outbox:
     as frames are drawn, so that urgent records can go between its chunks. A frame is numbered when
     it is drawn, so the numbers count only frames that left the queue.
 
+    Publications stay until they are acknowledged, so that they can be resent (go-back-N).
+
     Data in flight (in ZeroMQ, TCP or the network) delays every probe behind it. A send window
     limits that data, and adapts between `WINDOW_MIN_BYTES` and `credit_bytes` to the time that the
     peer takes to acknowledge frames.
     """
 
     __slots__ = (
-        "_age",
         "_best_rtt_s",
         "_chunk_id",
         "_chunk_offset",
         "_encode_age",
         "_greetings",
         "_records",
+        "_resends",
+        "_rewound_seq",
         "_shrink_at",
-        "_stamped",
         "_terms",
         "_unacked",
         "_urgent",
@@ -87,14 +105,13 @@ class Outbox:
         "bytes_max",
         "credit_bytes",
         "in_flight_bytes",
-        "in_flight_publications",
         "lagging",
         "link",
         "node_id",
         "queued_bytes",
         "sent",
         "seq",
-        "settled",
+        "stream",
         "window_bytes",
     )
 
@@ -122,16 +139,15 @@ class Outbox:
         self.budget = budget
         self._terms = terms
         self._encode_age = age
-        self._stamped = (float("-inf"), 0)  # the last stamp that was queued
-        self._age = (inf, 0)  # the last stamp that was drawn: (publish time, max_age_ms)
-        self.in_flight_publications = 0
-        self.settled = 0  # total of publications that were acknowledged, lost or expired
+        self._resends = 0  # without progress
+        self._rewound_seq = 0  # a request to resend earlier frames has been served
         self.bytes_max = bytes_max
         self.credit_bytes = credit_bytes
         self.in_flight_bytes = 0
         self.link = 0
         self.seq = 0
         self.node_id: NodeId | None = None
+        self.stream = _UNBOUND
         self.lagging = False
         self.queued_bytes = 0
         self.window_bytes = WINDOW_MIN_BYTES
@@ -141,9 +157,9 @@ class Outbox:
         self._chunk_id = 0
         self._greetings: deque[tuple[NodeId, bytes]] = deque(maxlen=16)
         self._urgent: deque[bytes] = deque()
-        self._records: deque[tuple[bytes, int]] = deque()
-        # (seq, bytes, publications, time drawn) of each frame in flight
-        self._unacked: deque[tuple[int, int, int, float]] = deque()
+        self._records: deque[Entry] = deque()
+        # (seq, bytes, its publications, their number, time drawn) of each frame in flight
+        self._unacked: deque[tuple[int, int, Sequence[Entry], int, float]] = deque()
 
     def __bool__(self) -> bool:
         """Whether a frame may be drawn now."""
@@ -156,7 +172,7 @@ class Outbox:
     def connected(self, link: int) -> None:
         """Start link `link` after a handshake: reset the numbering and drop older records."""
         self.link = link
-        self.seq = 0
+        self.seq = self._rewound_seq = 0
         self.window_bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf
         self.clear()
@@ -164,18 +180,38 @@ class Outbox:
     def bind(self, node_id: NodeId) -> None:
         """Address frames to `node_id`, dropping records that were queued for another node."""
         if node_id != self.node_id:
+            self.unbind()
+            self.node_id, self.stream = node_id, self.sent.stream(node_id)
+            self.stream.in_use = True
+
+    def suspend(self) -> list[Entry]:
+        """Unbind the node; return its unacknowledged publications, and the gaps between them."""
+        self._rewind()
+        kept = [entry for entry in self._records if entry[1] > 0 or entry[1] == GAP]
+        self._drop_records()
+        self.unbind()
+        return kept
+
+    def unbind(self) -> None:
+        """Drop all queued and unacknowledged records, count the losses, and unbind the node."""
+        stream = self.stream
+        self._urgent.clear()
+        if self.node_id is not None:
+            self._forget_in_flight()
+            unknown, stream.in_flight = stream.in_flight, 0
+            self.sent.lose(stream, unsent=0, unknown=unknown)
+            if unsent := self.unacknowledged:
+                self.sent.skip(stream, unsent)
             self._drop_records()
-            self._unacked = deque((s, size, 0, at) for s, size, _, at in self._unacked)
-            self.node_id = node_id
+            stream.in_use = False
+        self.node_id, self.stream, self.lagging, self._resends = None, _UNBOUND, False, 0
 
     def clear(self) -> None:
-        """Drop all queued and unacknowledged records, count the losses, and unbind the node."""
+        """Unbind the node, and forget the frames of the connection."""
         self._greetings.clear()
-        self._drop_records()
+        self.unbind()
         self._unacked.clear()
         self.in_flight_bytes = 0
-        self.node_id = None
-        self.lagging = False
 
     def greet(self, to: NodeId, record: bytes) -> None:
         """Queue `record` as its own frame, ahead of all others. Overflow drops the oldest."""
@@ -195,43 +231,31 @@ class Outbox:
             self.sent.dropped_urgent += 1
             self.sent.report(Report("dropped_urgent", self.node_id, 1))
 
-    def _stamp(self, since: float, max_age_ms: int) -> None:
-        """Record the publish time and the age limit of the publications that are queued next."""
-        before, max_before_ms = self._stamped
-        if max_age_ms != max_before_ms or not 0 <= since - before < STAMP_EVERY_S:
-            self._stamped = since, max_age_ms
-            self._append(_Stamp.pack(since, max_age_ms), _STAMP)
-
-    def put(
-        self, record: bytes, *, publication: bool, since: float | None = None, max_age_ms: int = 0
-    ) -> bool:
-        """Queue a record. Return False if the outbox is full or not bound to a node.
+    def put(self, entry: Entry) -> bool:
+        """Queue an entry. Return False if the outbox is full or not bound to a node.
 
         Gossip that does not fit marks the link as lagging; a digest exchange repairs the peer once
         the queue has drained. If publications are queued, all queued gossip is dropped too, to free
         space for them. Otherwise only the new record is dropped, or a four-part answer that
         overflows the queue would be lost completely on every retry.
-
-        `since` is the publish time. A publication expires after `max_age_ms`, unless that is 0.
         """
         if self.node_id is None:
             return False
-        if not self._fits(record):
-            if publication:
-                self.sent.dropped_publications += 1
-            else:
-                dropped_before = self.sent.dropped_gossip
-                self.sent.dropped_gossip += 1
-                if any(kind != _GOSSIP for _, kind in self._records):
-                    self._drop_gossip()
-                self.lagging = True
-                dropped = self.sent.dropped_gossip - dropped_before
-                self.sent.report(Report("dropped_gossip", self.node_id, dropped))
-            return False
-        if since is not None:
-            self._stamp(since, max_age_ms)
-        self._append(record, _PUBLICATION if publication else _GOSSIP)
-        return True
+        record, kind, _ = entry
+        if self._fits(record):
+            self._append(entry)
+            return True
+        if kind > 0:
+            self.sent.dropped_publications += kind
+        elif kind == GOSSIP:
+            dropped_before = self.sent.dropped_gossip
+            self.sent.dropped_gossip += 1
+            if any(entry[1] != GOSSIP for entry in self._records):
+                self._drop_gossip()
+            self.lagging = True
+            dropped = self.sent.dropped_gossip - dropped_before
+            self.sent.report(Report("dropped_gossip", self.node_id, dropped))
+        return False
 
     def _fits(self, record: bytes) -> bool:
         # An empty outbox ignores `bytes_max`, which the longest record exceeds on its own.
@@ -244,48 +268,32 @@ class Outbox:
             self.sent.report(Report("outboxes_full", self.node_id, 1))
         return False
 
-    def _append(self, record: bytes, kind: int) -> None:
-        self._records.append((record, kind))
-        self.queued_bytes += len(record)
-        self.budget.charge(record)
+    def _append(self, entry: Entry) -> None:
+        self._records.append(entry)
+        self.queued_bytes += len(entry[0])
+        self.budget.charge(entry[0])
 
-    def room_bytes(self, frame_bytes: int, high_water_bytes: int) -> int:
-        """Return the largest size for `add` that fits one frame and the high-water mark."""
-        if self.node_id is None:
-            return 0
-        below_mark = self.mark_bytes(high_water_bytes) - self.queued_bytes
-        return min(
-            max(min(frame_bytes, self.window_bytes // 2), self._batch_frame_bytes), below_mark
-        )
+    def batch_bytes(self, frame_bytes: int) -> int:
+        """Return the size of the largest batch that needs no chunks."""
+        return max(min(frame_bytes, self.window_bytes // 2), self._batch_frame_bytes)
 
     @property
     def _batch_frame_bytes(self) -> int:
         return min(WIDE_FRAME_BYTES, self.window_bytes // 4)
 
-    def add(self, record: bytes, publications: int, since: float | None = None) -> None:
-        """Queue a batch of at most `room_bytes`. Repeating the last call has no effect."""
-        if not self._records or self._records[-1][0] is not record:
-            if since is not None:
-                self._stamp(since, 0)
-            self._append(record, publications)
+    def add(self, entry: Entry) -> None:
+        """Queue an entry regardless of the limits. Repeating the last call has no effect."""
+        if not self._records or self._records[-1] is not entry:
+            self._append(entry)
 
-    def put_confirmed(self, record: bytes, since: float | None = None, max_age_ms: int = 0) -> bool:
-        """Queue a record that is resent if lost. Return whether it was queued."""
-        if self.node_id is None or not self._fits(record):
-            return False
-        if since is not None:
-            self._stamp(since, max_age_ms)
-        self._append(record, _CONFIRMED)
-        return True
-
-    def put_behind(self, probe: bytes) -> None:
-        """Queue a probe behind all other records. A probe is short, so limits are ignored."""
-        self._append(probe, _GOSSIP)
+    def extend(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            self._append(entry)
 
     def next_frame(  # noqa: PLR0915  (one pass over what is queued)
         self, frame_bytes: int, now: float, records_max: int = 4096
-    ) -> tuple[NodeId, list[bytes], int] | None:
-        """Dequeue the next frame: its receiver, its records, and the publications sent before.
+    ) -> tuple[NodeId, list[bytes], int, int] | None:
+        """Dequeue the next frame: its receiver, its records, `Header.published` and the flags.
 
         Return None if nothing can be sent. A frame has at most about `frame_bytes`, less on a slow
         link and more for a publish batch (see `WIDE_FRAME_BYTES`). The caller numbers the frame
@@ -293,7 +301,8 @@ class Outbox:
         """
         if self._greetings:
             to, record = self._greetings.popleft()
-            return to, [record], self.sent.count_for(to)
+            stream = _UNBOUND if to == ANYBODY else self.sent.stream(to)
+            return to, [record], stream.published, _flags(stream)
         if self.node_id is None or not (self._urgent or self._records):
             return None
         limit = min(frame_bytes, self.window_bytes // 2)
@@ -304,16 +313,30 @@ class Outbox:
             records.append(self._urgent.popleft())
         size = publications = 0
         confirmed = False
-        queue, budget = self._records, self.budget
-        announced_age, age = (0, 0), self._age_at(now)
+        retained: list[Entry] = []
+        queue, budget, stream = self._records, self.budget, self.stream
+        announced_age = age = (0, 0)
+        aged = NO_STAMP
         if self.in_flight_bytes >= self.window_bytes:
             records_max = 0
         while queue and len(records) < records_max:
-            record, kind = queue[0]
+            record, kind, stamp = entry = queue[0]
             record_bytes = len(record)
-            if kind == _STAMP or (kind and 0 < age[1] < age[0] and not self._chunk_offset):
-                age = self._discard_first(now)  # a stamp or an expired message
-                continue
+            if kind == GAP:
+                if size:
+                    break
+                stream.flag_gap()
+            elif kind:
+                if stamp is not aged:
+                    aged, age = stamp, _age_of(stamp, now)
+                # Publications that were sent before keep their numbers; the receiver drops them.
+                if (
+                    0 < age[1] < age[0]
+                    and not self._chunk_offset
+                    and (kind < 0 or stream.published + publications >= stream.sent_max)
+                ):
+                    self._expire_first()
+                    continue
             left = record_bytes - self._chunk_offset
             if size + left > limit and (
                 size or kind <= 1 or record_bytes > self._batch_frame_bytes or self._chunk_offset
@@ -338,42 +361,32 @@ class Outbox:
             size += left
             if kind > 0:
                 publications += kind
-            elif kind == _CONFIRMED:
+                retained.append(entry)
+            elif kind == CONFIRMED_KIND:
                 confirmed = True
         if not records:
             return None
         if confirmed and (terms := self._terms(self.node_id)) is not None:
             records.insert(0, terms)
-        before = self.sent.count_for(self.node_id)
+        before, flags = stream.published, _flags(stream)
         self.queued_bytes -= size
         if size:  # the next `next_seq()` gives this frame `self.seq`
-            self._unacked.append((self.seq, size, publications, now))
+            self._unacked.append((self.seq, size, retained, publications, now))
             self.in_flight_bytes += size
         if publications:
-            self.in_flight_publications += publications
-            self.sent.add(self.node_id, publications)
-        return self.node_id, records, before
+            stream.in_flight += publications
+            stream.published += publications
+            fresh = max(stream.published - stream.sent_max, 0)
+            stream.sent_max += fresh
+            self.sent.publications += fresh
+            self.sent.resent += publications - fresh
+        return self.node_id, records, before, flags
 
-    def _age_at(self, now: float) -> tuple[int, int]:
-        """Return the next publication's age (0 if negligible) and age limit, in milliseconds."""
-        since, max_age_ms = self._age
-        waited_s = now - since
-        return (int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0), max_age_ms
-
-    def _discard_first(self, now: float) -> tuple[int, int]:
-        """Discard the leading stamp or expired record, and return the age of the next records.
-
-        An expired publication counts as settled and not as lost: its publisher set the limit.
-        """
-        record, kind = self._records.popleft()
-        self.budget.release(record)
-        self.queued_bytes -= len(record)
-        if kind == _STAMP:
-            self._age = _Stamp.unpack(record)
-        elif kind > 0:
+    def _expire_first(self) -> None:
+        """Discard the leading record. It is settled and not lost: its publisher set the limit."""
+        if (kind := self._remove_first()) > 0:
             self.sent.expired += kind
-            self.settled += kind
-        return self._age_at(now)
+            self.stream.settled += kind
 
     def _append_age(
         self, node_id: NodeId, age: tuple[int, int], records: list[bytes]
@@ -388,19 +401,23 @@ class Outbox:
         queued = self._records or self._urgent or self._greetings
         return not queued and self.node_id is not None and self.in_flight_bytes < self.window_bytes
 
-    def record_direct_send(self, size_bytes: int, now: float) -> tuple[NodeId, int, int]:
+    def record_direct_send(self, entry: Entry, now: float) -> tuple[int, int, int]:
         """Account for one publication that bypasses the queue of an `idle` outbox.
 
-        Equivalent to `put`, `next_frame` and `next_seq`. Return the receiver, the frame's sequence
-        number and the count of publications sent before.
+        Equivalent to `put`, `next_frame` and `next_seq`. Return the frame's sequence number,
+        `Header.published` and the flags.
         """
-        assert self.node_id is not None
-        seq = self.seq
-        self._unacked.append((seq, size_bytes, 1, now))
+        seq, stream, size_bytes = self.seq, self.stream, len(entry[0])
+        before, flags = stream.published, stream.flags
+        if flags and stream.in_flight:
+            flags |= RETAINED
+        self._unacked.append((seq, size_bytes, (entry,), 1, now))
         self.in_flight_bytes += size_bytes
-        self.in_flight_publications += 1
+        stream.in_flight += 1
+        stream.published = stream.sent_max = before + 1
+        self.sent.publications += 1
         self.seq = seq + 1
-        return self.node_id, seq, self.sent.add(self.node_id, 1)
+        return seq, before, flags
 
     def _chunk(self, record: bytes, size: int) -> bytes:
         at = self._chunk_offset
@@ -419,20 +436,69 @@ class Outbox:
         self.seq = seq + 1
         return seq
 
-    def release(self, link: int, seq: int, now: float) -> None:
-        """Handle the peer's acknowledgement of the frames of `link` up to `seq`."""
+    def release(self, link: int, seq: int, now: float, resend_from: int | None = None) -> None:
+        """Handle the peer's acknowledgement of the frames of `link` up to `seq`.
+
+        With `resend_from`, the peer has discarded the publications from that number on.
+        """
         if link != self.link:
             return
-        released_bytes, drawn_at = 0, None
+        if resend_from is not None and seq >= self._rewound_seq:
+            self._resend(resend_from)
+        released_bytes, publications, drawn_at = 0, 0, None
         while self._unacked and self._unacked[0][0] <= seq:
-            _, size, publications, drawn_at = self._unacked.popleft()
+            _, size, _, count, drawn_at = self._unacked.popleft()
             released_bytes += size
-            self.in_flight_publications -= publications
-            self.settled += publications
-            self.sent.acknowledged += publications
+            publications += count
         self.in_flight_bytes -= released_bytes
+        if publications:
+            self.stream.in_flight -= publications
+            self._acknowledge(publications)
         if drawn_at is not None:
             self._adapt_window(released_bytes, now - drawn_at, now)
+
+    def _acknowledge(self, publications: int) -> None:
+        self.stream.settled += publications
+        self.sent.acknowledged += publications
+        self._resends = 0
+
+    def _resend(self, first: int) -> None:
+        """Queue the publications in flight again, except those before number `first`."""
+        stream, queue = self.stream, self._records
+        if not stream.flags or not stream.in_flight:
+            return
+        self._rewind()
+        self._resends += 1
+        while queue and 0 < queue[0][1] <= min(first, stream.sent_max) - stream.published:
+            publications = self._remove_first()
+            stream.published += publications
+            self._acknowledge(publications)
+        if self._resends > RESENDS_MAX and queue and queue[0][1] > 0:
+            self.sent.skip(stream, self._remove_first())
+            self._resends = 0
+
+    def _remove_first(self) -> int:
+        record, kind, _ = self._records.popleft()
+        self.queued_bytes -= len(record)
+        self.budget.release(record)
+        return kind
+
+    def _rewind(self) -> None:
+        """Put the publications in flight back at the head of the queue."""
+        self.queued_bytes += self._chunk_offset
+        self._end_chunking()
+        entries = [entry for frame in self._unacked for entry in frame[2]]
+        self._forget_in_flight()
+        self.stream.published -= self.stream.in_flight
+        self.stream.in_flight, self._rewound_seq = 0, self.seq
+        self._records.extendleft(reversed(entries))
+        for record, _, _ in entries:
+            self.queued_bytes += len(record)
+            self.budget.charge(record)
+
+    def _forget_in_flight(self) -> None:
+        """Let the frames in flight hold nothing but credit."""
+        self._unacked = deque([(seq, size, (), 0, at) for seq, size, _, _, at in self._unacked])
 
     def _adapt_window(self, released_bytes: int, rtt_s: float, now: float) -> None:
         """Grow or shrink the send window according to the queueing delay: see `WAIT_LOW_S`."""
@@ -451,104 +517,88 @@ class Outbox:
     @property
     def unacknowledged_since(self) -> float:
         """When the oldest frame in flight was sent; infinite if no acknowledgement is owed."""
-        owed = self.in_flight_publications or self.in_flight_bytes >= self.window_bytes
-        return self._unacked[0][3] if owed and self._unacked else inf
+        owed = self.stream.in_flight or self.in_flight_bytes >= self.window_bytes
+        return self._unacked[0][4] if owed and self._unacked else inf
 
     @property
     def has_publications(self) -> bool:
-        if self.in_flight_publications:
+        if self.stream.in_flight:
             return True
-        return any(kind > 0 for _, kind in reversed(self._records))
+        return any(kind > 0 for _, kind, _ in reversed(self._records))
 
     @property
     def unacknowledged(self) -> int:
         """The number of publications that are queued or in flight."""
-        queued = sum([max(kind, 0) for _, kind in self._records])
-        return self.in_flight_publications + queued
+        return self.stream.in_flight + sum([max(kind, 0) for _, kind, _ in self._records])
 
     def recount(self) -> None:
         """Recount the queued bytes: an interrupt may have left the queue and its count unequal.
 
         The caller clears the budget first, once for all outboxes.
         """
-        self.queued_bytes = sum(len(record) for record, _ in self._records) - self._chunk_offset
-        for record, _ in self._records:
+        self.queued_bytes = sum(len(entry[0]) for entry in self._records) - self._chunk_offset
+        for record, _, _ in self._records:
             self.budget.charge(record)
+
+    def charge_to(self, budget: Budget) -> None:
+        """Move the queued records to another budget."""
+        if budget is not self.budget:
+            for record, _, _ in self._records:
+                self.budget.release(record)
+                budget.charge(record)
+            self.budget = budget
+
+    def shed(self) -> None:
+        """Give up the queued publications that were never sent, and flag a gap in their place."""
+        resent = self.stream.sent_max - self.stream.published
+        kept: deque[Entry] = deque()
+        lost = 0
+        for entry in self._records:
+            if entry[1] <= 0 or resent > 0 or (self._chunk_offset and not kept):
+                resent -= max(entry[1], 0)
+                kept.append(entry)
+                continue
+            lost += entry[1]
+            self.queued_bytes -= len(entry[0])
+            self.budget.release(entry[0])
+        self._records = kept
+        if lost:
+            self.add(GAP_ENTRY)
+            self.sent.lose(self.stream, unsent=lost, unknown=0)
 
     def mark_bytes(self, high_water_bytes: int) -> int:
         """Return the size above which publishers wait. A nearly full budget lowers it."""
         return min(high_water_bytes, self.budget.share_bytes // 2)
 
     def _drop_gossip(self) -> None:
-        if self._records and not self._records[0][1]:
+        if self._records and self._records[0][1] == GOSSIP:
             self._end_chunking()
-        for record, kind in self._records:
-            if not kind:
+        for record, kind, _ in self._records:
+            if kind == GOSSIP:
                 self.budget.release(record)
-        kept = deque(item for item in self._records if item[1])
+        kept = deque(entry for entry in self._records if entry[1] != GOSSIP)
         self.sent.dropped_gossip += len(self._records) - len(kept)
         self._records = kept
-        self.queued_bytes = sum(len(record) for record, _ in kept) - self._chunk_offset
+        self.queued_bytes = sum(len(entry[0]) for entry in kept) - self._chunk_offset
 
     def _drop_records(self) -> None:
         self._end_chunking()
-        self._urgent.clear()
-        unsent = 0
-        for record, kind in self._records:
+        for record, kind, _ in self._records:
             self.budget.release(record)
-            if kind > 0:
-                unsent += kind
-            else:
-                self.sent.dropped_gossip += kind == _GOSSIP
-        self.sent.dropped_publications += unsent
+            self.sent.dropped_gossip += kind == GOSSIP
         self._records.clear()
-        self._stamped = (float("-inf"), 0)
         self.queued_bytes = 0
-        unknown, self.in_flight_publications = self.in_flight_publications, 0
-        self.settled += unsent + unknown
-        if self.node_id is not None and (unsent or unknown):
-            self.sent.lose(self.node_id, unsent=unsent, unknown=unknown)
 
 
-class SendCounters:
-    """Counts sent publications per node, and their outcomes in total.
+def _flags(stream: Stream) -> int:
+    """Return `Header.flags` for the next frame of a stream."""
+    if not stream.flags:
+        return 0
+    resent = RESENT if stream.published < stream.sent_max else 0
+    return stream.flags | resent | (RETAINED if stream.in_flight else 0)
 
-    Each frame carries the count for its receiver, so the count must outlive a link. Beyond
-    `NODE_IDS_MAX` nodes, the least recently used count is evicted and restarts at 0.
-    """
 
-    NODE_IDS_MAX: Final = 1024
-
-    def __init__(
-        self, report: Callable[[Report], object], on_loss: Callable[[NodeId, int], object]
-    ) -> None:
-        self.report = report
-        self._on_loss = on_loss
-        self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
-        self.publications = 0
-        self.expired = 0  # exceeded their age limit before they were sent
-        self.acknowledged = 0
-        self.unknown = 0  # in flight when the link broke: they may have arrived
-        self.unsent = 0  # still queued when the link broke
-        self._to: dict[NodeId, int] = {}
-
-    def count_for(self, node_id: NodeId) -> int:
-        return self._to.get(node_id, 0)
-
-    def add(self, node_id: NodeId, publications: int) -> int:
-        """Count more publications sent to `node_id`, and return the previous count."""
-        self.publications += publications
-        before = self._to.pop(node_id, 0)
-        self._to[node_id] = before + publications  # in order of use
-        if len(self._to) > self.NODE_IDS_MAX:
-            del self._to[next(iter(self._to))]
-        return before
-
-    def lose(self, node_id: NodeId, *, unsent: int, unknown: int) -> None:
-        """Count and report the publications affected by a broken link to `node_id`."""
-        self.unsent += unsent
-        self.unknown += unknown
-        self._on_loss(node_id, unsent + unknown)
-        for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
-            if count:
-                self.report(Report(kind, node_id, count))
+def _age_of(stamp: Stamp, now: float) -> tuple[int, int]:
+    """Return the age of a message (0 if negligible) and its age limit, in milliseconds."""
+    waited_s = now - stamp[0]
+    return (int(1000 * waited_s) if waited_s >= STAMP_EVERY_S else 0), stamp[1]

@@ -14,7 +14,7 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.events import LinkDrained, LinkLagging
 from crdtpubsub.links.outbox import CONFIRMED, URGENT
 from crdtpubsub.links.sender import FrameSink, Sender
-from crdtpubsub.wire.messages import Addressed, FrameAck
+from crdtpubsub.wire.messages import Addressed, FrameAck, Resend
 
 
 class Driver(Protocol):
@@ -41,6 +41,12 @@ class Driver(Protocol):
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that its membership was ended by others."""
 
+    def on_missed(self) -> None:
+        """Signal a gap to the clients that want to know."""
+
+    def on_learned(self, effect: ef.Learned) -> None:
+        """Call `Dispatcher.on_learned`, and wake callers that wait for members."""
+
     def on_progress(self, effect: ef.DigestMatched | ef.Bind | ef.FramesAcked) -> None:
         """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
 
@@ -52,7 +58,7 @@ class Performer:
     """Queues what the engine sends, and hands everything else to the driver, in order."""
 
     def __init__(self, engine: Engine, sender: Sender, driver: Driver) -> None:
-        self.unsent_acks: dict[str, FrameAck] = {}  # endpoint -> the latest unsent acknowledgement
+        self.unsent_acks: dict[str, FrameAck | Resend] = {}  # the latest for each endpoint
         self._engine = engine
         self._sender = sender
         self._driver = driver
@@ -66,7 +72,7 @@ class Performer:
                 case ef.Send():
                     self._send(effect)
                 case ef.FramesAcked():
-                    sender.release(effect.endpoint, effect.link, effect.seq)
+                    sender.release(effect.endpoint, effect.link, effect.seq, effect.resend_from)
                     driver.on_progress(effect)
                 case ef.Deliver():
                     driver.deliver(effect)
@@ -85,13 +91,26 @@ class Performer:
                 case ef.Greet():
                     sender.greet(effect.endpoint, effect.to, sender.encoder.message(effect.message))
                 case ef.Bind():
-                    sender.bind(effect.endpoint, effect.node_id)
+                    sender.bind(effect.endpoint, effect.node_id, resumes=effect.resumes)
                     driver.on_progress(effect)
                 case ef.Connect() | ef.Redial():
                     driver.dial(effect)
                 case ef.Disconnect():
                     sender.shut(effect.endpoint)
                     driver.dial(effect)
+                case ef.Hold():
+                    sender.hold(effect.node_id, replay=effect.replay)
+                case ef.Resume():
+                    sender.resume(effect.node_id)
+                case ef.Release():
+                    sender.give_up(effect.node_id)
+                case ef.FlagGap():
+                    sender.flag_gap(effect.node_id)
+                case ef.Missed():
+                    driver.on_missed()
+                case ef.Learned():
+                    driver.on_learned(effect)
+                    effects += engine.take()  # it may have asked for members
                 case ef.DigestMatched():
                     driver.on_progress(effect)
                 case ef.Report() | ef.PeerChanged():
@@ -121,7 +140,7 @@ class Performer:
 
     def _send(self, effect: ef.Send) -> None:
         sender, message = self._sender, effect.message
-        if isinstance(message, FrameAck):
+        if isinstance(message, FrameAck | Resend):
             self.unsent_acks.update(dict.fromkeys(effect.endpoints, message))
             return
         record = sender.encoder.message(message)

@@ -28,6 +28,8 @@ class Receipt:
             each node that is `DELIVERED`.
         groups: name of a queue group -> `Outcome` for the member that was chosen. This member
             counts in `members`, and its node is in `owners`.
+        held: the nodes that are not connected, for which the message is held for up to
+            `Config.resume_s`. Members of a node that is down count in no other attribute.
     """
 
     members: int
@@ -36,6 +38,7 @@ class Receipt:
     groups: Mapping[str, Outcome] = field(default_factory=dict)
     _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
     """With `confirm=`: a description of each node or queue group that lacks the message."""
+    held: tuple[NodeId, ...] = field(default=(), kw_only=True)
 
     @property
     def complete(self) -> bool:
@@ -70,10 +73,12 @@ def receipt_of(
 ) -> Receipt:
     """Build the receipt of an unconfirmed publication, without its queue groups."""
     owners = {owner: Outcome.QUEUED for owner, _ in route.links}
+    owners.update(dict.fromkeys(route.unlinked, Outcome.QUEUED))
     if route.clients:
         owners[me] = Outcome.DELIVERED
     owners.update(refused)
     members = sum(n for owner, n in route.counts if owner not in refused)
     if exclude is not None:
         members -= exclude[0] in owners and exclude[0] not in refused
-    return Receipt(members, owners)
+    held = tuple([owner for owner in route.held if owner not in refused]) if route.held else ()
+    return Receipt(members, owners, held=held)

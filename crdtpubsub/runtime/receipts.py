@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from crdtpubsub.concurrency.bell import Bell
@@ -41,6 +41,8 @@ class Ticket(Answer):
         self.owners_maybe_empty: frozenset[NodeId] = frozenset()  # see `Route.maybe`
         self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
         self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
+        self.held: tuple[NodeId, ...] = ()
+        self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
 
     def ask(self, owners: Iterable[NodeId], counter: int) -> None:
         self.counter = counter
@@ -88,8 +90,9 @@ class Ticket(Answer):
         for group, outcome in self.groups.items():
             if outcome is not Outcome.DELIVERED:
                 failures.append(f"queue group {group!r}: {_reason(outcome)}")
-        clients = self.clients
-        return Receipt(sum(clients.values()), self.owners, clients, self.groups, tuple(failures))
+        failures += [f"{name}: its members are not known yet" for name in self.unanswered]
+        members, owners = sum(self.clients.values()), self.owners
+        return Receipt(members, owners, self.clients, self.groups, tuple(failures), held=self.held)
 
     def _shortfall(self, name: str, owner: NodeId) -> str:
         if took := self.delivered_by_owner.get(owner):

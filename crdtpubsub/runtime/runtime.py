@@ -15,6 +15,7 @@ from crdtpubsub.codec import Codec
 from crdtpubsub.concurrency.native import Thread, get_ident, thread
 from crdtpubsub.config import Config
 from crdtpubsub.errors import ClosedError
+from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.core import CLOSE_MAX_S, Core
 from crdtpubsub.runtime.io.addresses import Addresses
@@ -25,7 +26,14 @@ from crdtpubsub.runtime.lifecycle import register_created, register_started
 from crdtpubsub.runtime.operations.clients import Clients
 from crdtpubsub.runtime.operations.confirmations import Confirmations
 from crdtpubsub.runtime.operations.consistency import Consistency
-from crdtpubsub.runtime.operations.flush import Backlog, Missing, owed, request_acks, with_names
+from crdtpubsub.runtime.operations.flush import (
+    Backlog,
+    Missing,
+    owed,
+    request_acks,
+    undiscovered,
+    with_names,
+)
 from crdtpubsub.runtime.operations.memberships import Memberships
 from crdtpubsub.runtime.operations.publisher import Publisher
 from crdtpubsub.runtime.operations.queries import Queries
@@ -84,6 +92,7 @@ class Runtime:
         self._thread: Thread | None = None
         self._failed: BaseException | None = None
         self._ended = False
+        self._hidden_at_drain: set[NodeId] = set()  # `close` reports what is held for them
         register_created(self)
 
     def _create_driver(self, core: Core) -> NodeDriver:
@@ -160,8 +169,7 @@ class Runtime:
     def unanswered_dials(self) -> frozenset[str]:
         """Return the dialled endpoints that have neither answered nor refused yet."""
         self.status.check()
-        names = self.addresses.seeds.names
-        resolving = {"a name"} if names is not None and names.busy else set()
+        resolving = {"a name"} if self.addresses.seeds.resolving else set()
         with self.core.lock:
             return self.core.engine.cluster.unanswered_dials() | resolving
 
@@ -184,6 +192,22 @@ class Runtime:
         """Track the publications that are unacknowledged now, until `Backlog.close`."""
         return self.core.submit(lambda: Backlog(self.core))
 
+    def awaited(self, scope: str) -> list[str]:
+        """Return the names of the nodes whose members in `scope` callers still wait for."""
+        self.status.check()
+        if not self.core.engine.cluster.discovery.pending:  # nearly always: avoid the lock
+            state = self.core.engine.replication.scopes.get(scope)
+            if state is None or not state.unsynced.peers:
+                return []
+        with self.core.lock:
+            awaited = dict.fromkeys(map(NodeId, self.core.engine.awaited(scope)), 0)
+            return [name for name, _ in with_names(self.core, awaited).values()]
+
+    def overdue(self) -> list[str]:
+        """Return the endpoints of the start where a process runs, and has not answered in time."""
+        discovery = self.core.engine.cluster.discovery
+        return [*filter(discovery.is_overdue, [*discovery.pending])]
+
     def request_acks(self) -> None:
         self.status.check()
         request_acks(self.core)
@@ -196,6 +220,7 @@ class Runtime:
             self.status.draining = self.status.refusing = True
             if core.lost_in_drain is None:
                 core.lost_in_drain = Counter()
+                self._hidden_at_drain = {x for x in owed(core) if not core.engine.is_visible(x)}
             listings = core.engine.depart()
         for scope, listing in listings:
             rows = (row[:2] for row in listing)
@@ -208,13 +233,18 @@ class Runtime:
         """Return whether no publication awaits acknowledgement. Raise if the node is closed."""
         self.status.check()
         with self.core.lock:
-            return not self.core.sender.has_publications and not self.core.tickets()
+            core = self.core
+            return not (core.sender.has_publications or core.tickets() or undiscovered(core))
 
     def end_drain(self) -> Missing:
         """Return the publications that are unacknowledged, or were lost during the drain."""
         core = self.core
         with core.lock:
-            missing = with_names(core, owed(core) + (core.lost_in_drain or Counter()))
+            counts = Counter(
+                {x: n for x, n in owed(core).items() if x not in self._hidden_at_drain}
+            )
+            counts += undiscovered(core) + (core.lost_in_drain or Counter())
+            missing = with_names(core, counts)
         if missing:
             core.close_max_s = 0.0  # `close` must not wait for the same peers again
         return missing
@@ -276,7 +306,9 @@ class Runtime:
             endpoint = addresses.open(core, lambda: status.closing)
             if status.given_name is not None:
                 status.name = addresses.name_of(status.given_name)
-            core.engine.cluster.start(status.name, endpoint, addresses.seeds.poll(monotonic()))
+            seeds, cluster = addresses.seeds.poll(monotonic()), core.engine.cluster
+            cluster.clock.monotonic = monotonic()
+            cluster.start(status.name, endpoint, seeds, resolving=addresses.seeds.resolving)
             loop = IOThread(core, self._driver.dialer, addresses)
         except BaseException:
             transport.close()

@@ -22,6 +22,7 @@ from crdtpubsub.engine.effects import (
     Exited,
     FramesAcked,
     Greet,
+    Learned,
     PeerChanged,
     Redial,
     Replied,
@@ -35,10 +36,10 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import WireError
 from crdtpubsub.links.dispatcher import Dispatcher, Outgoing
-from crdtpubsub.links.outbox import SendCounters
 from crdtpubsub.links.performer import Performer
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.slicing import slices
+from crdtpubsub.links.streams import SendCounters
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.wire.assembly import Assemblies
@@ -168,6 +169,8 @@ class Process(NoClients):
         self.full: set[str] = set()  # clients whose queues have no room
         self.settled: dict[int, dict[NodeId, tuple[Outcome, int]]] = {}  # outcomes by counter
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
+        self.gaps_at: list[int] = []  # the length of `delivered` at each call of `on_gap`
+        self.gap_times: list[float] = []
         self.asked: list[tuple[NodeId, Request]] = []  # requests that local clients received
         self.replies: list[tuple[NodeId, Reply]] = []  # all replies received
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
@@ -208,7 +211,7 @@ class Process(NoClients):
             node,
             self._decoder,
             config.assemblies_bytes_max,
-            held=self.engine.is_visible,
+            held=self.engine.cluster.peers.__contains__,
             count=lambda what, _sender: self.engine.counters.update((what,)),
         )
 
@@ -327,7 +330,7 @@ class Process(NoClients):
         if self.engine.next_deadline() <= self.clock() + 1e-9:
             self._guard_against_spinning()
             self.engine.handle(Tick(self.sender.overdue()), self.clock())
-            self.assemblies.sweep()
+            self.assemblies.sweep(self.engine.cluster.is_expected)
             self.perform()
         else:
             self._schedule_tick()
@@ -512,6 +515,13 @@ class Process(NoClients):
 
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
+
+    def on_missed(self) -> None:
+        self.gaps_at.append(len(self.delivered))
+        self.gap_times.append(self.world.now)
+
+    def on_learned(self, effect: Learned) -> None:
+        self._dispatcher.on_learned(effect)
 
     def on_progress(self, effect: DigestMatched | Bind | FramesAcked) -> None:
         """Do nothing: the script asks `peers_out_of_sync` itself."""

@@ -156,6 +156,9 @@ class Transport(Protocol):
         into portions, so that the caller gets to its other work; the next call has the rest.
         """
 
+    def take_accepted(self) -> list[str]:
+        """Return the endpoints that accepted a connection since the last call, handshake or not."""
+
     def lend(self) -> int:
         """Hand receiving over from `poll` to another thread. Return a descriptor to wait on.
 

@@ -21,6 +21,8 @@ from crdtpubsub.transport.refusal import Address, address_of
 from crdtpubsub.transport.security import Security
 
 HANDSHAKE_SUCCEEDED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
+ACCEPTED: Final = int(zmq.EVENT_CONNECTED)
+"""The other host accepted the connection, which it does for a stopped process too."""
 DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 REFUSED: Final = int(zmq.EVENT_CONNECT_RETRIED)
 """ZeroMQ will redial: the connection was refused or, if another event came first, lost."""
@@ -100,7 +102,7 @@ class Link:
         Raises:
             zmq.ZMQError: nothing was left behind.
         """
-        events = HANDSHAKE_SUCCEEDED | DISCONNECTED | FAILED | SILENT | REFUSED
+        events = ACCEPTED | HANDSHAKE_SUCCEEDED | DISCONNECTED | FAILED | SILENT | REFUSED
         with contextlib.ExitStack() as undo:
             self.socket = context.socket(zmq.DEALER)
             undo.callback(self.socket.close, linger=0)

@@ -44,6 +44,7 @@ from crdtpubsub.transport.base import (
 )
 from crdtpubsub.transport.ipc import PathLock, check_path, path_of
 from crdtpubsub.transport.link import (
+    ACCEPTED,
     DISCONNECTED,
     HANDSHAKE_SUCCEEDED,
     NOT_ZMTP,
@@ -111,6 +112,7 @@ class ZmqTransport:
         self._retries = Retries(self._security.keys)
         self._eager = EarlyDials()
         self._failed: list[tuple[Link, int, int]] = []  # handshakes, in this poll
+        self._accepted: set[str] = set()
         self._pending: list[TransportEvent] = []
         # A new monitor signals only after it was read empty once; the next poll does that.
         self._fresh: list[Link] = []
@@ -396,6 +398,10 @@ class ZmqTransport:
             except (zmq.ZMQError, OSError):  # no files left, for instance: as if it had failed
                 self._retries.failed(endpoint, monotonic())
 
+    def take_accepted(self) -> list[str]:
+        accepted, self._accepted = self._accepted, set()
+        return sorted(accepted)
+
     def lend(self) -> int:
         return self._inbound.lend()
 
@@ -419,6 +425,8 @@ class ZmqTransport:
     def _on_event(self, link: Link, event: int, value: int, out: list[TransportEvent]) -> None:
         if event == HANDSHAKE_SUCCEEDED:
             self._on_connected(link, out)
+        elif event == ACCEPTED:
+            self._accepted.add(link.endpoint)
         elif event == DISCONNECTED:
             self._on_disconnected(link, out)
         elif event == REFUSED:

@@ -10,7 +10,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.messages import Chunk, Frame, Header, Message
 
-_ONE_RECORD: Final = b"\x91"
+ONE_RECORD: Final = b"\x91"
 """The msgpack header of a one-item array. With this prefix a record decodes without a copy."""
 
 
@@ -81,9 +81,9 @@ class Assemblies:
                 messages.append(whole)
         return replace(frame, messages=tuple(messages))
 
-    def sweep(self) -> None:
-        """Drop the partial records of senders that are no longer known."""
-        for sender in [node_id for node_id in self._partials if not self._is_known(node_id)]:
+    def sweep(self, is_expected: Callable[[NodeId], bool]) -> None:
+        """Drop the partial records of senders that are not expected to send the rest."""
+        for sender in [node_id for node_id in self._partials if not is_expected(node_id)]:
             self.drop(sender)
 
     def drop(self, sender: NodeId) -> None:
@@ -104,9 +104,9 @@ class Assemblies:
                 self._count("chunks_refused", sender)
                 return None
             partial = self._partials[sender] = _PartialRecord(
-                header.link, chunk.id, chunk.size, bytearray(_ONE_RECORD)
+                header.link, chunk.id, chunk.size, bytearray(ONE_RECORD)
             )
-            self.bytes += len(_ONE_RECORD)
+            self.bytes += len(ONE_RECORD)
         elif partial is None or (partial.link, partial.id, partial.size) != (
             header.link,
             chunk.id,
@@ -114,7 +114,7 @@ class Assemblies:
         ):
             self._count("chunks_orphaned", sender)
             return None
-        received_bytes = len(partial.body) - len(_ONE_RECORD)
+        received_bytes = len(partial.body) - len(ONE_RECORD)
         if chunk.at < received_bytes:
             self._count("chunks_orphaned", sender)  # duplicate
             return None
@@ -135,7 +135,7 @@ class Assemblies:
             self.drop(sender)
             return None
         self.bytes += len(chunk.data)
-        if len(partial.body) - len(_ONE_RECORD) < partial.size:
+        if len(partial.body) - len(ONE_RECORD) < partial.size:
             return None
         del self._partials[sender]
         self.bytes -= len(partial.body)

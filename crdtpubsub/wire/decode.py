@@ -10,7 +10,7 @@ import msgpack  # type: ignore[import-untyped,unused-ignore]
 
 from crdtpubsub.support import speedups
 from crdtpubsub.wire.errors import FrameError, opaque, refuse
-from crdtpubsub.wire.header import HEADER_BYTES, unpack_header
+from crdtpubsub.wire.header import HEADER_BYTES, SEQ_BITS, SEQ_MASK, unpack_header
 from crdtpubsub.wire.limits import (
     CHUNK,
     HEADER_TEXT_BYTES_MAX,
@@ -218,7 +218,7 @@ _LIMITS: Final[dict[str, Any]] = {
 
 
 _POSITION: Final = Struct(">QQ")
-"""`seq` and `published`, the last header fields. The others are constant on a link."""
+"""`seq` and `published`, the last header fields. The others hardly change on a link."""
 _POSITION_OFFSET: Final = HEADER_BYTES - _POSITION.size
 
 
@@ -247,7 +247,9 @@ class PrefixCache:
         if payload is None:
             return None
         seq, published = _POSITION.unpack_from(data, _POSITION_OFFSET)
-        header = Header(header.cluster, header.sender, header.to, header.link, seq, published)
+        sent_cs, seq = (seq >> SEQ_BITS, seq & SEQ_MASK) if header.flags else (0, seq)
+        sender, to, link = header.sender, header.to, header.link
+        header = Header(header.cluster, sender, to, link, seq, published, header.flags, sent_cs)
         return Frame(header, (Publications(message.scope, message.channel, (payload,)),))
 
     def learn(self, data: bytes, frame: Frame) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.errors import FrameError, opaque, refuse
 from crdtpubsub.wire.limits import FRAME_BYTES_MAX
-from crdtpubsub.wire.messages import Header
+from crdtpubsub.wire.messages import RESUMES, Header
 
 WIRE_VERSION: Final = 1
 
@@ -18,6 +18,9 @@ _MAGIC: Final = b"\xc5p"
 _HEADER: Final = Struct(">2sBB8s16s16sIQQ")
 HEADER_BYTES: Final = _HEADER.size
 NOBODY: Final = bytes(16)
+SEQ_BITS: Final = 40
+"""In a frame with flags, `seq` has this many bits of its field, and `sent_cs` the higher ones."""
+SEQ_MASK: Final = (1 << SEQ_BITS) - 1
 
 
 node_id_of: Final[Callable[[bytes], NodeId]] = bytes.hex  # type: ignore[assignment]
@@ -34,12 +37,12 @@ def pack_header(header: Header) -> bytes:
     return _HEADER.pack(
         _MAGIC,
         WIRE_VERSION,
-        0,
+        header.flags,
         header.cluster,
         bytes.fromhex(header.sender),
         bytes.fromhex(header.to),
         header.link,
-        header.seq,
+        header.sent_cs << SEQ_BITS | header.seq,
         header.published,
     )
 
@@ -70,8 +73,9 @@ def unpack_header(data: bytes | memoryview) -> Header:
         refuse("the data is not a frame of crdtpubsub: wrong magic bytes", reason="header")
     if version != WIRE_VERSION:
         refuse(f"wire version must be {WIRE_VERSION}, got {version}", reason="version")
-    if flags:
+    if flags and not flags & RESUMES:
         refuse(f"unknown flags {flags:#x}", reason="header")
     if sender == NOBODY:
         refuse("the frame has no sender", reason="header")
-    return Header(cluster, node_id_of(sender), node_id_of(to), link, seq, published)
+    sent_cs, seq = (seq >> SEQ_BITS, seq & SEQ_MASK) if flags else (0, seq)
+    return Header(cluster, node_id_of(sender), node_id_of(to), link, seq, published, flags, sent_cs)

@@ -8,6 +8,7 @@ from typing import Final
 U32_MAX: Final = 2**32 - 1
 U64_MAX: Final = 2**64 - 1
 SEQ_MAX: Final = 2**62
+SENT_CS_MAX: Final = 2**24 - 1
 PAYLOAD_BYTES_MAX: Final = 16 * 1024 * 1024
 RECORD_BYTES_MAX: Final = PAYLOAD_BYTES_MAX + 1024 * 1024
 """The longest payload plus the longest headers and names. Such a record travels in chunks."""

@@ -130,8 +130,22 @@ Counted = Addressed | Request | Reply | Invite
 KNOWS_AGE: Final = 1
 """A bit of `Hello.capabilities`: the sender understands `Age`."""
 
-CAPABILITIES: Final = KNOWS_AGE
+KNOWS_RESUME: Final = 2
+"""A bit of `Hello.capabilities`: the sender understands `Header.flags`, `Header.sent_cs`, `Resend`,
+`Summary`, `Silent` and `Abandoned`."""
+
+CAPABILITIES: Final = KNOWS_AGE | KNOWS_RESUME
 """The capabilities of this release."""
+
+RESUMES: Final = 1
+"""A bit of `Header.flags`: the sender resends publications until they are acknowledged."""
+RESENT: Final = 2
+"""A bit of `Header.flags`: the receiver may have publications beyond `Header.published` already."""
+RETAINED: Final = 4
+"""A bit of `Header.flags`: the sender can still resend publications before `Header.published`."""
+GAP_STEP: Final = 8
+"""The other bits of `Header.flags` count, modulo 32, how often the receiver may have missed
+publications that `Header.published` does not count."""
 
 ANYBODY: Final = NodeId("0" * 32)
 """The destination of a HELLO: any node that listens at the endpoint."""
@@ -147,6 +161,8 @@ class Header:
     link: int  # increases with every connection that the sender makes, to any node
     seq: int  # 0, 1, 2, ... on that link
     published: int = 0  # unconfirmed publications sent to `to` before this frame, on all links
+    flags: int = 0  # 0, or `RESUMES` and further bits
+    sent_cs: int = 0  # with flags: the sender's clock in hundredths of a second, modulo 2**24
 
 
 @fast_dataclass
@@ -286,7 +302,39 @@ class FrameAck:
     seq: int
 
 
+@fast_dataclass
+class Resend:
+    """A `FrameAck` of a node that lacks the publications from number `published` on."""
+
+    link: int
+    seq: int
+    published: int
+
+
+@fast_dataclass
+class Silent:
+    """Nodes that the sender considers down although they may still run. Sent to a new peer."""
+
+    infos: tuple[NodeInfo, ...]
+
+
+@fast_dataclass
+class Abandoned:
+    """Up to `RELAYS_MAX` nodes that the closing sender has publications for, but cannot reach."""
+
+    nodes: tuple[NodeId, ...]
+
+
 # ---------------------------------------------------------------- anti-entropy, per scope
+
+
+@fast_dataclass
+class Summary:
+    """What the sender has written to a scope, for a peer that is new there."""
+
+    scope: str
+    ranges: Ranges  # the sequence numbers of its own members, live or not
+    groups: bytes  # the marks of its channels that have queue groups
 
 
 @fast_dataclass
@@ -475,6 +523,10 @@ Message = (
     | Accuse
     | Departed
     | FrameAck
+    | Resend
+    | Silent
+    | Abandoned
+    | Summary
     | Deltas
     | Digest
     | Pull
@@ -544,3 +596,7 @@ class Kind(IntEnum):
     MARKS = 34
     FOLLOW = 35
     MEMBERS = 36
+    RESEND = 37
+    SILENT = 38
+    ABANDONED = 39
+    SUMMARY = 40

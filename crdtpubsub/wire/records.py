@@ -129,6 +129,9 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
     ),
     Kind.DEPARTED: Layout(msg.Departed, nodes=NODES),
     Kind.FRAME_ACK: Layout(msg.FrameAck, link=U32, seq=U64),
+    Kind.RESEND: Layout(msg.Resend, link=U32, seq=U64, published=U64),
+    Kind.SILENT: Layout(msg.Silent, infos=INFOS),
+    Kind.ABANDONED: Layout(msg.Abandoned, nodes=NODES),
     Kind.CHUNK: Layout(
         msg.Chunk,
         (lambda m: m.at + len(m.data) <= m.size, "a chunk ends beyond the end of its record"),
@@ -138,6 +141,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         data=_bytes("part of a record", bool),
     ),
     # Replication.
+    Kind.SUMMARY: Layout(msg.Summary, scope=SCOPE, ranges=RANGES, groups=MARKS),
     Kind.DELTAS: Layout(msg.Deltas, scope=SCOPE, deltas=DELTAS, answers=U64, more=FLAG),
     Kind.DIGEST: Layout(
         msg.Digest,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -105,7 +106,13 @@ def test_turn_passes_to_the_member_after_a_missing_one() -> None:
 
 def routed() -> tuple[MemberSet, Router]:
     members = MemberSet(A)
-    router = Router(members, lambda _: True, lambda owner: f"tcp://{owner[0]}:1", turns())
+    all_linked = SimpleNamespace(
+        is_visible=lambda _: True,
+        link_of=lambda owner: f"tcp://{owner[0]}:1",
+        is_held=lambda _: False,
+        discovering=False,
+    )
+    router = Router(members, all_linked, turns(), ())
     return members, router
 
 

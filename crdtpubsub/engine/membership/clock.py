@@ -19,6 +19,8 @@ PULSE_S: Final = 0.5
 """The longest interval between two ticks whose punctuality is measured."""
 LATE_S: Final = 0.1
 """Such a tick that is later than this stops the clock, and is a sign of overload."""
+BACKLOG_S: Final = 2.0
+"""Frames that arrived during a pause are read within this time after it."""
 SLOWDOWN_MAX: Final = 8
 RECOVERY_S: Final = 1.0
 """The slowdown falls by one for each such interval without a sign of overload."""
@@ -33,14 +35,17 @@ class LocalClock:
         self.pulse_at = monotonic  # a tick is due then
         self._ticked_at = monotonic
         self._behind_s = 0.0  # monotonic minus local time, at the last tick
-        self._stops_at = inf
+        self.stops_at = inf
+        self.backlog_until = -inf  # monotonic: frames may have waited for a pause to end
+        self.paused_s = 0.0  # an upper bound of that wait
+        self._pause_taken_at = -inf
         self._overloads = 0  # signs since the last tick
         self._recovers_at = inf
 
     @property
     def now(self) -> float:
         """The local time."""
-        until = min(self.monotonic, self._stops_at)
+        until = min(self.monotonic, self.stops_at)
         return until - self._behind_s - (until - self._ticked_at) * (1 - 1 / self.slowdown)
 
     @property
@@ -51,7 +56,18 @@ class LocalClock:
     @property
     def stopped(self) -> bool:
         """Whether a tick is overdue."""
-        return self.monotonic > self._stops_at
+        return self.monotonic > self.stops_at
+
+    def take_pause(self) -> float:
+        """Return for how long the clock has stood still since the last call."""
+        since = max(self.stops_at, self._pause_taken_at)
+        if self.monotonic <= since:
+            return 0.0
+        stopped_s, self._pause_taken_at = self.monotonic - since, self.monotonic
+        earlier_s = self.paused_s if since < self.backlog_until else 0.0
+        self.paused_s = max(earlier_s, PULSE_S + LATE_S) + stopped_s
+        self.backlog_until = self.monotonic + BACKLOG_S
+        return stopped_s
 
     def to_monotonic(self, local: float) -> float:
         """Return when the clock will show `local`, if no tick is late."""
@@ -65,9 +81,9 @@ class LocalClock:
     def tick(self) -> float:
         """Adjust the speed, and restart the clock. Return for how long it had stopped."""
         now = self.monotonic
-        stopped_s = max(0.0, now - self._stops_at)
+        stopped_s = max(0.0, now - self.stops_at)
         self._behind_s, self._ticked_at = self.behind_s, now
-        self._stops_at = max(self._stops_at, now)
+        self.stops_at = max(self.stops_at, now)
         if signs := self._overloads + (stopped_s > 0):
             self.slowdown = min(self.slowdown + signs, SLOWDOWN_MAX)
             self._overloads, self._recovers_at = 0, now + RECOVERY_S
@@ -80,4 +96,4 @@ class LocalClock:
         """After a pulse, set the next one: at the local time of a tick that is due anyway."""
         if self.monotonic >= self.pulse_at:
             self.pulse_at = min(self.to_monotonic(local), self.monotonic + PULSE_S)
-            self._stops_at = self.pulse_at + LATE_S
+            self.stops_at = self.pulse_at + LATE_S

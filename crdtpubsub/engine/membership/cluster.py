@@ -18,7 +18,10 @@ from crdtpubsub.engine.effects import (
     Connect,
     Disconnect,
     Effect,
+    FlagGap,
     Greet,
+    Learned,
+    Missed,
     PeerChanged,
     Redial,
     Report,
@@ -26,6 +29,8 @@ from crdtpubsub.engine.effects import (
 )
 from crdtpubsub.engine.membership.clock import LocalClock
 from crdtpubsub.engine.membership.detector import Detector
+from crdtpubsub.engine.membership.discovery import Discovery
+from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.membership.peers import (
     AddressBook,
     Candidate,
@@ -40,7 +45,7 @@ from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import RELAYS_MAX
-from crdtpubsub.wire.messages import Departed, Message, NodeInfo, NodeInfos
+from crdtpubsub.wire.messages import Abandoned, Departed, Message, NodeInfo, NodeInfos
 
 INTRODUCED_TO = 4
 """Fan-out for announcing a new peer. Each recipient names its own peers to the newcomer."""
@@ -102,6 +107,9 @@ class Cluster:
         self.forgotten: dict[NodeId, NodeInfo] = {}  # purged after silence; oldest first
         self.book = AddressBook(config.address_book_max)
         self.inbound = Inbound()
+        self.discovery = Discovery(config, now)
+        self.discovery.start([s for s in seeds if s != info.endpoint], now, resolving=False)
+        self.holds = Holds(config, self.peers, self.discovery, self._emit, listener.hold_ended)
         self.news_at = -inf  # when a peer last changed state or was suspected
         self.proved_by: NodeId | None = None  # the last peer to echo a nonce of this node
         self._local = is_local(info.endpoint)
@@ -113,6 +121,17 @@ class Cluster:
             return True
         peer = self.peers.get(node_id)
         return peer is not None and peer.up
+
+    def is_expected(self, node_id: NodeId) -> bool:
+        """Return whether a node is visible, or is hidden but publications are held for it."""
+        return self.is_visible(node_id) or node_id in self.holds.until
+
+    def is_held(self, node_id: NodeId) -> bool:
+        return node_id in self.holds.until
+
+    @property
+    def discovering(self) -> bool:
+        return bool(self.discovery.pending)
 
     def link_of(self, node_id: NodeId) -> str | None:
         """Return the endpoint of the working link to `node_id`, or None."""
@@ -159,6 +178,10 @@ class Cluster:
 
     # ---------------------------------------------------------------- effects
 
+    def _emit(self, effect: Effect) -> None:
+        self.counters["gaps_signalled"] += isinstance(effect, Missed)
+        self.out.append(effect)
+
     def send(self, node_ids: Iterable[NodeId], message: Message) -> None:
         """Send a message to those of `node_ids` that have a working link."""
         endpoints = [e for e in map(self.link_of, node_ids) if e is not None]
@@ -181,10 +204,24 @@ class Cluster:
         self.counters[kind] += 1
         self.out.append(Report(kind, subject, 1, text))
 
-    def start(self, name: str, endpoint: str, seeds: tuple[str, ...]) -> None:
+    def start(self, name: str, endpoint: str, seeds: tuple[str, ...], *, resolving: bool) -> None:
         """Set what is known only once the socket is bound. Call before the first event."""
         self.me = replace(self.me, name=name, endpoint=endpoint)
         self.seeds, self.mine, self._local = seeds, {endpoint}, is_local(endpoint)
+        others = [seed for seed in seeds if seed != endpoint]
+        self.discovery.start(others, self.clock.now, resolving=resolving)
+
+    def report_discovery(self) -> None:
+        """Report that a dial of the start has ended, or that callers no longer wait for it."""
+        if self.discovery.changed:
+            self.discovery.changed = False
+            self.listener.discovery_changed()
+            self.out.append(Learned("", None))
+
+    def expire_discovery(self, now: float) -> None:
+        for endpoint in self.discovery.expire(now):
+            self.holds.skip(endpoint)
+            self.disconnect_if_idle(endpoint)
 
     def raise_incarnation(self, *, scopes: tuple[str, ...] | None = None) -> None:
         """Increment this node's incarnation, and broadcast the changed node info."""
@@ -247,7 +284,7 @@ class Cluster:
         wanted = any(peer.up or not down_is_idle for peer in self.at(endpoint)) or any(
             c.info is not None and c.info.endpoint == endpoint for c in self.candidates.values()
         )
-        if not wanted:
+        if not wanted and endpoint not in self.discovery.pending:
             self.disconnect(endpoint)
 
     def make_room(self, endpoint: str, now: float) -> bool:
@@ -357,7 +394,7 @@ class Cluster:
         if peer is None:
             if not self._room_for(info):
                 return
-            peer = self._add_peer(info)
+            peer = self._add_peer(info, now)
             if relayed_by is None:
                 self._admitted_at.append(now)
             if self.may_dial(info.endpoint):
@@ -391,13 +428,14 @@ class Cluster:
         if candidate is not None:
             self.dial_candidates(now)
 
-    def _add_peer(self, info: NodeInfo) -> Peer:
+    def _add_peer(self, info: NodeInfo, now: float) -> Peer:
         self.met += 1
         peer = self.peers[info.node] = Peer(info.node, info, self.met)
         self._directory.put(info)
         self._up = None
         self.book.discard(info.endpoint)
         self.forgotten.pop(info.node, None)
+        self.holds.admitted(peer, now)
         return peer
 
     def restore(self, node_id: NodeId, now: float) -> Peer | None:
@@ -410,7 +448,7 @@ class Cluster:
         if info is None or not self._room_for(info):
             return None
         self.counters["restored"] += 1
-        peer = self._add_peer(info)
+        peer = self._add_peer(info, now)
         peer.state, peer.down_since, peer.new = PeerState.DOWN, now, False
         self.listener.admitted(peer)
         return peer
@@ -445,6 +483,7 @@ class Cluster:
             f"{len(self.peers)} others, the limit of Config.peers_max"
         )
         self.report("peers_full", about, subject=info.node)
+        self.discovery.finish(info.endpoint)
         self.disconnect_if_idle(info.endpoint)
         return False
 
@@ -518,12 +557,20 @@ class Cluster:
             return
         self._up = None
         self.news_at = now
+        if event is PeerEvent.PROBE_FAILED:
+            peer.silent_since = now
+        elif peer.state is PeerState.ALIVE:
+            peer.silent_since = None
         if peer.state is PeerState.SUSPECT:
             self.detector.suspect(peer.node, now, nodes=len(self.up()) + 1)
         elif peer.state is PeerState.DOWN:
             self._went_down(peer, now)
         elif peer.state is PeerState.ALIVE and before is PeerState.DOWN:
             self.counters["returned"] += 1
+            if not peer.resumes:  # an earlier release drops messages for a peer that it hides
+                self.holds.missed()
+        if not peer.up and event is not PeerEvent.EXPIRED:
+            self.holds.ended(peer, now)
         if peer.up != was_up:
             cause = Cause.NODE_UP if peer.up else Cause.NODE_DOWN
             if peer.state is PeerState.LEFT:
@@ -535,6 +582,7 @@ class Cluster:
         self.detector.clear(peer.node)
         peer.down_since = now
         self.unlink(peer, now)
+        self.out.append(FlagGap(peer.node))
         link = self.links.get(peer.endpoint)
         if link is not None and link.node_id in (None, peer.node):
             link.up = False
@@ -553,7 +601,9 @@ class Cluster:
     def link_changed(self, peer: Peer, now: float) -> None:
         if not peer.linked:
             peer.unlinked_at = now
+        # Membership changes precede the held publications, and these the confirmed messages.
         self.listener.link_changed(peer, self.clock.monotonic)
+        self.holds.link_changed(peer, now)
         for watcher in self.watchers:
             watcher.link_changed(peer, self.clock.monotonic)
 
@@ -561,6 +611,7 @@ class Cluster:
         """Mark `peer` down because another process answers at its endpoint."""
         peer.replaced = True
         self.transition(peer, PeerEvent.REPLACED, now)
+        self.holds.ended(peer, now)  # also if it was down before
         for watcher in self.watchers:
             watcher.replaced(peer.node)
 
@@ -580,6 +631,7 @@ class Cluster:
             self.transition(peer, PeerEvent.GOODBYE, now)
             self.purge(peer, remember=False)
         elif candidate is not None and candidate.info is not None:
+            self.discovery.finish(candidate.info.endpoint)
             self.disconnect_if_idle(candidate.info.endpoint)
 
     def relay_goodbyes(self, peer: Peer) -> None:
@@ -588,6 +640,12 @@ class Cluster:
         gone = [node_id for node_id, at in self.departed.items() if at >= since]
         for at in range(0, len(gone), RELAYS_MAX):
             self.send([peer.node], Departed(tuple(gone[at : at + RELAYS_MAX])))
+
+    def abandon(self, node_ids: list[NodeId]) -> None:
+        """Ask the peers to flag a gap at the nodes that this closing node gives up."""
+        witnesses = [peer.node for peer in self.reachable() if peer.resumes]
+        for at in range(0, len(node_ids), RELAYS_MAX):
+            self.send(witnesses, Abandoned(tuple(node_ids[at : at + RELAYS_MAX])))
 
     def _forget_aliases(self, node_id: NodeId) -> None:
         for alias in [a for a, there in self.aliases.items() if there == node_id]:
@@ -602,6 +660,7 @@ class Cluster:
         for node_id in [node_id for node_id, at in self.departed.items() if now - at >= kept_s]:
             del self.departed[node_id]
         self.inbound.forget_strangers(self.peers)
+        self.holds.expire(now)
         for peer in [p for p in self.peers.values() if p.state is PeerState.DOWN]:
             after_s = self.config.suspicion_min_s(len(self.peers) + 1) if peer.replaced else kept_s
             if now - peer.down_since >= after_s:
@@ -624,6 +683,7 @@ class Cluster:
         self._forget_aliases(peer.node)
         self.detector.forget(peer.node)
         self.inbound.forget(peer.node)
+        self.holds.purged(peer)
         self.disconnect_if_idle(peer.endpoint)
         if remember and peer.endpoint not in self.links and self.may_dial(peer.endpoint):
             self.book.add(peer.endpoint)
@@ -644,6 +704,12 @@ class MembershipObserver(Protocol):
 
     def link_changed(self, peer: Peer, now: float) -> None:
         """The link to a peer came up, or broke."""
+
+    def hold_ended(self, peer: Peer) -> None:
+        """Publications are no longer held for a peer that has no link."""
+
+    def discovery_changed(self) -> None:
+        """One of the dials of this node's start has ended."""
 
     def info_changed(self, peer: Peer, now: float) -> None:
         """A peer announced new node info."""

@@ -18,13 +18,14 @@ from math import log
 
 from crdtpubsub.engine.effects import Bind, Redial
 from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.discovery import RESOLVING
 from crdtpubsub.engine.membership.peers import PATIENCE_MAX_S, PATIENCE_MIN_S, Link, Peer, PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import (
     ANYBODY,
     CAPABILITIES,
+    KNOWS_RESUME,
     Echo,
-    FrameAck,
     Goodbye,
     Hello,
     NodeInfo,
@@ -78,6 +79,7 @@ class Handshake:
 
     def __init__(self, cluster: Cluster, now: float) -> None:
         self._cluster = cluster
+        self.own_capabilities = CAPABILITIES  # the simulator lowers them for earlier releases
         self._capabilities: dict[NodeId, int] = {}
         self._redial_at = now - SLACK_S  # at once
         self._links_at = now
@@ -103,6 +105,7 @@ class Handshake:
         cluster.nonces[link.nonce] = link
         link.greeted_since = link.silent_since = now
         link.warned = False
+        cluster.discovery.accepted(endpoint)
         link.returned = 0  # messages on the old connection may be lost
         self._hello(link, now)
         for node_id, nonce in sorted(link.owed.items()):
@@ -152,7 +155,11 @@ class Handshake:
         backoff_max_s = HELLO_BACKOFF_PER_LINK_S * (len(cluster.links) - HELLO_BACKOFF_LINKS_MIN)
         link.hello_at = now + max(wait_s, min(now - link.greeted_since, backoff_max_s))
         self._links_at = min(self._links_at, link.hello_at)
-        cluster.greet(link.endpoint, ANYBODY, Hello(cluster.me, link.nonce, CAPABILITIES))
+        self.send_hello(link)
+
+    def send_hello(self, link: Link) -> None:
+        hello = Hello(self._cluster.me, link.nonce, self.own_capabilities)
+        self._cluster.greet(link.endpoint, ANYBODY, hello)
 
     def _welcome(self, link: Link, node_id: NodeId, nonce: int) -> None:
         cluster = self._cluster
@@ -185,10 +192,14 @@ class Handshake:
 
     # ---------------------------------------------------------------- seeds
 
-    def seeds_changed(self, seeds: tuple[str, ...]) -> None:
+    def seeds_changed(self, seeds: tuple[str, ...], now: float, *, resolving: bool) -> None:
         """Dial the new seeds, and drop the links to removed seeds that no peer needs."""
         cluster = self._cluster
         gone = [seed for seed in cluster.seeds if seed not in seeds]
+        if RESOLVING in cluster.discovery.pending:
+            known = {*cluster.seeds, *cluster.mine}
+            new = [seed for seed in seeds if seed not in known and not cluster.at(seed)]
+            cluster.discovery.start(new, now, resolving=resolving)
         cluster.seeds = seeds
         for seed in seeds:
             if seed not in cluster.aliases:
@@ -196,6 +207,7 @@ class Handshake:
         for seed in gone:
             cluster.counters["seeds_gone"] += 1
             cluster.aliases.pop(seed, None)
+            cluster.discovery.finish(seed)
             cluster.disconnect_if_idle(seed)
 
     def _next_self_dial_at(self, now: float) -> float:
@@ -214,10 +226,10 @@ class Handshake:
     # ---------------------------------------------------------------- incoming messages
 
     def capabilities(self, node_id: NodeId) -> int:
-        """Return the capability bits from a node's `Hello`, or 0 if none has arrived."""
-        return self._capabilities.get(node_id, 0)
+        """Return the capability bits that this node shares with another; 0 before its `Hello`."""
+        return self._capabilities.get(node_id, 0) & self.own_capabilities
 
-    def _learn_capabilities(self, node_id: NodeId, capabilities: int) -> None:
+    def learn_capabilities(self, node_id: NodeId, capabilities: int) -> None:
         known, peers = self._capabilities, self._cluster.peers
         known.pop(node_id, None)
         known[node_id] = capabilities  # reinserted, so the oldest entry comes first
@@ -232,7 +244,7 @@ class Handshake:
             return
         if hello.info.node != sender or sender in cluster.left:
             return
-        self._learn_capabilities(sender, hello.capabilities)
+        self.learn_capabilities(sender, hello.capabilities)
         known = sender in cluster.peers or hello.info.endpoint in cluster.links
         if not known and len(cluster.links) >= len(cluster.peers) + cluster.config.candidates_max:
             cluster.report("strangers_refused", subject=sender)
@@ -247,6 +259,9 @@ class Handshake:
                 subject=sender,
             )
             return
+        peer = cluster.peers.get(sender)
+        if peer is not None and not link.handshaken and cluster.is_held(sender) and not peer.up:
+            self.reconnect(peer, now)
         if link.until is None and not known:
             link.until = now + 4 * TRIAL_S
         if link.handshaken:
@@ -276,6 +291,8 @@ class Handshake:
                 subject=sender,
             )
             return
+        if link.endpoint in cluster.discovery.pending:
+            self._discovered(link, welcome, now)
         if welcome.info.endpoint != link.endpoint:
             if not cluster.may_dial(welcome.info.endpoint):
                 return
@@ -289,6 +306,17 @@ class Handshake:
                 cluster.greet(link.endpoint, sender, Echo(welcome.nonce))
         for info in welcome.known:
             cluster.learn_indirectly(info, info.node, sender, now)
+
+    def _discovered(self, link: Link, welcome: Welcome, now: float) -> None:
+        """Replace a dial of the start by the unknown nodes that its answer names."""
+        cluster = self._cluster
+        cluster.discovery.finish(link.endpoint)
+        for info in (welcome.info, *welcome.known):
+            known = info.node in cluster.peers or info.node in cluster.left
+            other = cluster.links.get(info.endpoint)
+            gone = info.endpoint in cluster.mine or (other is not None and other.refused)
+            if not (known or gone) and cluster.may_dial(info.endpoint):
+                cluster.discovery.expect(info.node, info.endpoint, now)
 
     def echo(self, nonce: int, sender: NodeId, now: float) -> None:
         """Handle an ECHO, which proves that `sender` received this node's WELCOME."""
@@ -317,25 +345,26 @@ class Handshake:
         cluster.proved_by = info.node
         link.until, link.spare = None, False
         link.patience_s = PATIENCE_MIN_S
-        fresh = not link.up or link.node_id != info.node
         for other in cluster.at(link.endpoint):
             if other.node != info.node:
                 cluster.replaced(other, now)
         link.up, link.node_id = True, info.node
-        if fresh:
-            cluster.out.append(Bind(link.endpoint, info.node))
         cluster.verified(info, now)
         peer = cluster.peers.get(info.node)
         if peer is not None and peer.endpoint == link.endpoint and not peer.linked:
             peer.linked = True
             peer.refusal_exempt = False
+            peer.resumes = bool(self.capabilities(peer.node) & KNOWS_RESUME)
+            cluster.out.append(Bind(link.endpoint, peer.node, peer.resumes))
             if link.announced not in (None, cluster.me):  # say, a scope was opened since then
                 cluster.send([peer.node], NodeInfos((cluster.me,)))
             new = peer.new
+            if new and peer.resumes and (silent := cluster.holds.silent(cluster.me.node)).infos:
+                cluster.send([peer.node], silent)
             cluster.link_changed(peer, now)
-            if not new and (taken := cluster.inbound.last_frame(peer.node)) is not None:
+            if not new and (ack := cluster.inbound.ack(peer.node)) is not None:
                 # The last FRAME_ACK may be lost with the old link, leaving the peer without credit.
-                cluster.send([peer.node], FrameAck(*taken))
+                cluster.send([peer.node], ack)
             if not new:
                 cluster.relay_goodbyes(peer)
 
@@ -355,6 +384,7 @@ class Handshake:
             if len(self._cluster.mine) < MINE_MAX:
                 self._cluster.mine.add(link.endpoint)
             self._cluster.counters["self_dial"] += 1
+            self._cluster.discovery.finish(link.endpoint)
             self._cluster.disconnect(link.endpoint)
 
     # ---------------------------------------------------------------- time
@@ -362,6 +392,8 @@ class Handshake:
     def tick(self, now: float) -> None:
         """Repeat HELLOs, end trial dials, and dial seeds, former peers and down peers."""
         cluster = self._cluster
+        if cluster.discovery.pending:
+            cluster.expire_discovery(now)
         for unopened in [e for e, again_at in cluster.unopened.items() if now >= again_at]:
             del cluster.unopened[unopened]
             cluster.out.append(Redial(unopened))
@@ -420,6 +452,8 @@ class Handshake:
 
     def next_deadline(self) -> float:
         soon = min(self._links_at, self._redial_at) + SLACK_S
+        if self._cluster.discovery.pending:
+            soon = min(soon, self._cluster.discovery.next_deadline() + SLACK_S)
         return min([soon, *self._cluster.unopened.values()])
 
     def _is_silent(self, link: Link, now: float) -> bool:

@@ -40,6 +40,7 @@ from crdtpubsub.wire.messages import (
     Probe,
     ProbeFor,
     RelayedAck,
+    Resend,
 )
 
 EXTRA_PROBES: Final = 8
@@ -317,14 +318,15 @@ class Liveness:
                 cluster.counters["goodbye_relayed"] += 1
                 cluster.goodbye(node_id, now)
 
-    def on_frame_ack(self, taken: FrameAck, sender: NodeId, now: float) -> None:
+    def on_frame_ack(self, taken: FrameAck | Resend, sender: NodeId, now: float) -> None:
         """Release link credit, and treat FRAME_ACK as an ack: a probe may be queued behind data."""
         cluster = self._cluster
         peer = cluster.peers[sender]
         link = cluster.links.get(peer.endpoint)
         if link is None or not peer.linked or link.link != taken.link:
             return
-        cluster.out.append(FramesAcked(peer.endpoint, taken.link, taken.seq))
+        resend_from = taken.published if isinstance(taken, Resend) else None
+        cluster.out.append(FramesAcked(peer.endpoint, taken.link, taken.seq, resend_from))
         cluster.verified(peer.info, now)
 
     # ---------------------------------------------------------------- connection events
@@ -333,6 +335,7 @@ class Liveness:
         """Handle a refused connection, on the first dial or right after a link broke."""
         cluster = self._cluster
         cluster.book.refused(endpoint)
+        cluster.discovery.finish(endpoint)
         if (link := cluster.links.get(endpoint)) is not None:
             link.refused, link.refusers = True, (link.guest, *link.owed)
             if link.spare:
@@ -341,6 +344,8 @@ class Liveness:
             if candidate.info is not None and candidate.info.endpoint == endpoint:
                 candidate.refused = True
         for peer in cluster.at(endpoint):
+            if not peer.up:
+                cluster.holds.ended(peer, now)
             if not peer.up or peer.linked or peer.refusal_exempt:
                 continue
             peer.refused_by.add(cluster.me.node)
@@ -354,6 +359,12 @@ class Liveness:
                 self._detector.ask_others_now(peer.node, now)
         self._relays.report_refusals()
         self._give_up_refused(now)
+
+    def accepted(self, endpoint: str) -> None:
+        """Handle a connection that was accepted: a silent peer there is paused, not cut off."""
+        self._cluster.discovery.accepted(endpoint)
+        for peer in self._cluster.at(endpoint):
+            peer.silent_since = None
 
     def _give_up_refused(self, now: float) -> None:
         """Declare the peers that refused this node down, if no helper is left to ask.

@@ -74,6 +74,9 @@ class Peer:
     state: PeerState = PeerState.ALIVE
     linked: bool = False  # the link to the peer's endpoint is up and bound to the peer
     new: bool = True  # never linked yet, and not admitted through a relay
+    resumes: bool = False  # the peer had `KNOWS_RESUME` when it was last linked
+    preexisting: bool = False  # it may have had members before this node learned of it
+    silent_since: float | None = None  # a probe failed, and not even its host has answered since
     lagging: bool = False
     unlinked_at: float = 0.0  # when the link last broke
     down_since: float = 0.0

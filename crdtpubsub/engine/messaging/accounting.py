@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
+from math import inf
 from typing import Final
 
+from crdtpubsub.engine.messaging.runs import unconfirmed, without_first
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Age, Header
+from crdtpubsub.wire.limits import SENT_CS_MAX
+from crdtpubsub.wire.messages import (
+    GAP_STEP,
+    RESENT,
+    RETAINED,
+    Age,
+    FrameAck,
+    Header,
+    Message,
+    Resend,
+)
 
 STRANGERS_MAX: Final = 1024
 """Maximum number of unadmitted senders tracked; the oldest are evicted."""
@@ -29,17 +41,22 @@ class Inbound:
     """The position of each sender in its frame sequence; detects gaps and late frames.
 
     Every frame carries the number of publications sent to this node before it, over all links, so
-    any later frame reveals the exact loss. The count survives a purge: one side must not reset it
-    alone.
+    any later frame reveals the exact loss. If the sender retains what is missing, there is a hole:
+    publications are discarded until it is resent (go-back-N). The count survives a purge: one side
+    must not reset it alone.
     """
 
     __slots__ = (
         "_accounted",
+        "_clocks",
         "_due",
+        "_gaps",
         "_greeted",
+        "_holes",
         "_last",
         "_overruled",
         "_owed",
+        "_skip",
         "_unacked",
         "ages",
     )
@@ -47,6 +64,10 @@ class Inbound:
     def __init__(self) -> None:
         self.ages: dict[NodeId, Age] = {}  # sender -> age of the next publications in its frame
         self._accounted: dict[NodeId, int] = {}  # publications taken, or known to be lost
+        self._holes: dict[NodeId, None] = {}
+        self._skip: dict[NodeId, float] = {}  # publications to discard in the current frame
+        self._gaps: dict[NodeId, int] = {}  # the last count of gaps in `Header.flags`
+        self._clocks: dict[NodeId, float] = {}  # this node's clock minus the sender's
         self._owed: dict[NodeId, float] = {}  # sender -> acknowledgement deadline
         self._due: deque[tuple[float, NodeId]] = deque()  # by deadline; some are stale
         self._unacked: dict[NodeId, int] = {}  # bytes since the last FrameAck
@@ -59,14 +80,24 @@ class Inbound:
         known = self._last.keys() | self._greeted.keys() | self._unacked.keys()
         return len(known | self._accounted.keys())
 
-    def last_frame(self, sender: NodeId) -> tuple[int, int] | None:
-        """Return the sender's current link and last frame number, for an acknowledgement."""
+    def ack(self, sender: NodeId) -> FrameAck | Resend | None:
+        """Return the acknowledgement of the sender's last frame, if there was one."""
         link, expected, _ = self._last.get(sender, (-1, 0, False))
-        return (link, expected - 1) if expected else None
+        if sender in self._holes and expected:
+            return Resend(link, expected - 1, self._accounted.get(sender, 0))
+        return FrameAck(link, expected - 1) if expected else None
+
+    def has_hole(self, sender: NodeId) -> bool:
+        return sender in self._holes
+
+    def is_new_link(self, sender: NodeId, link: int) -> bool:
+        """Return whether `link` replaces an earlier one of the sender."""
+        return self._last.get(sender, (link,))[0] < link
 
     def forget_strangers(self, known: Container[NodeId]) -> None:
         """Evict the oldest senders not in `known`, beyond `STRANGERS_MAX`."""
-        for table in (self._last, self._greeted, self._unacked, self._accounted, self._owed):
+        positions = self._accounted, self._holes, self._skip, self._gaps, self._clocks
+        for table in (self._last, self._greeted, self._unacked, self._owed, *positions):
             strangers = [node_id for node_id in table if node_id not in known]
             for node_id in strangers[: max(len(strangers) - STRANGERS_MAX, 0)]:
                 del table[node_id]
@@ -87,6 +118,9 @@ class Inbound:
     def forget(self, sender: NodeId) -> None:
         """Forget a purged sender, but keep its publication count in case it returns."""
         self.ages.pop(sender, None)
+        self._clocks.pop(sender, None)
+        self._holes.pop(sender, None)
+        self._skip.pop(sender, None)
         self._owed.pop(sender, None)
         self._last.pop(sender, None)
         self._unacked.pop(sender, None)
@@ -126,21 +160,48 @@ class Inbound:
             self._owed.pop(sender, None)
         return ack
 
-    def account(self, sender: NodeId, published: int, count: int, part: int) -> int:
-        """Return how many publications were lost before a frame that is not late.
+    def begin(self, header: Header) -> tuple[int, bool]:
+        """Start a frame that is not late.
 
-        `published` is the total in the header, and `count` the number in this frame or slice.
+        Return how many publications were lost before it, and whether its sender flags a gap.
         """
+        sender, published, flags = header.sender, header.published, header.flags
         before = self._accounted.get(sender, 0)
         if published - before > PUBLISHED_JUMP_MAX:
             published = before  # implausible, so do not store it
-        if part:
-            self._accounted[sender] = before + count
-            return 0
-        if published != before or count:
-            self._accounted[sender] = published + count
+        self._skip.pop(sender, None)
+        if published > before and flags & RETAINED:
+            self._holes[sender], self._skip[sender] = None, inf
+            return 0, False
+        self._holes.pop(sender, None)
+        flagged = bool(flags) and flags // GAP_STEP != self._gaps.get(sender, 0)
+        if flagged:
+            self._gaps[sender] = flags // GAP_STEP
+        if published < before and flags & RESENT:
+            self._skip[sender] = before - published
+            return 0, flagged
+        if published != before:
+            self._accounted[sender] = published
         # A lower count means that the sender forgot this node and restarted at zero.
-        return published - before if published >= before else published
+        return (published - before if published >= before else published), flagged
+
+    def take(self, sender: NodeId, messages: Sequence[Message]) -> tuple[Sequence[Message], int]:
+        """Return the messages of a frame or slice without repeats, and count its publications."""
+        if skip := self._skip.get(sender):
+            messages, dropped = without_first(messages, skip)
+            self._skip[sender] = skip - dropped
+        if count := unconfirmed(messages):
+            self._accounted[sender] = self._accounted.get(sender, 0) + count
+        return messages, count
+
+    def transit_s(self, header: Header, now: float, *, punctual: bool) -> float:
+        """Return how much longer a frame took than the last one that was read punctually."""
+        offset_s = now - header.sent_cs / 100
+        if punctual:
+            self._clocks[header.sender] = offset_s
+        period_s = (SENT_CS_MAX + 1) / 100
+        longer_s = offset_s - self._clocks.get(header.sender, offset_s)
+        return (longer_s + period_s / 2) % period_s - period_s / 2
 
     def owes(self, sender: NodeId) -> bool:
         return sender in self._owed
@@ -153,7 +214,7 @@ class Inbound:
     def record_in_order(
         self, header: Header, publications: int, size_bytes: int, now: float
     ) -> bool:
-        """Do `record_frame`, `account`, `should_ack` and `owe` in one step for an in-order frame.
+        """Do `record_frame`, `begin`, `take`, `should_ack` and `owe` at once for an in-order frame.
 
         Return False, changing nothing, if the frame is out of order or must be acknowledged now.
         """
@@ -161,7 +222,9 @@ class Inbound:
         unacked = self._unacked.get(sender, 0) + size_bytes
         if self._last.get(sender) != (link, seq, False) or unacked >= ACK_BYTES:
             return False
-        if self._accounted.get(sender, 0) != header.published:
+        if self._accounted.get(sender, 0) != header.published or sender in self._holes:
+            return False
+        if self._gaps.get(sender, 0) != header.flags // GAP_STEP:
             return False
         self._last[sender] = (link, seq + 1, False)
         self._accounted[sender] = header.published + publications

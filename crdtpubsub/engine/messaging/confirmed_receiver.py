@@ -60,9 +60,14 @@ class ConfirmedReceiver:
 
     # ---------------------------------------------------------------- incoming messages
 
-    def terms(self, terms: Terms, sender: NodeId, now: float) -> None:
+    def terms(self, terms: Terms, sender: NodeId, now: float, *, late: bool) -> None:
         """Apply `terms` to the rest of the frame. A poll is charged to the peer's allowance."""
         table = self._table(sender)
+        if terms.table == table.id and terms.lowest < table.lowest and not (late or terms.stamp):
+            # Only a poll, which waits in the queue, can have an outdated `lowest`. So an earlier
+            # frame was damaged, and every later message would count as answered.
+            del self._tables[sender]
+            table = self._table(sender)
         if terms.table != table.id:
             self._cluster.count("terms_of_no_table")
             self.due[sender] = None

@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from crdtpubsub.engine.effects import Cause, Send, Settled
+from crdtpubsub.engine.effects import Cause, FlagGap, Send, Settled
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import REFUSALS, Answers, Counted, Invite, Request, Terms
+from crdtpubsub.wire.messages import REFUSALS, Addressed, Answers, Counted, Invite, Request, Terms
 
 OPEN_MAX: Final = 4096
 """Window per owner, in messages, counted from the oldest unanswered one."""
@@ -31,6 +31,7 @@ POLL_MAX_S: Final = 8.0
 """Bounds of the exponential backoff for polls, which detect losses on an unbroken link."""
 
 REASONS: Final = {0: Outcome.REFUSED_NOBODY, 1: Outcome.REFUSED_FULL}
+_ANSWERED: Final = (Outcome.DELIVERED, *REASONS.values())
 _COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
 NEVER: Final = float("inf")
 UNSENT: Final = -1
@@ -219,9 +220,18 @@ class ConfirmedSender:
         while owner.asked and owner.asked[0] not in owner.open:
             owner.asked.popleft()
         self._cluster.count(_COUNTERS[outcome])
+        if outcome not in _ANSWERED and self._is_missed(question.message):
+            self._cluster.out.append(FlagGap(node_id))
         settled = Settled(counter, node_id, outcome, clients)
         if not self._intercept(settled):
             self._cluster.out.append(settled)
+
+    def _is_missed(self, message: Counted) -> bool:
+        """Return whether `message` is for a whole channel, and has not simply grown too old."""
+        if not isinstance(message, Addressed) or message.client or message.group:
+            return False
+        age_ms = 1000 * (self._cluster.clock.monotonic - message.since)
+        return not 0 < message.max_age_ms <= age_ms + 1
 
     def _settle_all(self, node_id: NodeId, sent: Outcome, unsent: Outcome) -> None:
         owner = self._owners[node_id]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Protocol
 
 from crdtpubsub.crdt.delta import Change
 from crdtpubsub.crdt.memberset import MemberSet
@@ -23,14 +25,26 @@ class Route:
     # The fields above exclude queue groups. These hold all members, and the local ones, by group.
     groups: tuple[tuple[str, tuple[GroupMember, ...]], ...] = ()
     mine: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    # In a sharded scope: owners whose number of members is unknown, and may be zero.
+    # Owners whose number of members is unknown, and may be zero.
     maybe: frozenset[NodeId] = frozenset()
     more_groups: bool = False  # there may be queue groups whose members are not known here
+    held: tuple[NodeId, ...] = ()  # owners without a link, up or not, for which messages are held
+    learning: bool = False  # see `Engine.learning`: keep messages for nodes and groups found later
 
     @property
     def members(self) -> int:
         """The number of members on all nodes."""
         return sum([n for _, n in self.counts]) + sum([len(group) for _, group in self.groups])
+
+
+class Reachability(Protocol):
+    """What routes depend on, besides members. `Cluster` implements it."""
+
+    def is_visible(self, node_id: NodeId) -> bool: ...
+    def link_of(self, node_id: NodeId) -> str | None: ...
+    def is_held(self, node_id: NodeId) -> bool: ...
+    @property
+    def discovering(self) -> bool: ...
 
 
 class Router:
@@ -42,13 +56,15 @@ class Router:
     def __init__(
         self,
         members: MemberSet,
-        is_visible: Callable[[NodeId], bool],
-        link_of: Callable[[NodeId], str | None],
+        cluster: Reachability,
         round_robin: RoundRobin,
+        unsynced: Collection[NodeId],
     ) -> None:
+        """`unsynced` is a live view of the peers whose members are not known yet."""
         self._members = members
-        self._is_visible = is_visible
-        self._link_of = link_of
+        self._cluster = cluster
+        self._is_visible = cluster.is_visible
+        self._unsynced = unsynced
         self.round_robin = round_robin
         self._routes: dict[str, Route] = {}
         self._all_members: dict[str, tuple[Route, tuple[GroupMember, ...]]] = {}
@@ -115,8 +131,41 @@ class Router:
         self._routes.clear()
 
     def _build(self, channel: str) -> Route:
+        route = self._of_members(channel)
+        if self._unsynced or self._cluster.discovering:
+            return self._extended(route, set(), {*self._unsynced})
+        return route
+
+    def _extended(self, route: Route, marked: set[NodeId], unknown: set[NodeId]) -> Route:
+        """Add owners that have `marked` the channel, and those that may have members anywhere."""
+        links, unlinked, held = dict(route.links), {*route.unlinked}, {*route.held}
+        counts = dict(route.counts)
+        maybe = (marked | unknown) - counts.keys()
+        for owner in maybe:
+            if owner in marked and self._is_visible(owner):
+                counts[owner] = 1  # a lower bound
+            if (endpoint := self._cluster.link_of(owner)) is not None:
+                links[owner] = endpoint
+                continue
+            if self._cluster.is_held(owner):
+                held.add(owner)
+            if owner in counts:
+                unlinked.add(owner)
+        return replace(
+            route,
+            links=tuple(sorted(links.items())),
+            unlinked=tuple(sorted(unlinked)),
+            counts=tuple(sorted(counts.items())),
+            maybe=frozenset(filter(self._is_visible, maybe)),
+            held=tuple(sorted(held)),
+            learning=bool(self._unsynced or self._cluster.discovering),
+        )
+
+    def _of_members(self, channel: str) -> Route:
+        """Build the route to the members that this node stores."""
         links: list[tuple[NodeId, str]] = []
         unlinked: list[NodeId] = []
+        held: list[NodeId] = []
         clients: tuple[str, ...] = ()
         counts: list[tuple[NodeId, int]] = []
         groups: dict[str, list[GroupMember]] = {}
@@ -126,6 +175,8 @@ class Router:
             also = by_pattern.get(owner, set()) - theirs.keys()
             grouped = self._members.grouped(owner, channel)
             count = len(theirs) - (DECLARATION in theirs) - len(grouped) + len(also)
+            if count and self._cluster.is_held(owner):
+                held.append(owner)
             if not (count or grouped) or not self._is_visible(owner):
                 continue
             for client, group in grouped.items():
@@ -137,16 +188,16 @@ class Router:
                 plain = theirs.keys() - grouped.keys() if grouped else theirs
                 own = [client for client in plain if client != DECLARATION]
                 clients = tuple(sorted([*own, *also] if also else own))
-            elif (endpoint := self._link_of(owner)) is not None:
+            elif (endpoint := self._cluster.link_of(owner)) is not None:
                 links.append((owner, endpoint))
             else:
                 unlinked.append(owner)
         plain_part = tuple(sorted(links)), tuple(sorted(unlinked)), clients, tuple(sorted(counts))
         if not groups:
-            return Route(*plain_part)
+            return Route(*plain_part, held=tuple(sorted(held)))
         sorted_groups = [(group, tuple(sorted(of))) for group, of in sorted(groups.items())]
         me = self._members.me
         mine = [
             (group, tuple([c for c, owner in of if owner == me])) for group, of in sorted_groups
         ]
-        return Route(*plain_part, tuple(sorted_groups), tuple(mine))
+        return Route(*plain_part, tuple(sorted_groups), tuple(mine), held=tuple(sorted(held)))

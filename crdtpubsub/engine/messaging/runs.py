@@ -36,3 +36,16 @@ def unconfirmed(messages: Sequence[Message]) -> int:
     if Addressed in kinds:
         count += sum([type(m) is Addressed and not m.counter for m in messages])
     return count
+
+
+def without_first(messages: Sequence[Message], skip: float) -> tuple[list[Message], int]:
+    """Drop the records that hold the first `skip` unconfirmed publications; also count these."""
+    kept: list[Message] = []
+    dropped = 0
+    for message in messages:
+        count = unconfirmed((message,))
+        if count and dropped + count <= skip:
+            dropped += count
+        else:
+            kept.append(message)
+    return kept, dropped

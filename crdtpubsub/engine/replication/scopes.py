@@ -9,6 +9,7 @@ from typing import Final
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, from_seqs
+from crdtpubsub.crdt.marks import mark_of, pack_marks
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.crdt.token import Writes
@@ -19,11 +20,12 @@ from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.ledger import Ledger
+from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import SCOPES_MAX
-from crdtpubsub.wire.messages import Addressed, Publication, Publications
+from crdtpubsub.wire.messages import Addressed, Publication, Publications, Summary
 
 SKIP_INTERVAL_S = 1.0
 
@@ -53,7 +55,9 @@ class ScopeState:
         self.members = members
         self.gossip = AntiEntropy(scope, members, cluster.config, rng, cluster.count)
         round_robin = RoundRobin(rng, partial(_grade_of, cluster))
-        self.router = Router(members, cluster.is_visible, cluster.link_of, round_robin)
+        self.unsynced = Unsynced(scope, members, cluster, self._drop_routes)
+        self.router = Router(members, cluster, round_robin, self.unsynced.peers)
+        self.groups_requested: set[NodeId] = set()  # peers that `request_groups` waits for
         self.ledger = Ledger()
         # Local writes that wait for `record_deferred`: the sequence number of the first join (or
         # 0), and those of the members that left at their own request.
@@ -66,6 +70,9 @@ class ScopeState:
         self._cluster = cluster
         self._skipped_at = float("-inf")  # when falsely claimed numbers were last skipped
         self.equal_stamp: dict[NodeId, int] = {}  # peer -> the last stamp that it answered equally
+
+    def _drop_routes(self) -> None:
+        self.router.clear()
 
     def shares(self, peer: Peer) -> bool:
         """Return whether the peer is a full node of this scope."""
@@ -94,6 +101,16 @@ class ScopeState:
 
     def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the `sharded_peers` that have not agreed since that stamp."""
+
+    def summary(self) -> Summary:
+        members = self.members
+        marks = [
+            mark_of(channel, grouped=True) for channel in members.add_owner(members.me).grouped
+        ]
+        return Summary(self.scope, members.seen(members.me), pack_marks(marks))
+
+    def request_groups(self, peer: NodeId, channels: Iterable[str], now: float) -> None:
+        """Ask a synced peer for those of its queue groups in `channels` that are not known."""
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
         return tokens.seen(writes, self.members)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 
 from crdtpubsub.crdt.delta import Change
 from crdtpubsub.crdt.marks import PATTERNS, mark_of
@@ -27,14 +28,11 @@ class ShardedRouter(Router):
     def __init__(
         self,
         members: MemberSet,
-        is_visible: Callable[[NodeId], bool],
-        link_of: Callable[[NodeId], str | None],
+        cluster: Cluster,
         round_robin: RoundRobin,
-        unsynced: Iterable[NodeId],
+        unsynced: Collection[NodeId],
     ) -> None:
-        """`unsynced` is a live view of the full nodes whose members have not arrived yet."""
-        super().__init__(members, is_visible, link_of, round_robin)
-        self._unsynced = unsynced
+        super().__init__(members, cluster, round_robin, unsynced)
         self._of_mark: dict[int, tuple[str, ...]] = {}  # channels with a route
         self.touched: dict[str, None] = {}
         """Channels that clients of this node joined or left: their marks may have to change."""
@@ -74,56 +72,31 @@ class ShardedRouter(Router):
         self._of_mark.clear()
 
     def _build(self, channel: str) -> Route:
-        """Build a route to three kinds of owners.
+        """Add two kinds of owners to those whose members this node stores.
 
-        `held` owners have members that this node stores. `marked` owners have announced members or
-        a matching pattern. `unknown` owners have announced nothing yet, and get every message.
+        `marked` owners have announced members or a matching pattern. `unknown` owners have
+        announced nothing yet, and get every message.
         """
         if len(self._of_mark) >= 2 * self.ROUTES_MAX:
             self.clear()
-        route = super()._build(channel)
+        route = self._of_members(channel)
         marks = mark_of(channel), mark_of(channel, grouped=True)
         for mark in marks:
             if channel not in (channels := self._of_mark.get(mark, ())):
                 self._of_mark[mark] = (*channels, channel)
-        held = {owner for owner, _ in route.counts}
-        marked = set(self.interests.owners(marks[0])) - held
+        marked = set(self.interests.owners(marks[0]))
         # A peer whose marks or members have not arrived may have members in any channel.
         unknown = {*self.interests.unknown, *self._unsynced}
         if with_patterns := self.interests.owners(PATTERNS):
             subscribed, pending = self.patterns.owners(channel, with_patterns)
-            marked |= subscribed - held
+            marked |= subscribed
             unknown |= pending
-        unknown -= held | marked
         # Choosing a member of a queue group needs the members, which only a follow brings.
         grouped = {*self.interests.owners(marks[1]), *self.interests.unknown, *self._unsynced}
         more_groups = any(map(self._is_visible, grouped - self.follows.answered(channel)))
-        if not marked and not unknown and not more_groups:
-            return route
-        return self._extended(route, marked, unknown, more_groups=more_groups)
-
-    def _extended(
-        self, route: Route, marked: set[NodeId], unknown: set[NodeId], *, more_groups: bool
-    ) -> Route:
-        links, unlinked, counts = [*route.links], [*route.unlinked], [*route.counts]
-        maybe = sorted(filter(self._is_visible, [*unknown, *marked]))
-        for owner in maybe:
-            if owner in marked:
-                counts.append((owner, 1))  # a lower bound
-            if (endpoint := self._link_of(owner)) is not None:
-                links.append((owner, endpoint))
-            elif owner in marked:
-                unlinked.append(owner)
-        return Route(
-            tuple(sorted(links)),
-            tuple(sorted(unlinked)),
-            route.clients,
-            tuple(sorted(counts)),
-            route.groups,
-            route.mine,
-            maybe=frozenset(maybe),
-            more_groups=more_groups,
-        )
+        if marked or unknown or self._cluster.discovering:
+            route = self._extended(route, marked, unknown)
+        return replace(route, more_groups=True) if more_groups else route
 
 
 # What a publisher in a sharded scope waits for, so that it misses no queue group.
@@ -142,7 +115,7 @@ class GroupLookup:
     def __init__(
         self, cluster: Cluster, interests: Interests, follows: Follows, unsynced: Iterable[NodeId]
     ) -> None:
-        """`unsynced` is a live view of the full nodes whose members have not arrived yet."""
+        """`unsynced` is a live view of the peers whose members or marks have not arrived yet."""
         self._cluster = cluster
         self._interests = interests
         self._follows = follows

@@ -18,7 +18,7 @@ from crdtpubsub.crdt.followed import ShardedMembers
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, union
 from crdtpubsub.crdt.marks import PATTERNS, OwnMarks, mark_of
 from crdtpubsub.crdt.token import Writes
-from crdtpubsub.engine.effects import Cause, Changed, DigestMatched
+from crdtpubsub.engine.effects import Cause, Changed, DigestMatched, Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.engine.replication.antientropy import AntiEntropy, Compared
@@ -40,9 +40,6 @@ UNMARK_S: Final = 1.0
 ANSWER_S: Final = 0.5
 """The minimum interval between two requests for the marks of one peer."""
 
-SYNC_S: Final = 0.01
-"""The first pause between digests to an unsynced full node. It doubles up to `ANSWER_S`."""
-
 SLICE_ENDED: Final = 1000
 """Members of expired follows that are freed per slice."""
 
@@ -60,7 +57,7 @@ def marks_scope(scope: str) -> str:
 
 
 class _FullNodes(AntiEntropy):
-    """Anti-entropy with full nodes; also detects when a full node has sent all its members.
+    """Anti-entropy with full nodes.
 
     A full node also holds the members of other sharded nodes, so its root hash differs from this
     node's. Once the digest entries of all shared owners match, the two root hashes count as equal
@@ -68,12 +65,8 @@ class _FullNodes(AntiEntropy):
     would keep its writes in its ledger forever.
     """
 
-    def __init__(
-        self, state: ScopeState, cluster: Cluster, rng: Rng, on_synced: Callable[[NodeId], None]
-    ) -> None:
-        """Call `on_synced` with each full node that has sent all its members."""
+    def __init__(self, state: ScopeState, cluster: Cluster, rng: Rng) -> None:
         super().__init__(state.scope, state.members, cluster.config, rng, cluster.count)
-        self._on_synced = on_synced
         self._equal: dict[NodeId, tuple[int, int]] = {}  # full node -> its root, and this node's
 
     def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
@@ -102,11 +95,6 @@ class _FullNodes(AntiEntropy):
         super().forget(owner)
         self._equal.pop(owner, None)
 
-    def _agree(self, owner: NodeId, peer: NodeId) -> None:
-        if owner == peer:
-            self._on_synced(peer)
-        super()._agree(owner, peer)
-
 
 class ShardedState(ScopeState):
     """One sharded scope of this node."""
@@ -125,15 +113,14 @@ class ShardedState(ScopeState):
         self.marks_scope_name = marks_scope(scope)
         self._rng = rng
         self._full: set[NodeId] = set()
-        self.unsynced: dict[NodeId, None] = {}  # full nodes whose members have not arrived yet
-        self._sync_at, self._sync_pause_s = _NEVER, SYNC_S
+        round_robin = self.router.round_robin
         self.router = self._routes = ShardedRouter(
-            members, cluster.is_visible, cluster.link_of, self.router.round_robin, self.unsynced
+            members, cluster, round_robin, self.unsynced.peers
         )
         config = cluster.config
         self.interests = Interests(config.owner_members_max, self._routes.marks_changed)
         self._routes.interests = self.interests
-        self.gossip = _FullNodes(self, cluster, rng, self._on_synced)
+        self.gossip = _FullNodes(self, cluster, rng)
         self.marks = OwnMarks(members.next_seq)
         self._marking = False  # set while `marks` changes, to detect an interrupt
         self._announced_version = self.marks.version  # the last version pushed to peers
@@ -146,7 +133,7 @@ class ShardedState(ScopeState):
         """Whether a local caller still reads the members of a channel."""
         followed = members.followed
         self.follows = Follows(self.marks_scope_name, followed, self._owners_of, self._ask_members)
-        self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced)
+        self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced.peers)
         part, send = config.transfer_births, cluster.send
         self._followers = Followers(self.marks_scope_name, members, part, send)
         self._changed_channels: dict[
@@ -192,10 +179,10 @@ class ShardedState(ScopeState):
         if peer.up:
             self._hide(node_id, Cause.SCOPE_CLOSED)
         self.forget(node_id)
+        if (full or sharded) and self._cluster.is_expected(node_id):
+            self.unsynced.add(node_id)
         if full:
             self._full.add(node_id)
-            self.unsynced[node_id] = None
-            self._sync_at, self._sync_pause_s = now + SYNC_S, SYNC_S
         elif sharded:
             self.interests.meet(node_id)
             self._asked_at[node_id] = now
@@ -204,12 +191,13 @@ class ShardedState(ScopeState):
     def forget(self, node_id: NodeId) -> None:
         self.interests.forget(node_id)
         self._asked_at.pop(node_id, None)
-        self.unsynced.pop(node_id, None)
+        self.unsynced.finish(node_id)
         self._full.discard(node_id)
         self._followers.forget(node_id)
         self._patterns.forget(node_id)
         self.follows.forget(node_id)
         self.groups.forget(node_id)
+        self._forget_request(node_id)
         self.members.followed.drop(node_id)
         self.equal_stamp.pop(node_id, None)
         self._routes.clear()
@@ -217,8 +205,6 @@ class ShardedState(ScopeState):
     def link_changed(self, peer: Peer, now: float) -> None:
         """Drop the cached routes, and resynchronize with the peer if its link came up."""
         self._routes.clear()
-        if peer.linked and peer.node in self.unsynced:
-            self._sync_at, self._sync_pause_s = now, SYNC_S
         if not peer.linked or peer.node not in self.interests.peers:
             return
         self.follows.refresh(self.follows, peer.node)
@@ -235,26 +221,25 @@ class ShardedState(ScopeState):
         if peer.linked:
             self._cluster.send([peer.node], self._marks_since(0))
 
-    def _sync(self, now: float) -> None:
-        """Ask unsynced full nodes for their digest entries, ahead of gossip: publishers wait."""
-        if self.gossip.unpushed:  # a digest must not overtake the deltas that it counts
-            self._sync_at = max(self.flush_at, now)
-            return
-        for peer in self.unsynced:
-            self._cluster.send([peer], self.gossip.digest([self.members.me, peer], reply=False))
-        again = self.unsynced and self._sync_pause_s <= ANSWER_S
-        self._sync_at = now + self._sync_pause_s if again else _NEVER
-        self._sync_pause_s *= 2
+    def request_groups(self, peer: NodeId, channels: Iterable[str], now: float) -> None:
+        self.groups_requested.discard(peer)
+        for channel in channels if self._cluster.is_visible(peer) else ():
+            marked = peer in self.interests.owners(mark_of(channel, grouped=True))
+            if marked and peer not in self.follows.answered(channel):
+                self.groups_requested.add(peer)
+                if not self.follows.fresh(channel, now):
+                    self.follow(channel, now)
 
-    def _on_synced(self, peer: NodeId) -> None:
-        if peer in self.unsynced:
-            del self.unsynced[peer]
-            self._routes.clear()
+    def _forget_request(self, peer: NodeId) -> None:
+        if peer in self.groups_requested:
+            self.groups_requested.discard(peer)
+            self._cluster.out.append(Learned(self.scope, None))
 
     def peer_state_changed(self, peer: Peer, *, was_up: bool, cause: Cause) -> None:
         """Show or hide the followed members of a peer that came up or went down."""
         self._routes.clear()
         if was_up:
+            self._forget_request(peer.node)
             self._hide(peer.node, cause)
             return
         self.follows.refresh(self.follows, peer.node)
@@ -395,8 +380,6 @@ class ShardedState(ScopeState):
         """Send the announcements and requests that are due, and run a slice of pending work."""
         if now >= self._next_announcement():
             self.announce(now)
-        if now >= self._sync_at:
-            self._sync(now)
         if self.interests.busy:
             self.interests.work()
         if self._followers.busy:
@@ -410,7 +393,7 @@ class ShardedState(ScopeState):
 
     def next_deadline(self) -> float:
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
-        return min(self._next_announcement(), asked_at, self._sync_at)
+        return min(self._next_announcement(), asked_at)
 
     def _next_announcement(self) -> float:
         if (
@@ -568,10 +551,14 @@ class ShardedState(ScopeState):
             self._refresh_patterns()
         if marks is None:
             self.follows.refresh(self.follows)
+            for peer in [x for x in self.unsynced.peers if x in self.interests.peers]:
+                if self.interests.peers[peer].version:
+                    self.unsynced.finish(peer)
         elif self._marked:
             self.follows.refresh([self._marked[m] for m in marks if m in self._marked])
 
     def _members_in(self, message: Members, sender: NodeId, now: float) -> None:
+        first = sender not in self.follows.answered(message.channel)
         change = self.follows.take(message, sender, now)
         if change is None:
             return
@@ -579,6 +566,8 @@ class ShardedState(ScopeState):
         if change and self._cluster.is_visible(sender):
             rows = tuple(change.joined), tuple(change.removed), tuple(change.updated)
             self._cluster.out.append(Changed(self.scope, sender, *rows, Cause.OP))
+        if first and sender in self.groups_requested:
+            self._cluster.out.append(Learned(self.scope, sender))
         # A caller may be waiting for this owner's answer.
         self._cluster.out.append(DigestMatched(self.scope, sender))
 

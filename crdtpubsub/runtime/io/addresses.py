@@ -12,6 +12,7 @@ from crdtpubsub.concurrency.native import socket, thread
 from crdtpubsub.config import Config
 from crdtpubsub.discovery import Rendezvous, Seeds, resolve
 from crdtpubsub.engine.events import EndpointChanged, SeedsChanged
+from crdtpubsub.engine.membership.discovery import RESOLVING
 from crdtpubsub.errors import BindError, ClosedError, ConfigError
 from crdtpubsub.names import is_name
 from crdtpubsub.runtime.core import Core
@@ -153,8 +154,8 @@ class Addresses:
             core.counters["lookups_hung"] += hung - self._hung_lookups
             self._hung_lookups = hung
         self._report_unresolved(core)
-        if seeds != before:
-            core.handle(SeedsChanged(seeds))
+        if seeds != before or RESOLVING in core.engine.cluster.discovery.pending:
+            core.handle(SeedsChanged(seeds, self.seeds.resolving))
         if self.endpoint != core.engine.info.endpoint:
             core.handle(EndpointChanged(self.endpoint))
 

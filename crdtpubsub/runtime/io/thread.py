@@ -65,7 +65,7 @@ class IOThread:
             core.engine.me,
             self.decoder,
             core.config.assemblies_bytes_max,
-            held=core.engine.is_visible,
+            held=core.engine.cluster.peers.__contains__,
             count=self._count,
         )
         self.loop_receiver = LoopReceiver(core, self._receive_whole)
@@ -152,13 +152,13 @@ class IOThread:
         """Run all timers. Back off if the engine's fail, because their deadline stays due."""
         core, attempt = self.core, self.failures.attempt
         with core.lock:
-            tick = ev.Tick(core.sender.overdue())
+            tick = ev.Tick(core.sender.overdue(), core.transport.take_accepted())
         if attempt("tick", core.handle, tick):
             self._tick_backoff_s = 0.0
         else:
             self._tick_backoff_s = min(max(PAUSE_S, 2 * self._tick_backoff_s), TICK_BACKOFF_MAX_S)
             self._tick_at = now + self._tick_backoff_s
-        attempt("assemblies", self.assemblies.sweep)
+        attempt("assemblies", self.assemblies.sweep, core.engine.cluster.is_expected)
         attempt("seeds", self.addresses.refresh, core)
         attempt("names", self.dialer.poll)
 
@@ -227,8 +227,9 @@ class IOThread:
                     return self._receive_slices(parts, len(data))
                 engine.receive(frame, len(data), monotonic())
                 core.perform()
-            except Exception:
+            except BaseException:
                 core.recover()  # before another thread sees the partial update
+                core.signal_gap()  # the frame may count as received
                 raise
         if len(data) > BULK_BYTES:
             collect_new()
@@ -302,6 +303,7 @@ class IOThread:
         attempt("close", self.core.close_clients)
         attempt("close", request_acks, self.core)
         attempt("close", self._wait_for_peers, flush)
+        attempt("close", flush.abandon)
         attempt("close", self._say_last_goodbye)
         attempt("close", flush.give_up)
 
@@ -310,6 +312,7 @@ class IOThread:
         while flush.should_wait(monotonic()):
             # Acknowledgements must precede a goodbye, and they need fully processed frames.
             if not self.core.mid_frame and (done := flush.done()):
+                flush.abandon()
                 self.core.run_locked(partial(self.core.engine.say_goodbye, monotonic(), done))
             self.turn()
 

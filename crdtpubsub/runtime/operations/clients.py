@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 
 from crdtpubsub.errors import ClosedError, ConfigError
+from crdtpubsub.runtime.clients.gaps import GapMailbox
 from crdtpubsub.runtime.clients.mailbox import ExitBox, Inbox, Mailbox, Overflow
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.memberships import Memberships
@@ -16,7 +18,7 @@ class Clients:
         self._core = core
         self._memberships = memberships
 
-    def create_inbox(
+    def create_inbox(  # noqa: PLR0917  (keywords would slow down each new client)
         self,
         scope: str,
         client: str,
@@ -24,11 +26,16 @@ class Clients:
         max_pending_bytes: int,
         overflow: Overflow,
         max_age_s: float | None,
+        on_gap: Callable[[], object] | None,
     ) -> Inbox:
         if max_pending == 0:
             return ExitBox(scope, client)
         fan_out = self._core.fan_out
-        mailbox = Mailbox(scope, client, fan_out, max_pending, max_pending_bytes, overflow)
+        kind = Mailbox if on_gap is None else GapMailbox
+        mailbox = kind(scope, client, fan_out, max_pending, max_pending_bytes, overflow)
+        if on_gap is not None:
+            assert isinstance(mailbox, GapMailbox)
+            mailbox.call_on_gap(on_gap)
         if max_age_s is not None:
             fan_out.expiring = True  # first, so that all later reads check the age
             mailbox.max_age_s = max_age_s
@@ -71,6 +78,8 @@ class Clients:
         if replace:
             core.engine.replication.replacing.add(mailbox.client)
         core.mailboxes[mailbox.client] = mailbox
+        if mailbox.__class__ is GapMailbox:
+            core.gap_mailboxes[mailbox.client] = mailbox
 
     def _replace(self, old: Inbox) -> None:
         """Close the client of `old`, and end each of its memberships with an `Exit`."""

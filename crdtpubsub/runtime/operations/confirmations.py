@@ -45,6 +45,7 @@ class Confirmations:
             core.pending[counter] = ticket
         if route is not None:
             self._ask_groups(route, record, ticket, confirm_s)
+            ticket.held = core.dispatcher.hold_unasked(message, route)
         core.perform()
         if local_clients is not None:
             local = local_message(core, message)

@@ -7,6 +7,7 @@ from itertools import repeat
 
 from crdtpubsub.engine.effects import DeliverRun
 from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.runtime.clients.gaps import GapMailbox
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.message import Message, Run
 from crdtpubsub.runtime.core import Core
@@ -63,7 +64,7 @@ def offer(
     inbox_of, to_wake = core.mailboxes.get, core.to_wake
     for client in clients:
         mailbox = inbox_of(client)
-        if mailbox.__class__ is not Mailbox:
+        if not isinstance(mailbox, Mailbox):
             took += to_all and mailbox is not None
         elif mailbox.put(message, False):
             took += 1
@@ -75,6 +76,8 @@ def offer(
         elif not mailbox.closed:
             full += 1
             core.report_limit("confirmed_full", client)
+            if to_all and isinstance(mailbox, GapMailbox):
+                mailbox.put_gap()
     core.counters["delivered"] += took
     return took, full
 

@@ -12,13 +12,15 @@ from collections import Counter
 from collections.abc import Mapping
 from math import inf
 
+from crdtpubsub.engine.membership.discovery import patience_s
+from crdtpubsub.links.streams import Stream
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.wire.messages import ACK_REQUEST
 
 Missing = dict[str, tuple[str, int]]
-"""Node id -> its name, and a number of messages."""
+"""Node id, or the endpoint of an unknown node -> its name, and a number of messages."""
 
 
 def request_acks(core: Core) -> None:
@@ -39,15 +41,27 @@ def owed(core: Core) -> Counter[NodeId]:
     members. The caller holds the lock.
     """
     counts = Counter(core.engine.confirmed_sender.unanswered())
-    for node_id, publications in core.sender.unacknowledged():
-        counts[node_id] += publications
+    for stream, publications in core.sender.unacknowledged():
+        counts[stream.node_id] += publications
     return counts
+
+
+def undiscovered(core: Core) -> Counter[NodeId]:
+    """Count the publications that wait for a node to answer, or to name its queue groups.
+
+    An unknown node is named by its endpoint. The caller holds the lock.
+    """
+    core.sender.seal()
+    log = core.sender.replay
+    awaited = {x for to in log.served for x in core.engine.awaited(to.scope, to.channel)}
+    return Counter(dict.fromkeys(map(NodeId, awaited), log.publications if awaited else 0))
 
 
 def with_names(core: Core, counts: Mapping[NodeId, int]) -> Missing:
     """Add the name of each peer. The caller holds the lock."""
     peers = core.engine.cluster.peers
-    return {x: (peers[x].name if x in peers else x[:8], n) for x, n in sorted(counts.items())}
+    unknown = {x: x[:8] if x.isalnum() else x for x in counts}
+    return {x: (peers[x].name if x in peers else unknown[x], n) for x, n in sorted(counts.items())}
 
 
 class Backlog:
@@ -60,35 +74,56 @@ class Backlog:
         """Register with `core` for loss reports. The caller must call `close` to unregister."""
         self._core = core
         self._lost: Counter[NodeId] = Counter()
-        # For each busy link: the value that `Outbox.settled` must reach.
-        self._targets = dict(core.sender.unacknowledged_by_outbox())
+        # For each busy peer that is not hidden: its stream, and what `settled` must reach.
+        self._targets: dict[NodeId, tuple[Stream, int]] = {}
+        self._track()
         self._tickets = core.tickets()
+        self._undiscovered = undiscovered(core)
         core.backlogs.append(self)
 
+    def _track(self) -> None:
+        for stream, count in self._core.sender.unacknowledged():
+            if count and self._core.engine.is_visible(stream.node_id):
+                self._targets[stream.node_id] = stream, stream.settled + count
+
+    def discovered(self) -> bool:
+        """Return whether the nodes of the start have answered; if so, track what they get, too."""
+        self._core.status.check()
+        with self._core.lock:
+            if self._undiscovered:
+                self._track()
+                discovery = self._core.engine.cluster.discovery
+                awaited = undiscovered(self._core)
+                # A process that runs, and that no other node calls down, was not flushed to.
+                silent = {x: n for x, n in self._undiscovered.items() if discovery.is_overdue(x)}
+                self._undiscovered = awaited | Counter(silent)
+                return not awaited
+            return True
+
     def _left(self) -> Counter[NodeId]:
-        waiting = {
-            node_id: target - outbox.settled for (node_id, outbox), target in self._targets.items()
-        }
+        waiting = {x: target - stream.settled for x, (stream, target) in self._targets.items()}
         return Counter({node_id: count for node_id, count in waiting.items() if count > 0})
 
     def done(self) -> bool:
-        """Return whether all tracked publications and confirmed messages are settled."""
+        """Return whether all tracked publications and confirmed messages are settled, or held."""
         self._core.status.check()
         with self._core.lock:
-            return not self._left() and self._tickets.isdisjoint(self._core.pending)
+            waiting = any(map(self._core.engine.is_visible, self._left()))
+            return not waiting and self._tickets.isdisjoint(self._core.pending)
 
     def on_loss(self, node_id: NodeId, publications: int) -> None:
-        """Record the loss of the newest `publications` messages on the link to `node_id`."""
-        for (peer, outbox), target in self._targets.items():
-            if peer == node_id:
-                self._lost[node_id] += max(0, target - (outbox.settled - publications))
+        """Record that `publications` messages to `node_id` were settled as lost."""
+        if node_id in self._targets:
+            stream, target = self._targets[node_id]
+            tracked = target - (stream.settled - publications)
+            self._lost[node_id] += min(publications, max(0, tracked))
 
     def close(self) -> Missing:
         """Stop tracking; return the messages that are lost, unacknowledged or unanswered."""
         core = self._core
         with core.lock:
             core.backlogs.remove(self)
-            missing = self._left() + self._lost
+            missing = (self._left() + self._lost) | self._undiscovered
             if not self._tickets.isdisjoint(core.pending):
                 missing.update(core.engine.confirmed_sender.unanswered())
             return with_names(core, missing)
@@ -98,16 +133,18 @@ class FinalFlush:
     """Decides how long a closing node waits for its peers.
 
     The I/O thread uses this class after publishing has stopped. The node waits while any peer makes
-    progress. It gives up after `Config.suspicion_min_s(1)` without progress, 2 s by default, which
-    is also the silence after which a peer is declared down.
+    progress. It gives up after `patience_s` without progress, 4 s by default: by then other nodes
+    have declared that peer down. It also waits for the nodes that it has dialled at its start.
     """
 
     def __init__(self, core: Core, now: float) -> None:
         self._core = core
         self._deadline = now + core.close_max_s
-        self._silence_s = core.config.suspicion_min_s(1)
+        self._silence_s = patience_s(core.config)
         self._undelivered: dict[NodeId, int] = {}  # also to peers that are down
         self._owed: dict[NodeId, int] = {}  # of the peers that this node waits for
+        self._discovering = False
+        self._abandoned: set[NodeId] = set()
         self._last_owing: set[NodeId] | None = None  # the keys of `_owed` at the last check
         # Per peer: the count it owes, when it last accepted a frame (a long message has many
         # frames), and when either value last changed.
@@ -119,6 +156,7 @@ class FinalFlush:
         with core.lock:
             is_visible, link_of = core.engine.is_visible, core.engine.link_of
             counts = sorted(owed(core).items())
+            self._discovering = bool(undiscovered(core))
             self._undelivered = {node_id: n for node_id, n in counts if n}
             self._owed = {
                 node_id: n for node_id, n in counts if (is_visible if n else link_of)(node_id)
@@ -129,10 +167,16 @@ class FinalFlush:
                 if self._progress.get(node_id, ())[:2] != (count, progress_at):
                     self._progress[node_id] = count, progress_at, now
         since = [self._progress[node_id][2] for node_id in self._owed]
-        return now < self._deadline and now - max(since, default=-inf) < self._silence_s
+        progressing = now - max(since, default=-inf) < self._silence_s
+        return now < self._deadline and (self._discovering or progressing)
 
     def done(self) -> tuple[NodeId, ...]:
-        """Return the linked peers that owe nothing, or () if the same peers owe as last time."""
+        """Return the linked peers that owe nothing, or () if the same peers owe as last time.
+
+        While a peer has yet to be linked, the others stay: they may be needed for `abandon`.
+        """
+        if self._discovering or not all(map(self._core.engine.link_of, self._owed)):
+            return ()
         if self._owed.keys() == self._last_owing:
             return ()
         self._last_owing = set(self._owed)
@@ -140,14 +184,30 @@ class FinalFlush:
             linked = [peer.node for peer in self._core.engine.peers() if peer.linked]
         return tuple([node_id for node_id in linked if node_id not in self._owed])
 
+    def abandon(self) -> None:
+        """Have the peers flag a gap at the unlinked nodes that messages are kept for."""
+        core, cluster = self._core, self._core.engine.cluster
+        with core.lock:
+            unlinked = {x for x in self._undelivered if cluster.link_of(x) is None}
+            if core.sender.replay.entries:
+                unlinked.update(cluster.discovery.node_ids())
+            cluster.abandon(sorted(unlinked - self._abandoned))
+            self._abandoned |= unlinked
+            core.perform()
+
     def give_up(self) -> None:
         """Drop and count the messages that peers have not accepted, and log one warning."""
-        core, counts = self._core, self._undelivered
+        core = self._core
+        with core.lock:
+            counts, replay = Counter(self._undelivered), core.sender.replay
+            if replay.entries:
+                pending = map(NodeId, core.engine.cluster.discovery.pending)
+                counts |= undiscovered(core) | Counter(dict.fromkeys(pending, replay.publications))
+            dropped = [f"{n} for {name}" for name, n in with_names(core, counts).values()]
+            for node_id in self._undelivered:
+                core.sender.give_up(node_id)
         if not counts:
             return
-        with core.lock:
-            dropped = [f"{n} for {name}" for name, n in with_names(core, counts).values()]
-            core.sender.give_up(counts)
         if core.close_max_s:  # else `drain` has raised an error with this information
             text = "%s: closed, and dropped messages that peers did not accept in time: %s"
             log.warning(text, core.status.name, ", ".join(dropped))

@@ -13,7 +13,7 @@ class Publisher:
         self._core = core
 
     def publish(self, message: Outgoing, full: list[str]) -> Receipt:
-        """Queue a message for a channel or one client. Links above high water go to `full`."""
+        """Queue a message for a channel or one client. Queues above high water go to `full`."""
         self._core.status.check()
         return self._core.transaction(self._publish_locked, self._expected, message, full)
 
@@ -62,16 +62,15 @@ class Publisher:
             raise
         return None if late else batch.receipt
 
-    def room_at(self, endpoint: str) -> float | None:
-        """Return when a full outbox last made progress, or None if the outbox has space."""
-        return self._core.sender.room_at(endpoint)
+    def room_at(self, queue: str) -> float | None:
+        """Return when a full queue last made progress, or None if publishers need not wait."""
+        return self._core.sender.room_at(queue)
 
-    def stall(self, endpoint: str) -> None:
-        """Stop publishers from waiting for this link until it drains."""
-        with self._core.lock:
-            if (link := self._core.sender.links.get(endpoint)) is not None:
-                link.stalled = True
-                self._core.counters["stalled"] += 1
+    def stall(self, queue: str) -> None:
+        """Stop publishers from waiting for this queue until it drains."""
+        core = self._core
+        core.transaction(core.sender.stall, lambda _: None, queue)
+        core.counters["stalled"] += 1
 
 
 def _remove_last(payloads: list[bytes], payload: bytes) -> bool:

@@ -33,6 +33,10 @@ class Queries:
                 rows[p.node] = p.node, p.name, p.endpoint, str(p.state), p.linked
         return sorted(rows.values())
 
+    def is_linked(self, node_id: NodeId) -> bool:
+        engine = self._core.engine
+        return node_id == engine.me or engine.link_of(node_id) is not None
+
     def names_of(self, node_ids: Iterable[NodeId]) -> list[str]:
         with self._core.lock:
             names = {peer.node: f"node {peer.name!r}" for peer in self._core.engine.peers()}

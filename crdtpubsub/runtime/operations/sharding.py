@@ -51,10 +51,18 @@ class Shard:
         """Return whether all owners have answered, or all linked ones and a member is known."""
         engine = self._core.engine
         with self._core.lock:
-            if (state := self._state()) is None or self.is_complete(channel):
+            if (state := self._state()) is None:
+                return True
+            if self.is_complete(channel) and (
+                self.has_members(channel) or not self.unanswered(channel)
+            ):
                 return True
             linked = any(map(engine.link_of, self.unanswered(channel)))
             return not linked and bool(state.router.all_members(channel))
+
+    def has_members(self, channel: str) -> bool:
+        with self._core.lock:
+            return bool(self._core.engine.router(self._scope).all_members(channel))
 
     # ---------------------------------------------------------------- queue groups
 

@@ -280,7 +280,7 @@ class Gap:
             and known as soon as a later frame of the sender arrives: messages received and messages
             in gaps add up to the messages that it sent.
 
-    Do: fetch the current state by other means, or publish with `confirm=`.
+    Do: pass `on_gap` to the subscriptions that must fetch the current state by other means.
     """
 
     node: NodeId
@@ -289,7 +289,9 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """A connection broke before the peer had acknowledged all messages of this node.
+    """Messages that a peer had not acknowledged were given up.
+
+    The peer ended, it was not connected for `Config.resume_s`, or the memory was needed.
 
     Attributes:
         node: the node id of the receiver.
@@ -297,7 +299,7 @@ class Lost:
         reason: `unsent` (the messages were still queued here; the number is exact) or `unknown`
             (they were on the way and may have arrived; the number is an upper bound).
 
-    Do: send important messages again, or publish with `confirm=`.
+    Do: send important messages again, or raise `Config.resume_s` or the limits of the outboxes.
     """
 
     node: NodeId

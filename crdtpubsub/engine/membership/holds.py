@@ -1,0 +1,142 @@
+"""Decides for which peers publications are held, and when a node may have missed some.
+
+Publications are held from a peer's admission until its first link, and from a broken link until the
+next, for at most `Config.resume_s`. A hold ends early if the peer's process is gone.
+
+A process that came and went while a node was away cannot tell that node what it missed. So
+
+- every node that had hidden it flags a gap when it returns, and so does one that a closing
+  publisher asks to;
+- it assumes a gap itself after a long pause, and if a silent peer turns out to have ended, since
+  that peer may have been behind a partition.
+
+All times are those of `LocalClock`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from crdtpubsub.config import Config
+from crdtpubsub.engine.effects import Effect, FlagGap, Hold, Missed, Release, Resume
+from crdtpubsub.engine.membership.discovery import Discovery
+from crdtpubsub.engine.membership.peers import Peer, PeerState
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Silent
+
+SILENT_MIN_S: Final = 1.0
+"""A failed probe just before a refusal is a crash on a busy machine, and no partition."""
+SILENT_NAMED_MAX: Final = 32
+SKIPPED_MAX: Final = 1024
+
+
+class Holds:
+    def __init__(
+        self,
+        config: Config,
+        peers: Mapping[NodeId, Peer],
+        discovery: Discovery,
+        emit: Callable[[Effect], None],
+        on_release: Callable[[Peer], None],
+    ) -> None:
+        self.until: dict[NodeId, float] = {}  # the peers for which publications are held
+        self._config = config
+        self._peers = peers
+        self._discovery = discovery
+        self._emit = emit
+        self._on_release = on_release
+        self._skipped: dict[str, None] = {}  # ids and endpoints of nodes that are not peers
+
+    # ---------------------------------------------------------------- holding
+
+    def admitted(self, peer: Peer, now: float) -> None:
+        skipped = [key for key in (peer.node, peer.endpoint) if key in self._skipped]
+        replay = self._discovery.includes(peer.endpoint, now)
+        peer.preexisting = replay or bool(skipped)
+        self._hold(peer, now, replay=replay)
+        for key in skipped:
+            del self._skipped[key]
+        if skipped:
+            self._emit(FlagGap(peer.node))
+        self._discovery.finish(peer.endpoint)
+        if not any(other.up for other in self._peers.values() if other is not peer):
+            for other in self._peers.values():  # this node may have been cut off from all
+                self._end_silence(other, now)
+
+    def link_changed(self, peer: Peer, now: float) -> None:
+        if peer.linked:
+            self.until.pop(peer.node, None)
+            self._emit(Resume(peer.node))
+        elif peer.resumes:
+            self._hold(peer, now, replay=False)
+
+    def _hold(self, peer: Peer, now: float, *, replay: bool) -> None:
+        self.until[peer.node] = now + self._config.resume_s
+        self._emit(Hold(peer.node, replay))
+
+    def ended(self, peer: Peer, now: float) -> None:
+        """Handle a refusal, a goodbye, or another process at the peer's endpoint."""
+        self._end_silence(peer, now)
+        if peer.node in self.until:
+            self._release(peer)
+
+    def purged(self, peer: Peer) -> None:
+        if peer.state is not PeerState.LEFT:
+            self.skip(peer.node)
+        if peer.resumes or peer.node in self.until:
+            self._release(peer)
+
+    def _release(self, peer: Peer) -> None:
+        self.until.pop(peer.node, None)
+        self._emit(Release(peer.node))
+        self._on_release(peer)
+
+    def expire(self, now: float) -> None:
+        for node_id in [node_id for node_id, until in self.until.items() if now >= until]:
+            self._release(self._peers[node_id])
+
+    # ---------------------------------------------------------------- gaps at other nodes
+
+    def skip(self, key: str) -> None:
+        """Flag a gap if a node with this id or endpoint is admitted later."""
+        self._skipped[key] = None
+        if len(self._skipped) > SKIPPED_MAX:
+            del self._skipped[next(iter(self._skipped))]
+
+    def silent(self, me: NodeId) -> Silent:
+        """Name the nodes that a new peer need not wait for."""
+        down = [peer for peer in self._peers.values() if peer.state is PeerState.DOWN]
+        silent = [peer for peer in down if not peer.replaced and me not in peer.refused_by]
+        silent.sort(key=lambda peer: -peer.down_since)
+        return Silent(tuple([peer.info for peer in silent[:SILENT_NAMED_MAX]]))
+
+    def on_silent(self, silent: Silent) -> None:
+        for info in silent.infos[:SILENT_NAMED_MAX]:
+            if info.node not in self._peers:
+                self._discovery.stop_waiting(info.endpoint)
+                self.skip(info.node)
+
+    def on_abandoned(self, node_id: NodeId) -> None:
+        if node_id in self._peers:
+            self._emit(FlagGap(node_id))
+        else:
+            self.skip(node_id)
+
+    # ---------------------------------------------------------------- gaps at this node
+
+    def missed(self) -> None:
+        self._emit(Missed())
+
+    def paused(self, stopped_s: float) -> None:
+        """Assume a gap if peers may have hidden this node while its clock stood still.
+
+        The clock stops up to 0.6 s into a pause, and a probe takes at least 0.65 s to fail.
+        """
+        if stopped_s >= self._config.suspicion_min_s(1):
+            self.missed()
+
+    def _end_silence(self, peer: Peer, now: float) -> None:
+        since, peer.silent_since = peer.silent_since, None
+        if since is not None and now - since >= SILENT_MIN_S:
+            self.missed()

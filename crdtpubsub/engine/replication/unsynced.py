@@ -1,0 +1,75 @@
+"""The peers of a scope whose members this node has yet to learn.
+
+Such a peer gets every publication and looks up its own clients, so a first message does not wait
+for memberships. A peer is synced once this node has seen what it had written when they met.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from crdtpubsub.crdt.intervals import Ranges, difference
+from crdtpubsub.crdt.marks import mark_of, read_marks
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine.effects import Learned
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.discovery import patience_s
+from crdtpubsub.names import NodeId
+
+
+@dataclass(slots=True)
+class _Expected:
+    since: float  # on the local clock
+    ranges: Ranges | None = None  # the peer's own sequence numbers, once it has named them
+    groups: frozenset[int] | None = None  # the marks of its channels with queue groups
+
+
+class Unsynced:
+    def __init__(
+        self, scope: str, members: MemberSet, cluster: Cluster, on_change: Callable[[], None]
+    ) -> None:
+        self._on_change = on_change
+        self.peers: dict[NodeId, _Expected] = {}
+        self._scope = scope
+        self._members = members
+        self._cluster = cluster
+
+    def add(self, peer: NodeId) -> None:
+        self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
+        self._on_change()
+
+    def expect(self, peer: NodeId, ranges: Ranges, groups: bytes | None = None) -> None:
+        """Record what a peer says of its own members."""
+        if (expected := self.peers.get(peer)) is None:
+            return
+        if expected.ranges is None:
+            expected.ranges = ranges
+        if groups is not None:
+            expected.groups = frozenset(read_marks(groups))
+            self._cluster.out.append(Learned(self._scope, None))
+        self.check(peer)
+
+    def check(self, peer: NodeId) -> None:
+        """Finish with `peer` if its members have arrived."""
+        ranges = self.peers[peer].ranges if peer in self.peers else None
+        if ranges is not None and not difference(ranges, self._members.seen(peer)):
+            self.finish(peer)
+
+    def finish(self, peer: NodeId) -> None:
+        if self.peers.pop(peer, None) is not None:
+            self._on_change()
+            self._cluster.out.append(Learned(self._scope, peer))
+
+    def awaited(self, channel: str | None = None) -> list[NodeId]:
+        """Return the peers that callers wait for; with `channel`, if they may have groups there."""
+        cluster = self._cluster
+        young_since = cluster.clock.now - patience_s(cluster.config)
+        mark = None if channel is None else mark_of(channel, grouped=True)
+        return [
+            peer
+            for peer, expected in self.peers.items()
+            if cluster.is_visible(peer)
+            and (expected.since > young_since or cluster.link_of(peer) is not None)
+            and (mark is None or expected.groups is None or mark in expected.groups)
+        ]

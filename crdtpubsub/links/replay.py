@@ -1,0 +1,64 @@
+"""What a node publishes while it may not know all members yet: see `Engine.learning`.
+
+A peer that is found later gets these publications first, and so does a queue group that turns out
+to exist.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterator
+from typing import NamedTuple
+
+from crdtpubsub.links.streams import Entry
+from crdtpubsub.names import NodeId
+
+
+class Audience(NamedTuple):
+    """For whom a publication is."""
+
+    scope: str
+    channel: str
+    groups: frozenset[str] = frozenset()  # the queue groups that got it when it was published
+    owner: NodeId | None = None  # for a message to one client, its node
+
+
+class ReplayLog:
+    """The newest publications, up to `bytes_max`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.entries: deque[tuple[Entry, Audience]] = deque()
+        self.served: dict[Audience, set[str]] = {}  # every audience -> groups that got it later
+        self.bytes = 0
+        self.dropped = 0  # publications that made room for newer ones
+        self.stalled = False  # a publisher timed out on the log; others no longer wait for it
+        self._bytes_max = bytes_max
+
+    def add(self, entry: Entry, audience: Audience) -> None:
+        """Append an entry. Repeating the last call has no effect."""
+        if self.entries and self.entries[-1][0] is entry:
+            return
+        self.served.setdefault(audience, set())
+        self.entries.append((entry, audience))
+        self.bytes += len(entry[0])
+        while self.bytes > self._bytes_max and len(self.entries) > 1:
+            (record, publications, _), _ = self.entries.popleft()
+            self.bytes -= len(record)
+            self.dropped += publications
+        if len(self.served) > 2 * len(self.entries):
+            self.served = {audience: self.served[audience] for _, audience in self.entries}
+
+    def for_node(self, node_id: NodeId, scopes: Container[str]) -> Iterator[Entry]:
+        """Yield the entries for a node that has `scopes` open."""
+        for entry, audience in self.entries:
+            if audience.owner == node_id or (audience.owner is None and audience.scope in scopes):
+                yield entry
+
+    @property
+    def publications(self) -> int:
+        return sum([entry[1] for entry, _ in self.entries])
+
+    def clear(self) -> None:
+        self.entries.clear()
+        self.served.clear()
+        self.bytes, self.dropped, self.stalled = 0, 0, False

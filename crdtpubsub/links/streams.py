@@ -1,0 +1,102 @@
+"""The publications for each node: their numbering, which outlives links, and their outcomes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from crdtpubsub.engine.effects import Report
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import GAP_STEP, RESUMES
+
+Stamp = tuple[float, int]
+"""When a message was published, and its age limit in milliseconds (0: none)."""
+
+Entry = tuple[bytes, int, Stamp]
+"""A queued record, its kind and its stamp. A positive kind is a number of publications. The queues
+of all receivers share one entry."""
+
+GOSSIP, CONFIRMED_KIND, GAP = 0, -1, -2
+"""The other kinds of entries. The frames from a `GAP` on tell the receiver of a gap."""
+
+NO_STAMP: Final[Stamp] = (inf, 0)
+
+
+@dataclass(slots=True)
+class Stream:
+    """The position in the sequence of publications for one node."""
+
+    node_id: NodeId
+    published: int = 0  # the number of the next publication; it falls back for a resend
+    sent_max: int = 0  # the highest that `published` has been
+    in_flight: int = 0  # sent and not acknowledged
+    settled: int = 0  # total of publications that were acknowledged, lost or expired
+    flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
+    gaps: int = 0
+    gap_due: bool = False  # flag a gap on the next link
+    in_use: bool = False  # an outbox is bound to the node, or publications are held for it
+
+    def set_resumes(self, resumes: bool) -> None:
+        self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0
+
+    def flag_gap(self) -> None:
+        self.gaps, self.gap_due = self.gaps + 1, False
+        self.set_resumes(bool(self.flags))
+
+
+class SendCounters:
+    """The streams of a node, and the outcomes of their publications in total.
+
+    Beyond `NODE_IDS_MAX` nodes, the oldest stream that is not in use is evicted and restarts at 0.
+    """
+
+    NODE_IDS_MAX: Final = 1024
+
+    def __init__(
+        self, report: Callable[[Report], object], on_loss: Callable[[NodeId, int], object]
+    ) -> None:
+        self.report = report
+        self._on_loss = on_loss
+        self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
+        self.publications = 0  # sent at least once
+        self.resent = 0
+        self.expired = 0  # exceeded their age limit before they were sent
+        self.acknowledged = 0
+        self.unknown = 0  # given up after they were sent: they may have arrived
+        self.unsent = 0  # given up before they were sent
+        self._streams: dict[NodeId, Stream] = {}
+
+    def stream(self, node_id: NodeId) -> Stream:
+        streams = self._streams
+        stream = streams.pop(node_id) if node_id in streams else Stream(node_id)
+        streams[node_id] = stream
+        if len(streams) > self.NODE_IDS_MAX:
+            unused = next(x for x, other in streams.items() if not other.in_use or other is stream)
+            if unused != node_id:
+                del streams[unused]
+        return stream
+
+    def lose(self, stream: Stream, *, unsent: int, unknown: int) -> None:
+        """Count and report publications that are given up."""
+        if not unsent and not unknown:
+            return
+        self.unsent += unsent
+        self.dropped_publications += unsent
+        self.unknown += unknown
+        stream.settled += unsent + unknown
+        self._on_loss(stream.node_id, unsent + unknown)
+        for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
+            if count:
+                self.report(Report(kind, stream.node_id, count))
+
+    def skip(self, stream: Stream, publications: int) -> None:
+        """Give up the next publications of a stream. Its receiver can count them in any frame."""
+        unknown = min(publications, max(stream.sent_max - stream.published, 0))
+        if stream.flags:  # an earlier release counts only what was sent
+            stream.published += publications
+            stream.sent_max = max(stream.sent_max, stream.published)
+        else:
+            stream.gap_due = True
+        self.lose(stream, unsent=publications - unknown, unknown=unknown)

@@ -1,0 +1,95 @@
+"""The queue of a client with `on_gap`, which is told where messages may be missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.runtime.clients.message import Exit, Message
+
+_GAP: Final = Exit("", "removed")
+"""Marks a gap. As an `Exit` it keeps its place and is never dropped; no reader gets it."""
+
+GAPS_MAX: Final = 1024
+"""Beyond this many unread gaps, the next read calls `on_gap` at once."""
+
+
+class GapMailbox(Mailbox):
+    """A mailbox whose reads call `on_gap` when they reach a gap.
+
+    Evicted messages leave their gap at the head of the queue, so they need no mark.
+    """
+
+    __slots__ = ("_gaps", "_on_gap", "_skipped", "_told")
+
+    def call_on_gap(self, on_gap: Callable[[], object]) -> None:
+        self._on_gap = on_gap
+        self._gaps = 0  # marks in the queue
+        self._skipped = 0  # gaps without a mark
+        self._told = 0  # `_at_head` at the last call
+
+    def __len__(self) -> int:
+        return max(super().__len__() - self._gaps, 0)
+
+    @property
+    def _at_head(self) -> int:
+        return self._skipped + (self.dropped if self.overflow == "drop_oldest" else 0)
+
+    def put_gap(self) -> None:
+        """Mark a gap behind the queued messages. The caller delivers the pending batch first."""
+        if self._reader_lock is None:
+            self._allocate()
+        items = self._items
+        if items and items[-1] is _GAP:  # atomic from here to the end
+            return
+        if self._gaps >= GAPS_MAX:
+            self._skipped += 1
+            return
+        self._gaps += 1
+        self._exits += 1
+        items += (_GAP,)
+
+    def put(self, message: Message, overflow: bool = True) -> bool:
+        dropped = self.dropped
+        if super().put(message, overflow):
+            return True
+        if self.dropped != dropped:
+            self.put_gap()
+        return False
+
+    def take(self) -> Message | Exit | None:
+        items = self.take_many(1)
+        return items[0] if items else None
+
+    def take_many(self, at_most: int) -> list[Message | Exit]:
+        while True:
+            items = super().take_many(at_most)
+            try:
+                # Read after the items, so that no eviction can come in between.
+                at_head, marks = self._at_head, 0
+                if at_head == self._told and not self._gaps:
+                    return items
+                while marks < len(items) and items[marks] is _GAP:
+                    marks += 1
+                if at_head == self._told and not marks:
+                    end = next((n for n, item in enumerate(items) if item is _GAP), len(items))
+                    items, later = items[:end], items[end:]
+                    self.give_back(later)
+                    return items
+            except BaseException:
+                self.give_back(items)
+                raise
+            self.give_back(items[marks:])
+            self._tell(at_head, marks)
+
+    def _tell(self, at_head: int, marks: int) -> None:
+        """Call `on_gap`. If an interrupt ends the call, the next read repeats it."""
+        self._told, self._gaps = at_head, self._gaps - marks
+        try:
+            self._on_gap()
+        except Exception:
+            raise
+        except BaseException:
+            self._skipped += 1
+            raise
