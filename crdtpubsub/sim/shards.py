@@ -149,7 +149,7 @@ class Shards:
                 continue
             if not process.engine.is_visible(other.node) or other.node in reached:
                 continue
-            if other.node in state.interests.unknown or other.node in state.unsynced:
+            if other.node in state.interests.unknown or other.node in state.unsynced.peers:
                 self._fail(process, f"sends nothing to {other.index}, whose marks are unknown")
             theirs, known = sharded_state(other), state.interests.peers.get(other.node)
             if theirs is None or known is None or known.version != theirs.marks.version:
