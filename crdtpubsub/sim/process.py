@@ -47,6 +47,7 @@ from crdtpubsub.wire.decode import Bodies, Decoder
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import (
+    KNOWS_AGE,
     Ack,
     Addressed,
     Counted,
@@ -140,7 +141,7 @@ class Process(NoClients):
     Sockets, the clock and the clients are simulated.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         world: Surroundings,
         index: int,
@@ -151,8 +152,11 @@ class Process(NoClients):
         config: Config,
         rng: Random,
         name: str,
+        resumes: bool = True,
     ) -> None:
+        """With `resumes=False`, the node has the capabilities of an earlier release."""
         self.world = world
+        self.resumes = resumes
         self.index = index
         self.node = node
         self.endpoint = endpoint
@@ -200,6 +204,8 @@ class Process(NoClients):
             now=self.clock(),
             clients=self,
         )
+        if not resumes:
+            self.engine.handshake.own_capabilities = KNOWS_AGE
         self.publications = SendCounters(self.report, lambda _node_id, _count: None)
         self.sender = Sender(
             self.engine, nullcontext(), CLUSTER, world.encoder, self.clock, self.publications
@@ -418,6 +424,9 @@ class Process(NoClients):
             self.sent["Publication"] += 1
         self.engine.counters["batched"] += self.sender.gathered > 1
         self._end_call()
+
+    def hold_unasked(self, message: Outgoing) -> None:
+        self._dispatcher.hold_unasked(message, self.engine.route(message.scope, message.channel))
 
     def push_pending_changes(self, scope: str) -> None:
         self.feed(lambda writer: writer.push_pending_changes(scope))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import combinations
 from random import Random
 from typing import Final
@@ -14,6 +15,7 @@ from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.fault_injector import SIDE, FaultInjector
 from crdtpubsub.sim.faults import CutMode, Fault, Weather
 from crdtpubsub.sim.jobs import Work
+from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
 from crdtpubsub.sim.world import World
@@ -22,6 +24,7 @@ _OPS_MIN: Final = 200
 _FAULTS_MIN: Final = 5
 _QUIET_MAX_S: Final = 150.0
 _WORK_IN: Final = 6  # one seed in this many adds queue groups, and another adds a sharded scope
+_EARLIER_IN: Final = 5  # one seed in this many has nodes of an earlier release
 
 
 def _draw_config(rng: Random) -> Config:
@@ -36,6 +39,7 @@ def _draw_config(rng: Random) -> Config:
         push_interval_s=rng.choice((0.005, 0.005, 0.05)),
         sums_births=rng.choice((8, 4096)),
         frame_bytes=128 if mult == 2.0 else 65_536,  # nearly everything is cut into chunks
+        resume_s=rng.choice((3.0, 60.0)),
     )
 
 
@@ -80,7 +84,7 @@ class _Script(FaultInjector):
 
     # ---------------------------------------------------------------- phases
 
-    def act(self, ops: int, faults: int, work: Work | None, shards: Shards | None) -> None:
+    def act(self, ops: int, faults: int, parts: Sequence[Listeners | Work | Shards]) -> None:
         """Interleave user operations with faults."""
         world, rng = self.world, self.rng
         for i in range(len(world.slots)):
@@ -95,20 +99,20 @@ class _Script(FaultInjector):
                 self.fault()
             if self.any_active():
                 self.operate()
-                if work is not None:
-                    work.operate()
-                if shards is not None:
-                    shards.operate()
+                for part in parts:
+                    part.operate()
         while self.faults() < _FAULTS_MIN:
             self.fault()
             world.run_for(0.2)
 
-    def isolate_until_purged(self) -> None:
+    def isolate_until_purged(self, listeners: Listeners) -> None:
         """Sometimes partition a node for so long that its peers purge it."""
         forgotten_s = self.world.config.forget_after_s
         if forgotten_s <= 10.0 and self.rng.random() < 0.5:
             self.world.partition(self.pick_active(), mode=self.rng.choice(list(CutMode)))
-            self.world.run_for(forgotten_s + 8.0)
+            for _ in range(int(forgotten_s) + 8):
+                self.world.run_for(1.0)
+                listeners.operate()
 
     def stop_faults(self) -> None:
         """Stop all faults, and choose a final topology, which may keep some links cut."""
@@ -194,25 +198,28 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     summary.replay = " ".join(["crdtpubsub sim --seed", str(seed), *filter(None, options)])
     world: World | None = None
     try:
-        world = world_type(seed, summary.nodes, weather=weather, config=config, trace=trace)
+        earlier = 0.4 if seed % _EARLIER_IN == 3 else 0.0
+        world = world_type(
+            seed, summary.nodes, weather=weather, config=config, trace=trace, earlier_share=earlier
+        )
         script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:
             script.kinds.append(Fault.PARTITION)
         shared = Work(world, seed) if work or seed % _WORK_IN == 2 else None
         shards = Shards(world, seed) if sharded or seed % _WORK_IN == 4 else None
-        script.act(ops, faults, shared, shards)
+        listeners = Listeners(world, seed)
+        script.act(ops, faults, [x for x in (listeners, shared, shards) if x is not None])
         if partition and Fault.PARTITION not in summary.faults:
             script.fault(Fault.PARTITION)
             world.run_for(config.suspicion_max_s(summary.nodes))
         if until is not None:
             world.run_for(max(0.0, until - world.now))
         if script.any_active():
-            script.isolate_until_purged()
+            script.isolate_until_purged(listeners)
         script.stop_faults()
         summary.converged_after_s = world.run_until_quiet(_QUIET_MAX_S)
-        if shared is None:
-            world.run_for(2.0)
-        else:
+        listeners.last_round()
+        if shared is not None:
             shared.last_round()
         if shards is not None:
             shards.last_round()

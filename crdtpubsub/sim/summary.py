@@ -13,6 +13,7 @@ RARE: Final = (
     "dirty_repaired",  # a removal of a down node's member was repaired
     "gap_link",  # frames of a link were lost
     "gap_shared",  # a node died and left a gap that no survivor can fill
+    "gap_told",  # a subscriber missed a message, and `on_gap` was called
     "indirect",  # others probed
     "lagging_repaired",  # a peer that read nothing was repaired when it read again
     "late_frame",  # a frame of an older link came late
@@ -24,6 +25,7 @@ RARE: Final = (
     "received_in_order",  # publications took the shortcut of `Engine.receive_in_order`
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted by an answer through another
+    "resent",  # publications were sent again
     "returned",  # a node that was down came back
     "scope_closed_unheard",  # a node closed a scope while it was partitioned
     "sent_directly",  # a caller sent a frame while the I/O thread slept

@@ -48,6 +48,7 @@ class World(Medium):
         config: Config | None = None,
         trace: bool = False,
         settle: bool = False,
+        earlier_share: float = 0.0,
     ) -> None:
         """Start the nodes.
 
@@ -59,6 +60,7 @@ class World(Medium):
             config: the settings of the nodes.
             trace: whether to keep a line for each event.
             settle: whether to run until all nodes know each other.
+            earlier_share: the fraction of processes that speak the protocol of an earlier release.
         """
         super().__init__(seed, weather or (Weather(loss=loss) if loss else CALM), trace=trace)
         self.checks = self.checked_by(self)
@@ -66,6 +68,7 @@ class World(Medium):
         self.rare: Counter[str] = Counter()  # rare paths that only the script can see
         self.intruders: dict[int, Process] = {}
         self._ports: list[int] = []
+        self._earlier_share = earlier_share
         for _ in range(nodes):
             self.add_node()
         if settle:
@@ -90,6 +93,7 @@ class World(Medium):
             config=self.config,
             rng=Random(self.rng.getrandbits(64)),
             name=name or f"node-{index}",
+            resumes=int(node[:4], 16) >= self._earlier_share * 0x10000,
         )
         self.processes.append(process)
         self.listening[process.endpoint] = process
@@ -278,6 +282,7 @@ class World(Medium):
         route = process.engine.route(scope, channel)
         owners = (*(owner for owner, _ in route.links), *route.unlinked)
         message = Addressed(0, scope, channel, "", payload)
+        process.hold_unasked(Outgoing(scope, channel, payload))
         return process.ask(message, owners, confirm_s), owners
 
     def members(
@@ -371,4 +376,5 @@ class World(Medium):
         total = self.rare.copy()
         for process in self.processes:
             total.update(process.engine.counters)
+            total["resent"] += process.publications.resent
         return dict(sorted(total.items()))

@@ -1,0 +1,483 @@
+"""What waits to be sent, by link or by node, and when publishers must wait for room."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.links.batch import GATHERED_BYTES_MAX, PublishBatch
+from crdtpubsub.links.budget import Budget, SpareBudget
+from crdtpubsub.links.held import Held
+from crdtpubsub.links.outbox import GAP_ENTRY, STAMP_EVERY_S, Outbox
+from crdtpubsub.links.replay import Audience, ReplayLog
+from crdtpubsub.links.streams import (
+    CONFIRMED_KIND,
+    GOSSIP,
+    NO_STAMP,
+    Entry,
+    SendCounters,
+    Stream,
+)
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.limits import CHUNK, U32_MAX
+from crdtpubsub.wire.messages import ANYBODY, KNOWS_AGE, KNOWS_RESUME, Age
+
+TRIM_BYTES: Final = 64 * 1024
+"""Over budget, the longest queues of held publications shrink in steps of this size."""
+REPLAY_LOG: Final = "replay log"
+"""Names the replay log among the queues that publishers wait for. The others are named by their
+endpoint or, without a link, by their node id."""
+
+
+@dataclass(slots=True)
+class LinkSender:
+    """The outbox and the send state of one link."""
+
+    outbox: Outbox
+    parked: bytes | None = None  # a frame the transport did not take yet
+    blocked: bool = False
+    progress_at: float = 0.0  # time of the peer's last acknowledgement
+    stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
+    awaited: bool = False  # a publisher found the outbox above its mark; until there is space
+
+
+class Queues:
+    """The outboxes, the held publications and the replay log. All methods require the lock."""
+
+    def __init__(
+        self, engine: Engine, encoder: Encoder, clock: Callable[[], float], sent: SendCounters
+    ) -> None:
+        self.config = config = engine.config
+        self.encoder = encoder
+        self.clock = clock
+        self.sent = sent
+        self.budget = Budget(config.outboxes_bytes_max)
+        self.spare = SpareBudget(self.budget)
+        self.outbox_bytes_max = config.outbox_bytes_max
+        self.links: dict[str, LinkSender] = {}  # by endpoint
+        self.held: dict[NodeId, Held] = {}
+        self.replay = ReplayLog(config.outbox_bytes_max)
+        self.to_drain: set[str] = set()  # endpoints that may have a frame to send
+        self.open: PublishBatch | None = None  # being filled; ordered after all queued records
+        self.streamed = 0  # total of publications queued or sent as `Publications`
+        self._engine = engine
+        self._bound: dict[NodeId, str] = {}  # the endpoint of each node's outbox
+        self._stamp = NO_STAMP  # of the last entry
+
+    # ---------------------------------------------------------------- links
+
+    def add(self, endpoint: str) -> None:
+        """Create the outbox for a newly dialled link. Idempotent."""
+        if endpoint not in self.links:
+            limits = self.outbox_bytes_max, self.config.link_credit_bytes
+            outbox = Outbox(*limits, self.sent, self.budget, self._terms, self._age)
+            self.links[endpoint] = LinkSender(outbox)
+
+    def _terms(self, node_id: NodeId) -> bytes | None:
+        terms = self._engine.confirmed_sender.terms(node_id)
+        return None if terms is None else self.encoder.message(terms)
+
+    def _age(self, node_id: NodeId, waited_ms: int, max_ms: int) -> bytes | None:
+        if not self._engine.knows(node_id, KNOWS_AGE):
+            return None
+        return self.encoder.message(Age(min(waited_ms, U32_MAX), min(max_ms, U32_MAX)))
+
+    def shut(self, endpoint: str) -> None:
+        """Remove a link."""
+        self.disconnected(endpoint)
+        self.to_drain.discard(endpoint)
+        self.links.pop(endpoint, None)
+
+    def connected(self, endpoint: str, number: int) -> None:
+        """Reset the outbox of `endpoint` after a handshake."""
+        self.disconnected(endpoint)
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.connected(number)
+            link.blocked = False
+
+    def disconnected(self, endpoint: str) -> None:
+        """Clear and block the outbox of a broken connection."""
+        if (link := self.links.get(endpoint)) is not None:
+            self._unbind(link)
+            link.outbox.clear()
+            link.parked, link.blocked = None, True
+
+    def bind(self, endpoint: str, node_id: NodeId, *, resumes: bool) -> None:
+        if (link := self.links.get(endpoint)) is None:
+            return
+        if link.outbox.node_id != node_id:
+            self._unbind(link)
+            if (old := self._link_of(node_id)) is not None:
+                self._unbind(old)
+        link.outbox.bind(node_id)
+        self._bound[node_id] = endpoint
+        stream = link.outbox.stream
+        stream.set_resumes(resumes)
+        if stream.gap_due:
+            stream.flag_gap()
+
+    def _link_of(self, node_id: NodeId) -> LinkSender | None:
+        return self.links.get(self._bound.get(node_id, ""))
+
+    def _unbind(self, link: LinkSender) -> None:
+        """Hold the publications of an outbox if its node can resume; otherwise they are lost."""
+        self.seal()
+        outbox, stalled = link.outbox, link.stalled
+        if (node_id := outbox.node_id) is not None:
+            self._bound.pop(node_id, None)
+            if outbox.stream.flags:
+                entries = outbox.suspend()
+                held = self._held_for(node_id)
+                held.extend([*entries, *held.take()])
+                held.stalled = stalled
+        outbox.unbind()
+        outbox.charge_to(self.budget)
+        link.stalled = False
+
+    # ---------------------------------------------------------------- held publications
+
+    def _held_for(self, node_id: NodeId) -> Held:
+        if (held := self.held.get(node_id)) is None:
+            held = self.held[node_id] = Held(self.sent.stream(node_id), self.sent, self.spare)
+        held.stream.in_use = True
+        return held
+
+    def hold(self, node_id: NodeId, *, replay: bool) -> None:
+        self.seal()
+        if (link := self._link_of(node_id)) is not None:
+            self._unbind(link)
+        held, peer = self._held_for(node_id), self._engine.cluster.peers.get(node_id)
+        if replay and peer is not None:
+            if self.replay.dropped:
+                self.sent.skip(held.stream, self.replay.dropped)
+            held.extend(self.replay.for_node(node_id, peer.info.scopes))
+            self._trim()
+
+    def resume(self, node_id: NodeId) -> None:
+        """Move the held publications to the node's outbox. Publishers wait for no long backlog."""
+        self.seal()
+        link = self._link_of(node_id)
+        if link is None or (held := self.held.pop(node_id, None)) is None:
+            return
+        if held.bytes > 2 * self.config.outbox_high_water_bytes:
+            self._stall(link)
+        link.outbox.extend(held.take())
+        self.to_drain.add(self._bound[node_id])
+
+    def give_up(self, node_id: NodeId) -> None:
+        """Drop the unacknowledged publications for a node, and count them as lost."""
+        self.seal()
+        if (link := self._link_of(node_id)) is not None:
+            self._unbind(link)
+        if (held := self.held.pop(node_id, None)) is not None:
+            held.shrink(0, self.clock())
+            held.stream.in_use, held.stream.gap_due = False, True
+
+    def flag_gap(self, node_id: NodeId) -> None:
+        """Tell a node of a gap behind the queued publications, or else on its next link."""
+        self.seal()
+        if (held := self.held.get(node_id)) is not None and held.publications:
+            held.add(GAP_ENTRY)
+        elif (link := self._link_of(node_id)) is None:
+            self.sent.stream(node_id).gap_due = True
+        elif link.outbox.stream.flags:
+            link.outbox.add(GAP_ENTRY)
+            self.to_drain.add(self._bound[node_id])
+
+    def _trim(self) -> None:
+        """Keep the total within the budget, at the expense of the longest idle queues."""
+        spare = self.spare
+        while spare.excess_bytes > 0 and (queues := [h for h in self.held.values() if h.bytes]):
+            # Shared records count once, so all long queues must drop them.
+            limit_bytes = max([held.bytes for held in queues]) - TRIM_BYTES
+            for held in queues:
+                held.shrink(limit_bytes, self.clock())
+        for link in self.links.values() if spare.excess_bytes > 0 else ():
+            if link.outbox.budget is spare and spare.excess_bytes > 0:
+                link.outbox.shed()
+
+    # ---------------------------------------------------------------- queueing
+
+    def writable(self, endpoint: str) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            link.blocked = False
+            self.to_drain.add(endpoint)
+
+    def put_gossip(self, endpoint: str, record: bytes) -> bool:
+        """Queue a gossip record; return whether it was dropped because the link is lagging."""
+        self.seal()
+        if (link := self.links.get(endpoint)) is None:
+            return False
+        if link.outbox.put((record, GOSSIP, NO_STAMP)):
+            self.to_drain.add(endpoint)
+            return False
+        return link.outbox.lagging
+
+    def put_confirmed(
+        self, endpoint: str, record: bytes, since: float, max_age_ms: int = 0
+    ) -> None:
+        """Queue a confirmed message. The engine resends it if it is lost or does not fit."""
+        self.seal()
+        link = self.links.get(endpoint)
+        if link is not None and link.outbox.put((record, CONFIRMED_KIND, (since, max_age_ms))):
+            self.to_drain.add(endpoint)
+
+    def put_urgent(self, endpoint: str, record: bytes) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            link.outbox.put_urgent(record)
+            self.to_drain.add(endpoint)
+
+    def request_acks(self, probe: bytes) -> None:
+        """Queue a probe behind the publications that a peer has not acknowledged."""
+        self.seal()
+        for endpoint, link in self.links.items():
+            if link.outbox.has_publications:
+                link.outbox.add((probe, GOSSIP, NO_STAMP))
+                self.to_drain.add(endpoint)
+
+    def release(self, endpoint: str, number: int, seq: int, resend_from: int | None = None) -> None:
+        """Handle the peer's acknowledgement, which may open the send window."""
+        if (link := self.links.get(endpoint)) is not None:
+            link.progress_at = now = self.clock()
+            link.outbox.release(number, seq, now, resend_from)
+            if link.stalled and link.outbox.queued_bytes <= self.config.outbox_high_water_bytes:
+                link.stalled = False
+                link.outbox.charge_to(self.budget)
+            if link.outbox:
+                self.to_drain.add(endpoint)
+
+    def entry(self, record: bytes, publications: int = 1, max_age_ms: int = 0) -> Entry:
+        """Return the entry of a record that is published now."""
+        now, (since, limit_ms) = self.clock(), self._stamp
+        if limit_ms != max_age_ms or not 0 <= now - since < STAMP_EVERY_S:
+            self._stamp = now, max_age_ms
+        return record, publications, self._stamp
+
+    def publish(self, node_id: NodeId, entry: Entry, full: list[str]) -> bool:
+        """Queue or hold a publication; add its queue to `full` if publishers should wait."""
+        self.seal()
+        if (held := self.held.get(node_id)) is not None:
+            return self._hold_one(held, entry, full)
+        endpoint = self._bound.get(node_id, "")
+        if (link := self.links.get(endpoint)) is None:
+            return False
+        outbox = link.outbox
+        if outbox.queued_bytes > outbox.mark_bytes(self.config.outbox_high_water_bytes):
+            if link.stalled and not outbox.stream.flags:
+                self.sent.dropped_publications += 1
+                return False
+            if self._room_bytes(link) < 0:
+                full.append(endpoint)
+                link.awaited = True
+        self.to_drain.add(endpoint)
+        if not outbox.put(entry):
+            return False
+        if self.spare.bytes:
+            self._trim()
+        return True
+
+    def _hold_one(self, held: Held, entry: Entry, full: list[str]) -> bool:
+        node_id = held.stream.node_id
+        if held.bytes and self._engine.is_visible(node_id):
+            if held.bytes + len(entry[0]) > self.outbox_bytes_max:
+                self.sent.dropped_publications += 1
+                return False
+            if self.room_at(node_id) is not None:
+                full.append(node_id)
+        self._add_held(held, entry)
+        self._trim()
+        return True
+
+    def _add_held(self, held: Held, entry: Entry) -> None:
+        held.add(entry)
+        if held.bytes > self.outbox_bytes_max:
+            held.shrink(max(self.outbox_bytes_max, len(entry[0])), self.clock())
+
+    def keep_for_replay(self, entry: Entry, audience: Audience, full: list[str]) -> None:
+        self.seal()
+        self.replay.add(entry, audience)
+        if self.room_at(REPLAY_LOG) is not None:
+            full.append(REPLAY_LOG)
+
+    def gather(self, batch: PublishBatch, payload: bytes) -> bool:
+        """Add `payload` to `batch`. Return False if a queue is full or `payload` is too long.
+
+        A batch stays small enough to need no chunks and to exceed no high-water mark. At most one
+        is open, and any other write to an outbox seals it first, which preserves the order.
+        """
+        if self.open is batch and batch.take(payload):
+            return True
+        self.seal()
+        room_bytes: float = GATHERED_BYTES_MAX
+        for node_id, endpoint in batch.receivers:
+            if (held := self.held.get(node_id)) is not None:
+                room_bytes = min(room_bytes, self._held_room_bytes(held))
+            elif (link := self.links.get(endpoint)) is None or link.outbox.node_id is None:
+                return False
+            else:
+                batch_bytes = link.outbox.batch_bytes(self.config.frame_bytes)
+                room_bytes = min(room_bytes, batch_bytes, self._room_bytes(link, refusing=True))
+        if room_bytes <= 0 or (batch.audience and self.room_at(REPLAY_LOG) is not None):
+            return False
+        batch.room_bytes = int(room_bytes) - batch.head_bytes
+        batch.closed = False
+        self.open = batch
+        if batch.take(payload):
+            return True
+        self.seal()  # another thread may have added a payload meanwhile
+        return False
+
+    def seal(self) -> None:
+        """Encode the open batch once and queue it on all its links. The caller holds the lock.
+
+        After an interrupt the next call resumes, without loss or duplication.
+        """
+        if (batch := self.open) is None:
+            return
+        batch.closed = True  # set first: a lock-free publisher checks it after appending
+        while payloads := batch.payloads:
+            if (entry := batch.entry) is None:
+                batch.left, encoded = [*batch.receivers], payloads[:CHUNK]
+                record = self.encoder.publications(batch.scope, batch.channel, encoded)
+                entry = batch.entry = self.entry(record, len(encoded))
+            while batch.left:
+                node_id, endpoint = batch.left[-1]
+                if (held := self.held.get(node_id)) is not None:
+                    self._add_held(held, entry)
+                else:
+                    self.links[endpoint].outbox.add(entry)
+                    self.to_drain.add(endpoint)
+                batch.left.pop()
+            if batch.audience is not None:
+                self.replay.add(entry, batch.audience)
+            self.streamed += entry[1]  # no signal handler runs between here and the next iteration
+            del payloads[: entry[1]]
+            batch.entry = None
+        self.open = None
+        if self.spare.bytes:
+            self._trim()
+
+    @property
+    def gathered(self) -> int:
+        return 0 if self.open is None else len(self.open.payloads)
+
+    # ---------------------------------------------------------------- backpressure
+
+    def room_at(self, queue: str) -> float | None:
+        """Return when a full queue last made progress, or None if publishers need not wait."""
+        if (link := self.links.get(queue)) is not None:
+            return link.progress_at if self._room_bytes(link) < 0 else None
+        if queue == REPLAY_LOG:
+            full = 2 * self.replay.bytes > self.config.outbox_bytes_max and not self.replay.stalled
+        else:
+            held = self.held.get(NodeId(queue))
+            full = held is not None and not held.stalled and self._held_room_bytes(held) < 0
+        return 0.0 if full else None
+
+    def _room_bytes(self, link: LinkSender, *, refusing: bool = False) -> float:
+        """Return what an outbox takes before publishers wait or, with `refusing`, are refused.
+
+        A stalled link makes them wait only if it moves again, and would overflow otherwise.
+        """
+        outbox = link.outbox
+        room_bytes = outbox.mark_bytes(self.config.outbox_high_water_bytes) - outbox.queued_bytes
+        if not link.stalled or room_bytes >= 0 or not outbox.stream.flags:
+            return room_bytes
+        if self.clock() - link.progress_at < self.config.publish_stall_s:
+            return outbox.bytes_max // 2 - outbox.queued_bytes
+        return outbox.bytes_max - outbox.queued_bytes if refusing else inf
+
+    def _held_room_bytes(self, held: Held) -> float:
+        """Return what may be held before publishers wait or are refused: no limit if hidden."""
+        if not self._engine.is_visible(held.stream.node_id):
+            return inf
+        limit = self.outbox_bytes_max if held.stalled else self.config.outbox_high_water_bytes
+        return limit - held.bytes
+
+    def is_slow(self, node_id: NodeId) -> bool:
+        link, high_water_bytes = self._link_of(node_id), self.config.outbox_high_water_bytes
+        return link is None or link.outbox.queued_bytes > link.outbox.mark_bytes(high_water_bytes)
+
+    def stall(self, queue: str) -> None:
+        """Stop publishers from waiting for this queue until it drains."""
+        if (link := self.links.get(queue)) is not None:
+            self._stall(link)
+        elif queue == REPLAY_LOG:
+            self.replay.stalled = True
+        elif (held := self.held.get(NodeId(queue))) is not None:
+            held.stalled = True
+
+    def _stall(self, link: LinkSender) -> None:
+        link.stalled = True
+        if link.outbox.stream.flags:
+            link.outbox.charge_to(self.spare)
+
+    # ---------------------------------------------------------------- greetings, and the state
+
+    def greet(self, endpoint: str, to: NodeId, record: bytes) -> None:
+        if (link := self.links.get(endpoint)) is not None:
+            if to != ANYBODY and not (stream := self.sent.stream(to)).in_flight:
+                stream.set_resumes(self._engine.knows(to, KNOWS_RESUME))
+            link.outbox.greet(to, record)
+            self.to_drain.add(endpoint)
+
+    def recover(self) -> None:
+        """Repair the state after an interrupt: recount the bytes and mark every link as ready."""
+        self.seal()
+        self.budget.clear()
+        self.spare.clear()
+        for held in self.held.values():
+            held.recount()
+        for endpoint, link in self.links.items():
+            link.outbox.recount()
+            self.to_drain.add(endpoint)
+
+    @property
+    def ready(self) -> bool:
+        """Whether the I/O thread has something to drain."""
+        return self.open is not None or bool(self.to_drain)
+
+    @property
+    def has_publications(self) -> bool:
+        """Whether a peer that is not hidden has yet to acknowledge publications."""
+        if self.open is not None or any(
+            link.outbox.has_publications for link in self.links.values()
+        ):
+            return True
+        return any(
+            held.publications and self._engine.is_visible(x) for x, held in self.held.items()
+        )
+
+    def unacknowledged(self) -> Iterator[tuple[Stream, int]]:
+        """Yield each busy stream and its unacknowledged publications; 0 if only gossip waits."""
+        self.seal()
+        for link in self.links.values():
+            outbox = link.outbox
+            if outbox.node_id is not None and (outbox.has_publications or outbox.queued_bytes):
+                yield outbox.stream, outbox.unacknowledged
+        for held in self.held.values():
+            if held.publications:
+                yield held.stream, held.publications
+
+    def counters(self) -> dict[str, int]:
+        sent = self.sent
+        return {
+            "publications": self.streamed + self.gathered,
+            "publications_sent": sent.publications,
+            "publications_resent": sent.resent,
+            "publications_held": sum([held.publications for held in self.held.values()]),
+            "publications_acknowledged": sent.acknowledged,
+            "publications_unacknowledged": sent.unknown,
+            "publications_unsent": sent.unsent,
+            "dropped_publications": sent.dropped_publications,
+            "dropped_gossip": sent.dropped_gossip,
+            "dropped_urgent": sent.dropped_urgent,
+            "expired": sent.expired,
+            "outbox_bytes": sum([link.outbox.queued_bytes for link in self.links.values()]),
+            "outboxes_bytes": self.budget.bytes + self.spare.bytes,
+            "outboxes_full": self.budget.refused,
+        }

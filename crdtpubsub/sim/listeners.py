@@ -1,0 +1,126 @@
+"""A subscriber on every node, and the check that each message arrives or `on_gap` is called."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from crdtpubsub.crdt.intervals import contains
+from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.names import NodeId
+from crdtpubsub.sim.process import Process
+from crdtpubsub.sim.world import World
+
+SCOPE: Final = "listeners"
+CHANNEL: Final = "feed"
+_CLIENT: Final = "listener"
+
+
+@dataclass(frozen=True, slots=True)
+class _Owed:
+    payload: bytes
+    at: float
+    confirmed: bool  # it may arrive after later messages
+
+
+class Listeners:
+    """Publishes to subscribers that never leave, in a scope that is full, sharded or mixed."""
+
+    def __init__(self, world: World, seed: int) -> None:
+        self._world = world
+        self._rng = Random(seed + 0x115)
+        self._sharded_share = self._rng.choice((0.0, 0.0, 0.5, 1.0))
+        self._count = 0
+        self._joined: dict[NodeId, int] = {}  # the sequence number of each node's subscriber
+        self._known: dict[NodeId, set[NodeId]] = {}  # subscribers that a publisher has learned of
+        self._owed: dict[tuple[Process, Process], list[_Owed]] = {}  # by publisher and subscriber
+
+    def subscribe(self, process: Process, *, promised: bool = False) -> None:
+        """Subscribe on a node. With `promised`, it owes its messages to all earlier subscribers."""
+        sharded = self._rng.random() < self._sharded_share
+        self._known[process.node] = {*self._joined} if promised else set()
+        process.feed(lambda writer: writer.open_scope(SCOPE, sharded=sharded))
+        process.feed(lambda writer: writer.join(SCOPE, CHANNEL, _CLIENT))
+        members = process.engine.member_set(SCOPE)
+        self._joined[process.node] = members.clients(process.node, CHANNEL)[_CLIENT]
+
+    def operate(self) -> None:
+        """Subscribe on the new nodes, and sometimes publish."""
+        active = [process for process in self._world.running() if not process.paused]
+        for process in active:
+            if process.node not in self._joined:
+                self.subscribe(process)
+        if active and self._rng.random() < 0.4:
+            process, roll = self._rng.choice(active), self._rng.random()
+            if roll < 0.1:
+                self._confirm(process)
+            else:
+                self.publish(process, 1 if roll < 0.7 else 4, 400 if roll > 0.95 else 0)
+
+    def publish(self, process: Process, count: int = 1, size_bytes: int = 0) -> None:
+        payloads = [self._owe(process, size_bytes, confirmed=False) for _ in range(count)]
+        process.publish(*[Outgoing(SCOPE, CHANNEL, payload) for payload in payloads])
+
+    def _confirm(self, process: Process) -> None:
+        payload = self._owe(process, 0, confirmed=True)
+        self._world.ask(process.index, CHANNEL, payload, confirm_s=0.5, scope=SCOPE)
+
+    def _owe(self, publisher: Process, size_bytes: int, *, confirmed: bool) -> bytes:
+        self._count += 1
+        owed = _Owed((b"feed %d" % self._count).ljust(size_bytes), self._world.now, confirmed)
+        known = self._known[publisher.node]
+        for other in self._world.running():
+            if other is not publisher and self._has_learned(publisher, other.node):
+                known.add(other.node)
+            if other.node in known:
+                self._owed.setdefault((publisher, other), []).append(owed)
+        return owed.payload
+
+    def _has_learned(self, publisher: Process, owner: NodeId) -> bool:
+        if (seq := self._joined.get(owner)) is None:
+            return False
+        state = publisher.engine.sharded_state(SCOPE)
+        if state is not None and owner in state.interests.peers:
+            return state.interests.peers[owner].version > seq
+        return contains(publisher.engine.member_set(SCOPE).seen(owner), seq)
+
+    # ---------------------------------------------------------------- what must hold
+
+    def last_round(self) -> None:
+        """Publish once more, so that every open loss precedes a message, and check all."""
+        for process in self._world.running():
+            if process.node in self._joined:
+                self.publish(process)
+        self._world.run_for(2.0)
+        self.check()
+
+    def check(self) -> None:
+        for (publisher, subscriber), owed in self._owed.items():
+            if publisher.resumes and subscriber.resumes:
+                self._check(publisher, subscriber, owed)
+
+    def _check(self, publisher: Process, subscriber: Process, owed: list[_Owed]) -> None:
+        pair = f"node {subscriber.index}, of node {publisher.index}"
+        positions = {payload: n for n, (_, _, payload) in enumerate(subscriber.delivered)}
+        arrived = [positions[x.payload] for x in owed if not x.confirmed and x.payload in positions]
+        if arrived != sorted(arrived):
+            self._world.checks.fail(f"{pair}: messages arrived out of order")
+        end = len(subscriber.delivered) if self._in_touch(publisher, subscriber) else None
+        later = end  # the position of the next message that arrived
+        for message in reversed(owed):
+            if message.payload in positions:
+                later = later if message.confirmed else positions[message.payload]
+            elif (latest := end if message.confirmed else later) is not None:
+                self._world.rare["gap_told"] += 1
+                gap = bisect_left(subscriber.gap_times, message.at)
+                if gap == len(subscriber.gaps_at) or subscriber.gaps_at[gap] > latest:
+                    name = message.payload.decode().strip()
+                    self._world.checks.fail(f"{pair}: {name} is lost, and on_gap was not called")
+
+    def _in_touch(self, a: Process, b: Process) -> bool:
+        passes = self._world.network.passes
+        linked = a.engine.link_of(b.node) and b.engine.link_of(a.node)
+        both_ways = passes(a.index, b.index) and passes(b.index, a.index)
+        return bool(a.running and b.running and linked and both_ways)
