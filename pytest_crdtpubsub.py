@@ -25,8 +25,7 @@ def crdtpubsub_cluster() -> Iterator[None]:
 
         def greet(name):  # the program
             with SyncNode() as node:
-                node.met(timeout=10)
-                node.publish("greetings", name, confirm=10)
+                node.publish("greetings", name)
 
 
         def test_a_greeting_reaches_the_other_worker(crdtpubsub_cluster):

@@ -47,20 +47,20 @@ class Backend(BroadcastBackend):
         self._given = node
         self._options = options
         self._channels: dict[str, str] = {}  # the name on the node -> the name here
+        self._has_met = False
         self._scope: Scope
         self._client: Client
 
     async def connect(self) -> None:
-        """Start the node of this process unless one was given, and meet the others."""
+        """Start the node of this process unless one was given."""
         node = await Node.shared(**self._options) if self._given is None else self._given
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
         self._client = self._scope.client()
-        with suppress(TimeoutError):  # a peer hangs
-            await node.met(0, timeout=_WAIT_S)
+        self._has_met = False
 
     async def disconnect(self) -> None:
         """Wait until the other processes have all messages, and receive no more."""
-        with suppress(DrainError):  # peers end at the same time
+        with suppress(DrainError):  # the node keeps the rest, and waits again when it closes
             await self._scope.node.flush(timeout=_WAIT_S)
         await self._client.close()
 
@@ -69,6 +69,10 @@ class Backend(BroadcastBackend):
         name = quote(channel)
         self._channels[name] = channel
         await self._client.join(name)
+        if not self._has_met:  # other processes send nothing to a node that they do not know
+            with suppress(TimeoutError):  # a peer hangs
+                await self._scope.met(0, timeout=_WAIT_S)
+            self._has_met = True
 
     async def unsubscribe(self, channel: str) -> None:
         """Receive no more messages of a channel."""

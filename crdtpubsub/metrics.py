@@ -34,6 +34,7 @@ __all__ = ["NodeCollector"]
 GAUGES: Final = {
     "outbox_bytes": "Bytes queued for peers; a message for several peers counts once for each.",
     "outboxes_bytes": "Bytes of memory that the queues for peers take; each message counts once.",
+    "publications_held": "Messages held for peers without a connection, counted once for each.",
     "mailbox_bytes": "Bytes of messages that clients of this node have not read yet.",
 }
 """The counters of `Stats` that rise and fall."""
@@ -44,17 +45,21 @@ COUNTERS: Final = {
         "publications_sent",
         "Messages sent to peers; a message for several peers counts once for each.",
     ),
+    "publications_resent": (
+        "publications_resent",
+        "Messages sent again after a lost frame or a broken connection.",
+    ),
     "publications_acknowledged": (
         "publications_acknowledged",
         "Messages sent to peers and acknowledged by them.",
     ),
     "publications_unsent": (
         "publications_unsent",
-        "Messages lost because they were still queued here when the connection broke.",
+        "Messages lost because they were still queued or held here when their peer was given up.",
     ),
     "publications_unacknowledged": (
         "publications_unacknowledged",
-        "Messages on the way when the connection broke; they may have arrived.",
+        "Messages on the way when their peer was given up; they may have arrived.",
     ),
     "publications_refused": (
         "publications_refused",
@@ -63,7 +68,11 @@ COUNTERS: Final = {
     "publications_received": ("publications_received", "Messages received from peers."),
     "publications_lost": (
         "publications_lost",
-        "Messages that peers sent to this node and that never arrived.",
+        "Messages that peers sent or held for this node and that never arrived.",
+    ),
+    "gaps_signalled": (
+        "gaps_signalled",
+        "Times that this node may have missed messages, and called on_gap of its clients.",
     ),
     "delivered": ("messages_delivered", "Messages put into the queues of clients of this node."),
     "mailbox_dropped": (

@@ -16,7 +16,10 @@ import os
 import sys
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import suppress
+from functools import partial
 from json import JSONEncoder
+from math import inf
+from time import monotonic
 from typing import Any, ClassVar, Final, NoReturn
 from uuid import uuid4
 
@@ -25,19 +28,20 @@ from crdtpubsub import (
     ClosedError,
     ConfigError,
     CrdtPubSubError,
+    DrainError,
     Exit,
     ForkedError,
     Node,
     NoMembersError,
-    QueueFullError,
     Scope,
     SyncClient,
     SyncNode,
     SyncScope,
-    UnreachableError,
     WouldBlockError,
 )
+from crdtpubsub.api.waits import wait_for_members
 from crdtpubsub.concurrency.native import cooperative_rlock
+from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
 
@@ -58,7 +62,13 @@ _EMITS: Final = "emits"
 """The channel in which all servers listen."""
 
 _WAIT_S: Final = 1.0
-"""The longest time to meet the other nodes, and then the longest time to wait for their answers."""
+"""The longest wait of the first client, and of `participants`, for the other nodes."""
+
+_FLUSH_S: Final = 2.0
+"""The longest wait of an emit from a process without clients. The event is kept after that."""
+
+_GAP_WARNING_S: Final = 60.0
+"""The shortest interval between warnings of gaps: one partition causes a gap for each peer."""
 
 _POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
@@ -66,9 +76,8 @@ _RETRY_S: Final = 5.0
 _NETWORK_ERRORS: Final = (
     BindError,
     ClosedError,
+    DrainError,
     NoMembersError,
-    QueueFullError,
-    UnreachableError,
     WouldBlockError,
 )
 """Errors that the caller of `emit` has not caused, and that are only logged."""
@@ -105,11 +114,12 @@ def _refuse_eventlet() -> NoReturn:
 class _NodeState:
     """The state of a manager that belongs to one node. A forked process has another node."""
 
-    def __init__(self, node: _NodeOrScope, channel: str, *, listens: bool) -> None:
+    def __init__(self, node: _NodeOrScope, channel: str, on_gap: Callable[[], None] | None) -> None:
+        """Without `on_gap`, the manager does not listen."""
         self.node: Any = node.node
         name = quote(f"socketio.{channel}")
         self.emits: Any = node if isinstance(node, Scope | SyncScope) else node.scope(name)
-        self.inbox: Any = self.emits.client() if listens else None
+        self.inbox: Any = None if on_gap is None else self.emits.client(on_gap=on_gap)
         self.has_met = False
         self.knows_sessions = False
 
@@ -117,6 +127,27 @@ class _NodeState:
     def ready(self) -> bool:
         """Whether the node can be used without waiting."""
         return self.has_met and bool(self.node.healthy)
+
+
+async def _emit_and_flush(scope: Scope, text: str, *, needs_server: bool) -> None:
+    """Publish an event, and wait until the servers have it: the process may end right afterwards.
+
+    `confirm=` would wait for the members of a new node, and give up on a server that is paused.
+
+    Raises:
+        DrainError: a server has not acknowledged the event yet.
+        NoMembersError: no server is running, and `needs_server` is true.
+    """
+    receipt = await scope.publish(_EMITS, text)
+    await scope.node.flush(timeout=_FLUSH_S)
+    if needs_server and not receipt.members and not receipt.held:
+        runtime = scope._runtime  # noqa: SLF001  (`met` would wait for the members of all scopes)
+        has_server = partial(runtime.queries.has_receivers, scope.name, _EMITS)
+        if (
+            not await wait_for_members(runtime, scope.name, _WAIT_S, has_server)
+            and not has_server()
+        ):
+            raise NoMembersError("no server is running")
 
 
 class _Sessions:
@@ -231,6 +262,7 @@ class _Base(BaseManager):
         self._listens = False
         self._state: _NodeState | None = None
         self._sessions = _Sessions()
+        self._warned_at = -inf
 
     @property
     def host_id(self) -> str:
@@ -252,8 +284,17 @@ class _Base(BaseManager):
     def _state_on(self, node: _NodeOrScope) -> _NodeState:
         with _lock:
             if self._state is None or self._state.node.id != node.node.id:
-                self._state = _NodeState(node, self.channel, listens=self._listens)
+                on_gap = self._warn_of_gap if self._listens else None
+                self._state = _NodeState(node, self.channel, on_gap)
             return self._state
+
+    def _warn_of_gap(self) -> None:
+        if monotonic() >= self._warned_at + _GAP_WARNING_S:
+            self._warned_at = monotonic()
+            self._get_logger().warning(
+                "clients of this server may have missed events, because it was paused, cut off or "
+                "too slow"
+            )
 
     def _open_sessions(self) -> SyncScope:
         """Open the lists of sessions, on the node of this manager."""
@@ -272,6 +313,8 @@ class _Base(BaseManager):
             self._get_logger().warning(
                 "%s reached nobody: no server is running, or none answered in time", what
             )
+        elif isinstance(error, DrainError):
+            self._get_logger().warning("%s has not reached all servers yet: %s", what, error)
         else:
             self._get_logger().error("%s failed: %s", what, error)
 
@@ -386,11 +429,9 @@ class AsyncManager(_Base, AsyncPubSubManager):
     async def _publish(self, data: dict[str, Any]) -> None:
         text = self.json.dumps(data)
         try:
-            state = await self._open()
-            if self.write_only:
-                (await state.emits.publish(_EMITS, text, confirm=_WAIT_S)).check()
-            elif state.inbox is None:  # no client yet: a task queue may end this process at once
-                await state.emits.publish(_EMITS, text, confirm=_WAIT_S)
+            state = await (self._open() if self._listens else self._join())
+            if state.inbox is None:  # no client yet: a task queue may end this process at once
+                await _emit_and_flush(state.emits, text, needs_server=self.write_only)
             else:
                 await state.emits.publish(_EMITS, text, exclude=state.inbox)
         except _NETWORK_ERRORS as error:
@@ -504,11 +545,10 @@ class Manager(_Base, PubSubManager):
     def _publish(self, data: dict[str, Any]) -> None:
         text = self.json.dumps(data)
         try:
-            state = self._open()
-            if self.write_only:
-                state.emits.publish(_EMITS, text, confirm=_WAIT_S).check()
-            elif state.inbox is None:  # no client yet: a task queue may end this process at once
-                state.emits.publish(_EMITS, text, confirm=_WAIT_S)
+            state = self._open() if self._listens else self._join()
+            if state.inbox is None:  # no client yet: a task queue may end this process at once
+                scope = state.emits._scope  # noqa: SLF001  (its asyncio twin)
+                run(_emit_and_flush(scope, text, needs_server=self.write_only))
             else:
                 state.emits.publish(_EMITS, text, exclude=state.inbox)
         except _NETWORK_ERRORS as error:

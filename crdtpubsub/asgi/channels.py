@@ -142,7 +142,7 @@ class Channels:
             ConfigError: only the server itself may send `event`.
             InvalidNameError, PayloadError, PayloadTooLargeError: nothing was sent.
         """
-        node = await self._service.node()
+        node = await self._service.started()
         await node.publish(self._channel(topic), payload, headers=_headers(_check_event(event)))
 
     async def presences(self, topic: str) -> dict[str, list[dict[str, Any]]]:

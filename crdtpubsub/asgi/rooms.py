@@ -118,7 +118,10 @@ class Rooms:
         self._ended = ended
         self._rooms: dict[str, Room] = {}
         self._client = node.client(
-            max_pending=QUEUE_BYTES // 128, max_pending_bytes=QUEUE_BYTES, overflow="close"
+            max_pending=QUEUE_BYTES // 128,
+            max_pending_bytes=QUEUE_BYTES,
+            overflow="close",
+            on_gap=self._rejoin_all,
         )
         self._open = True
         self._asking = False
@@ -168,6 +171,12 @@ class Rooms:
         self._ended(self)
         for room in tuple(self._rooms.values()):
             self._shut(room)
+            room.end(frames.ERROR)
+
+    def _rejoin_all(self) -> None:
+        """Send `phx_error` after a gap: each browser joins again, and its page can reload."""
+        log.info("browsers join again: this process may have missed messages")
+        for room in tuple(self._rooms.values()):
             room.end(frames.ERROR)
 
     def _shut(self, room: Room) -> None:

@@ -14,7 +14,7 @@ from crdtpubsub.asgi.tasks import Tasks
 from crdtpubsub.asgi.types import Authorize, Handler
 
 MET_S: Final = 2.0
-"""The longest wait of the first call for other nodes. Meeting them takes 20 ms on one host."""
+"""The longest wait of the first call that reads members. Meeting them takes 20 ms on one host."""
 
 
 @dataclass(slots=True, eq=False)
@@ -31,9 +31,13 @@ class Service:
     _met: Node | Scope | None = None
     _rooms: dict[asyncio.AbstractEventLoop, Rooms] = field(default_factory=dict)
 
-    async def node(self) -> Node | Scope:
+    async def started(self) -> Node | Scope:
         """Return the node, and start the shared one at the first call."""
-        node = await Node.shared() if self.given is None else self.given
+        return await Node.shared() if self.given is None else self.given
+
+    async def node(self) -> Node | Scope:
+        """Return the node once it knows the members of the others."""
+        node = await self.started()
         if node is not self._met:
             with suppress(TimeoutError):  # else a new worker would say that nobody is online
                 await node.met(0, timeout=MET_S)

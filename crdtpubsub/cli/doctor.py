@@ -201,7 +201,7 @@ def _check_incoming(findings: _Findings, node: Node) -> None:
             "cluster", "cluster",
             "a node of another cluster sends to this one: its cluster= differs from --cluster",
         )  # fmt: skip
-    if counters.get("strangers_refused", 0):
+    if counters.get("transport_strangers_refused", 0):
         findings.report(
             "secret",
             "secret_of_others",

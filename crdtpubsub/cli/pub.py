@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 from time import monotonic
 from typing import Final
 
 from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Receipt
+from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.cli import stdin
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json
 from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
-from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers, warn_of_silent
+from crdtpubsub.cli.session import add_verb, joined, patience_s, poll, wait_for_link, warn_of_silent
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
 
 SHOW_EVERY: Final = 500
-POLL_S: Final = 0.01
 
 
 def add_parser(subparsers: Subparsers) -> None:
@@ -46,19 +45,45 @@ async def _run(args: argparse.Namespace) -> int:
         raise ConfigError("--lines reads stdin, and cannot be combined with DATA")
     data = None if args.lines else await read_message(args)
     async with joined(args, "pub") as node:
-        left_s = await wait_for_peers(node, args)
+        channel, until = check_channel(args.channel), monotonic() + patience_s(args)
+        await wait_for_link(node, args)
+        await poll(lambda: _knows_recipients(node, channel), until)
         silent = warn_of_silent(node)
-        until = monotonic() + left_s
-        while not _has_readers(node, args.channel):
-            if monotonic() >= until:
-                raise TimeoutError(f"{args.channel!r} had no members within {patience_s(args):g} s")
-            await asyncio.sleep(POLL_S)
-        if args.lines:
-            return await _lines(node, args) or int(silent > 0)
-        receipt = await node.publish(
-            args.channel, data, headers=dict(args.header), confirm=patience_s(args)
-        )
+        receipt = None
+        if not args.lines and _can_ask_all(node):
+            receipt = await _publish(node, args, data)
+        if receipt is None or not (receipt.owners or receipt.groups):
+            if not await poll(lambda: _has_readers(node, channel), until):
+                raise TimeoutError(f"{channel!r} had no members within {patience_s(args):g} s")
+            if args.lines:
+                return await _lines(node, args) or int(silent > 0)
+            receipt = await _publish(node, args, data)
         return _report(node, args, receipt) or int(silent > 0)
+
+
+def _knows_recipients(node: Node, channel: str) -> bool:
+    """Return whether the nodes of the start have answered, and named the channel's queue groups."""
+    core = node._runtime.core  # noqa: SLF001
+    with core.lock:
+        return not core.engine.awaited(DEFAULT_SCOPE, channel)
+
+
+def _can_ask_all(node: Node) -> bool:
+    """Return whether a message that finds no member is gone, so that it may be sent again."""
+    return not node._runtime.core.engine.cluster.discovering  # noqa: SLF001
+
+
+async def _publish(node: Node, args: argparse.Namespace, data: object) -> Receipt:
+    """Like `Node.publish` with `confirm`, which would first load the members of all nodes.
+
+    Each node looks up its own clients instead, and answers with their number.
+    """
+    runtime, packed = node._runtime, node._packers.packer.pack(data, node._payload_max)  # noqa: SLF001
+    message = node._outgoing(args.channel, packed, dict(args.header))  # noqa: SLF001
+    ticket = runtime.confirmations.send(message, patience_s(args))
+    if ticket.open:
+        await wait_for_outcome(ticket)
+    return ticket.receipt(runtime.queries.names_of)
 
 
 def _has_readers(node: Node, channel: str) -> bool:

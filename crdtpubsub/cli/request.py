@@ -10,7 +10,7 @@ from crdtpubsub import NoMembersError, PayloadError
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.payload import add_data, read_message
-from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_peers
+from crdtpubsub.cli.session import add_verb, joined, patience_s, wait_for_link
 
 LEFT_MIN_S: Final = 0.05
 
@@ -32,11 +32,15 @@ async def _run(args: argparse.Namespace) -> int:
     data = await read_message(args)
     async with joined(args, "request") as node:
         until = monotonic() + patience_s(args)
-        await wait_for_peers(node, args)
-        if not node.count(args.channel):
-            raise NoMembersError(f"{args.channel!r} has no members; nothing was sent")
+        await wait_for_link(node, args)
         left_s = max(LEFT_MIN_S, round(until - monotonic(), 1))
-        answer = await node.request(args.channel, data, timeout=left_s, headers=dict(args.header))
+        headers = dict(args.header)
+        try:
+            answer = await node.request(args.channel, data, timeout=left_s, headers=headers)
+        except NoMembersError:
+            if node.count(args.channel):
+                raise
+            raise NoMembersError(f"{args.channel!r} has no members; nothing was sent") from None
         names = {peer.node: peer.name for peer in node.peers()}
     try:
         reply = answer.data

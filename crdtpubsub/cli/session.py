@@ -26,6 +26,7 @@ Verb = Callable[[argparse.Namespace], Coroutine[None, None, int]]
 
 
 TIMEOUT_S: Final = 5.0
+POLL_S: Final = 0.005
 SERVICE: Final = "node"
 """This command is a service: other nodes get its address as a seed."""
 NAME_MAX: Final = 60
@@ -226,11 +227,34 @@ async def wait_for_peers(node: Node, args: argparse.Namespace, *, needed: bool =
         if any(peer.linked for peer in node.peers()):
             notify(f"the result may be incomplete: {error}")
         elif needed:
-            raise TimeoutError(
-                f"no other node answered within {within_s:g} s; run `crdtpubsub doctor` with the "
-                "same options to find out why"
-            ) from None
+            raise _no_peer_error(args) from None
     return max(0.0, until - monotonic())
+
+
+async def wait_for_link(node: Node, args: argparse.Namespace) -> None:
+    """Wait for the first connection to another node.
+
+    Raises:
+        TimeoutError: no other node answered within `--timeout`.
+    """
+    if not await poll(lambda: any(p.linked for p in node.peers()), monotonic() + patience_s(args)):
+        raise _no_peer_error(args)
+
+
+async def poll(holds: Callable[[], object], until: float) -> bool:
+    """Wait until `holds()` is true; return False if the time `until` comes first."""
+    while not holds():
+        if monotonic() >= until:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True
+
+
+def _no_peer_error(args: argparse.Namespace) -> TimeoutError:
+    return TimeoutError(
+        f"no other node answered within {patience_s(args):g} s; run `crdtpubsub doctor` with the "
+        "same options to find out why"
+    )
 
 
 def warn_of_silent(node: Node) -> int:
@@ -238,7 +262,11 @@ def warn_of_silent(node: Node) -> int:
     silent = [peer for peer in node.peers() if not peer.linked and peer.state != "down"]
     for peer in silent:
         notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
-    return len(silent)
+    named = {peer.endpoint for peer in node.peers()}
+    unnamed = [x for x in node._runtime.overdue() if x not in named]  # noqa: SLF001
+    for endpoint in unnamed:
+        notify(f"the node at {endpoint} does not answer")
+    return len(silent) + len(unnamed)
 
 
 def run_verb(name: str, verb: Verb, args: argparse.Namespace) -> int:

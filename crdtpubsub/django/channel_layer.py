@@ -20,7 +20,6 @@ from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLa
 from crdtpubsub.api.sharded import ShardedScope
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.local import (
-    START_S,
     SUFFIX_DIGITS,
     LocalLayer,
     close_dropped,
@@ -148,11 +147,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         else:
             key = salted_hmac("crdtpubsub.django", self.prefix, algorithm="sha256").hexdigest()
             scope = node.scope(quote(f"django.{self.prefix}.{key[:16]}"))
-        try:
-            await scope.met(0, timeout=START_S)
-        except TimeoutError:
-            log.info("%r: some processes do not answer", self)
         new = LocalLayer(scope, self._suffix, self.expiry)
+        await new.start()
         self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
         self._inboxes = self._local.inboxes
         return self._local
@@ -269,7 +265,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         data = self._packed(message)
         local = await self._ready()
         full = await local.publish(group, data)
-        for channel in local.normal_channels(group):
+        for channel in await local.normal_recipients(group):
             full += not await local.send_normal(channel, data, self.get_capacity(channel))
         if full:
             self._over_capacity += 1
@@ -279,7 +275,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def group_channels(self, group: str) -> list[str]:
         """Return the channel names of all consumers in a group, on all servers, from memory."""
         self.require_valid_group_name(group)
-        return (await self._ready()).channels(group)
+        return await (await self._ready()).channels(group)
 
     # ---------------------------------------------------------------- shutdown
 

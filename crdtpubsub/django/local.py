@@ -7,6 +7,8 @@ import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
+from math import inf
 from threading import Event, Thread
 from time import monotonic
 from typing import Any, Final
@@ -31,13 +33,22 @@ from crdtpubsub import (
 from crdtpubsub.concurrency.native import cooperative_rlock
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.kept import Kept, KeptMessages
+from crdtpubsub.django.runtime import (
+    can_hold,
+    confirmed,
+    is_loading_members,
+    wait_for_links,
+    wait_until_known,
+)
 from crdtpubsub.names import is_node_id
 
 log: Final = logging.getLogger("crdtpubsub.django")
 
-START_S: Final = 1.5
+START_S: Final = 0.6
 """The longest wait of a new process for a process that hangs."""
-JOIN_S: Final = 1.5
+MEMBERS_S: Final = 10.0
+"""The longest wait of a new process for the members of others, in calls that read them."""
+JOIN_S: Final = 0.7
 """The longest wait of `group_add` for a process that hangs."""
 SEND_S: Final = 0.5
 """The longest wait of a sender for a process that hangs."""
@@ -56,6 +67,8 @@ FORWARD_S: Final = 0.05
 """The interval between checks for a reader of kept messages."""
 READER_IDLE_S: Final = 1.0
 """A reader of a normal channel that is busy for longer leaves its messages to others."""
+GAP_WARNING_S: Final = 60.0
+"""The shortest interval between warnings of gaps: one partition causes a gap for each peer."""
 
 GROUP: Final = "group."
 GROUP_OF_NORMAL: Final = "normal."
@@ -98,6 +111,26 @@ class LocalLayer:
         self._thread: Thread | None = None
         self._due = Event()
         self._sweep_at = 0.0
+        self._knows_members = False  # of the processes that answered at the start
+        self._knows_readers = False  # also of those that were paused then
+        # Reports gaps while there are inboxes. Their own `on_gap` would report overflows, too.
+        self._gap_monitor: Client | None = None
+        self._warned_at = -inf
+
+    async def start(self) -> None:
+        """Wait until the other processes have answered. The node keeps messages for the rest."""
+        if silent := await wait_for_links(self.scope, START_S):
+            log.info("some processes do not answer: %s", ", ".join(silent))
+            unlinked = [p.node for p in self.node.peers() if not p.linked and p.state != "down"]
+            self._note_hung([*unlinked, *map(NodeId, silent)])
+
+    async def _load_members(self) -> None:
+        """Wait, once, for the members of the processes that have answered."""
+        if not self._knows_members:
+            await wait_until_known(
+                self.scope, MEMBERS_S, lambda: not is_loading_members(self.scope)
+            )
+            self._knows_members = True
 
     @property
     def usable(self) -> bool:
@@ -129,6 +162,8 @@ class LocalLayer:
                     joined="!" in channel,
                 )
                 self.inboxes[channel] = inbox
+                if self._gap_monitor is None:
+                    self._gap_monitor = self.scope.client(max_pending=1, on_gap=self._warn_of_gap)
                 if (task := asyncio.current_task()) is not None:
                     if (older := self._latest.get(task)) is not None:
                         older.follows_creator = False
@@ -156,7 +191,10 @@ class LocalLayer:
                 await self._join(GROUP + group, address)
             except (CrdtPubSubError, TimeoutError) as error:  # the consumer has probably ended
                 log.info("%s did not join group %s: %s", channel, group, error)
-        elif "!" not in channel and channel not in self.normal_channels(group):
+        elif "!" not in channel:
+            await self._load_members()
+            if channel in self.normal_channels(group):
+                return
             client = self._listed.get(channel)
             if client is None:
                 client = self._listed[channel] = self.scope.client(max_pending=0)
@@ -164,6 +202,8 @@ class LocalLayer:
 
     async def discard(self, group: str, channel: str) -> None:
         """End that membership, if there is one."""
+        if not self.owns(channel):
+            await self._load_members()
         if (address := _address(channel)) is not None:
             left = await self.scope.leave(GROUP + group, address)
             if not left or address.node == self.node.id:
@@ -176,8 +216,9 @@ class LocalLayer:
         except NotSeenError as error:
             self._note_hung(NodeId(node) for node in error.missing)
 
-    def channels(self, group: str) -> list[str]:
+    async def channels(self, group: str) -> list[str]:
         """Return the names of all members of a group."""
+        await self._load_members()
         consumers = [member.id for member in self.scope.members(GROUP + group)]
         return consumers + self.normal_channels(group)
 
@@ -185,6 +226,14 @@ class LocalLayer:
         """Return the names of the normal channels in a group."""
         members = self.scope.members(GROUP_OF_NORMAL + group)
         return sorted({member.meta for member in members}) if members else []
+
+    async def normal_recipients(self, group: str) -> list[str]:
+        """Return `normal_channels`. A new process waits for members only if the group has any."""
+        if not self._knows_members and is_loading_members(self.scope):
+            receipt = await self._publish(GROUP_OF_NORMAL + group, b"")  # counts them
+            if receipt is not None and receipt.members:
+                await self._load_members()
+        return self.normal_channels(group)
 
     async def _join(self, channel: str, who: Client | Address, **options: Any) -> None:
         """Join, and return when the other processes know."""
@@ -212,7 +261,10 @@ class LocalLayer:
         patience_s = 0.0 if address.node in self._hanging() else SEND_S
         try:
             async with asyncio.timeout(patience_s):
-                receipt = await self.scope.send(address, data, confirm=self._expiry_s)
+                receipt = await confirmed(self.scope, address, data, self._expiry_s)
+            unreachable = Outcome.REFUSED_NO_LINK in receipt.owners.values()
+            if unreachable and can_hold(self.scope, address.node):  # its process may be paused
+                await self.scope.send(address, data, max_age_s=self._expiry_s)
             return Outcome.REFUSED_FULL not in receipt.owners.values()
         except TimeoutError:
             if patience_s:
@@ -223,6 +275,10 @@ class LocalLayer:
 
     async def send_normal(self, channel: str, data: bytes, capacity: int) -> bool:
         """Send a message to one reader of a normal channel, or keep it; False if all is full."""
+        if not self._knows_readers:  # a kept message would be lost if this process ends now
+            readers = partial(self.scope.count, READERS + channel)
+            await wait_until_known(self.scope, MEMBERS_S, readers)
+            self._knows_readers = self._knows_readers or not readers()
         if channel not in self.kept and self.scope.count(READERS + channel):
             outcome = await self._send_to_reader(channel, data)
             if outcome is Outcome.REFUSED_FULL or not outcome.refused:
@@ -264,9 +320,7 @@ class LocalLayer:
         one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
         try:
             async with asyncio.timeout(HUNG_SEND_S if one_hangs else SEND_S - PROBE_S):
-                return await self.scope.publish(
-                    channel, data, confirm=self._expiry_s, max_age_s=max_age_s
-                )
+                return await confirmed(self.scope, channel, data, self._expiry_s, max_age_s)
         except TimeoutError:
             if not one_hangs:
                 await asyncio.gather(*map(self._probe, sorted(self._nodes_of(channel))))
@@ -302,6 +356,7 @@ class LocalLayer:
 
     async def flush(self) -> None:
         """End all groups, on all servers, and forget the messages of this process."""
+        await self._load_members()
         for prefix in (GROUP, GROUP_OF_NORMAL):
             for channel in self.scope.channels(prefix):
                 await self.scope.del_channel(channel)
@@ -330,6 +385,9 @@ class LocalLayer:
             if inbox is None:
                 return []
             self._closing.add(inbox.client)
+            if not self.inboxes and self._gap_monitor is not None:
+                self._closing.add(self._gap_monitor)
+                self._gap_monitor = None
         await self._finish_closing()
         left: list[Kept] = []
         with suppress(ClosedError):
@@ -365,8 +423,20 @@ class LocalLayer:
             self._sweep_at = monotonic() + SWEEP_S
             self.kept.expire()
             await self._sweep()
+            if (monitor := self._gap_monitor) is not None:
+                with suppress(TimeoutError, ClosedError):
+                    await monitor.get(timeout=0)  # calls `_warn_of_gap`
         for channel in self.kept.channels():
             await self.forward(channel)
+
+    def _warn_of_gap(self) -> None:
+        if monotonic() >= self._warned_at + GAP_WARNING_S:
+            self._warned_at = monotonic()
+            log.warning(
+                "%s: consumers may have missed messages, because this process was paused or cut "
+                "off, or a sender dropped messages for it",
+                self.node.name,
+            )
 
     async def _sweep(self) -> None:
         for channel, inbox in [*self.inboxes.items()]:

@@ -108,6 +108,7 @@ def test_demo_passes_every_step() -> None:
     healed = by_name["heal"]["views"]
     assert all(view == healed["athens"] for view in healed.values())
     assert {"nia@cairo", "noa@essen"} <= set(healed["athens"]["lobby"])
+    assert by_name["heal"]["held"] == 7, "one message from each side to each member of the other"
     assert set(by_name["leave"]["exit_codes"].values()) == {0}
 
     told = {key: summary[key] for key in ("converged", "nodes", "processes", "lost", "duplicated")}

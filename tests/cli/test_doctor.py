@@ -146,6 +146,15 @@ def test_secrets(
         assert "the secrets differ" in wait_for_finding("secret", secret)["secret"]
 
 
+def test_doctor_reports_a_node_that_dials_it_with_a_wrong_secret(
+    wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    doctor = f"tcp://127.0.0.1:{free_port()}"
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
+    with SyncNode(BIND, seeds=[doctor], secret=SECRET + " of others"):
+        assert wait_for_finding("secret_of_others", "--bind", doctor)
+
+
 def test_doctor_reports_an_unreachable_advertised_address(
     world: str, wait_for_finding: Any
 ) -> None:

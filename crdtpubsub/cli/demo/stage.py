@@ -47,6 +47,8 @@ class Stage:
         """Channel -> `client@node`."""
         self.due: Counter[tuple[str, str]] = Counter()
         """(`client@node`, text): how often it must arrive."""
+        self.held: Counter[tuple[str, str]] = Counter()
+        """As `due`, for messages that must arrive when the cut has healed."""
         self.exits_due: Counter[tuple[str, str]] = Counter()
         """(`client@node`, channel): the expected number of exits."""
         self.processes = 0
@@ -100,6 +102,7 @@ class Stage:
         self.published += count
         members = {m for m in self.members[channel] if node_of(m) in reach}
         self.due.update((member, text) for member in members for text in texts)
+        self.held.update((m, text) for m in self.members[channel] - members for text in texts)
         began_at: float = await self.cluster.nodes[name].ask(
             "publish", channel=channel, texts=texts
         )
@@ -114,6 +117,21 @@ class Stage:
         return took_ms
 
     # ---------------------------------------------------------------- seeing
+
+    async def see_held_messages(self, since: float) -> int:
+        """Wait for the messages that were held during the cut; return their number."""
+        held, self.held = self.held, Counter()
+        self.due.update(held)
+        await self._until(
+            lambda: not self.due - self.arrived(),
+            "the messages that were published during the cut",
+            lambda: {"missing": sorted(self.due - self.arrived())[:5]},
+        )
+        self.narrator.say(
+            f"the messages from the cut reach the other side: {_clients({m for m, _ in held})}",
+            ms=ms_since(since),
+        )
+        return held.total()
 
     async def see_links(self, names: Collection[str]) -> dict[str, list[str]]:
         """Wait until each of these nodes has a link to each other one; return the links."""

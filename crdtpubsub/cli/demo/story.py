@@ -162,11 +162,12 @@ class Story:
             }
 
     async def _heal(self) -> None:
-        title = "Connect the network again; both sides learn the new members of the other"
+        title = "Connect the network again; each side gets the members and messages of the other"
         with self._step("heal", title) as record:
             healed_at = monotonic()
             self._network.heal()
             record["healed_ms"] = await self._stage.see_members(NODES, since=healed_at)
+            record["held"] = await self._stage.see_held_messages(healed_at)
             await self._stage.see_links(NODES)
             record["views"] = self._stage.views(NODES)
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -18,7 +20,8 @@ for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
 from crdtpubsub import Node  # noqa: E402
-from tests.integrations.asgi.app import PHOENIX  # noqa: E402
+from tests.cluster.cluster import suspend  # noqa: E402
+from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
 from tests.integrations.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
 from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
 from tests.project.examples.browser import Browser, Tab, browser, installed  # noqa: E402
@@ -196,6 +199,58 @@ async def test_users_on_three_workers_share_a_room() -> None:
             await page.sees(people)
         await bob.push("message", '{ text: "still here" }')
         assert (await ann.wait_for_messages(5))[4:] == [{"text": "still here", "from": "bob"}]
+
+
+PAUSE_S: Final = 3.5
+"""A node that was paused for this long reports a gap."""
+
+
+@async_test
+async def test_page_of_the_guide_reloads_what_its_worker_missed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = (ROOT / "docs/guide/browsers.md").read_text("utf-8")
+    (script,) = re.findall(r"## Missed messages\n.*?```js\n(.*?)```", guide, re.DOTALL)
+    history, stored = tmp_path / "history.json", list[dict[str, object]]()
+    monkeypatch.setenv("HISTORY", str(history))
+
+    def store(text: str) -> dict[str, object]:
+        stored.append({"id": len(stored), "text": text})
+        history.write_text(json.dumps(stored), "utf-8")
+        return stored[-1]
+
+    program = installed()
+    assert program is not None
+    async with workers(1) as (worker,), browser(program) as chromium, Node() as node:
+        store("before the page")
+        page = Page(await chromium.tab(f"http://127.0.0.1:{worker.port}/"))
+
+        async def wait_for_js(expression: str, value: object) -> None:
+            await page.until(lambda _: page.tab.eval(expression), lambda found: found == value)
+
+        await wait_for_js("typeof Socket", "function")
+        await page.tab.eval(
+            "const socket = new Socket('/socket', { rejoinAfterMs: () => 50 })\n"
+            "const channel = socket.channel('room:1', { name: 'Ann' })\n"
+            "let shown = [], closes = 0\n"
+            "const render = (list) => { shown = list }\n"
+            "socket.onClose(() => closes++)\n"
+            f"{script}\nsocket.connect()"
+        )
+        await wait_for_js("shown", stored)
+        await node.publish("web:room:1", store("live"))
+        await wait_for_js("shown", stored)
+
+        suspend(worker.pid)
+        try:
+            store("by a script that ended during the pause")
+            await asyncio.sleep(PAUSE_S)
+        finally:
+            os.kill(worker.pid, signal.SIGCONT)
+        await wait_for_js("shown", stored)
+        await node.publish("web:room:1", store("live again"))
+        await wait_for_js("shown", stored)
+        assert await page.tab.eval("closes") == 0
 
 
 MALFORMED: Final = (

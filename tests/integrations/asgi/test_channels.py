@@ -17,6 +17,7 @@ from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, rooms
 from crdtpubsub.asgi.outbox import Outbox
 from crdtpubsub.testing import private_cluster
 from tests.integrations.asgi.client import Browser, browser, served
+from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import nodes, until
 
@@ -87,6 +88,24 @@ async def test_browsers_on_two_workers_share_presence_and_messages() -> None:
 
         await bob.line.close()
         await ann.until(lambda: ann.people == {"ann": [{"name": "Ann"}]})
+
+
+@async_test
+async def test_gap_makes_the_browsers_of_one_worker_join_again() -> None:
+    async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
+        for topic in ("room:1", "room:2"):
+            await ann.join(topic)
+        await bob.join("room:1")
+        await here.channels.publish("room:1", {"n": 1})
+        signal_gap(here.node)
+        await ann.until(lambda: ann.events("phx_error", "room:2"))
+        order = [f[3] for f in ann.frames if f[2] == "room:1" and f[3] in {"message", "phx_error"}]
+        assert order == ["message", "phx_error"]
+        await ann.join("room:1", "2")
+        await there.channels.publish("room:1", {"n": 2})
+        for one in (ann, bob):
+            assert await one.event("message", 2) == {"n": 2}
+        assert bob.events("phx_error") == []
 
 
 @async_test

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub import BindError, ConfigError, Node, SyncNode
+from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, forked, held, until
 
@@ -114,6 +115,32 @@ async def test_first_emit_reaches_a_server_that_listens() -> None:
         await a.emit("news", 2)
         await until(lambda: len(b.sent) == 2)
         assert b.sent == [("client", '2["news",1]'), ("client", '2["news",2]')]
+
+
+@async_test
+async def test_gaps_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    async with servers("a", "b") as (a, b):
+        await b.connected("client")
+        for number in range(1, 4):
+            await a.emit("news", number)
+            await until(lambda: len(b.sent) == number)  # noqa: B023
+            assert caplog.text.count("may have missed events") == (number > 1)
+            signal_gap(await Node.shared(name="b"))
+        assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+def test_blocking_manager_logs_gaps_once(caplog: pytest.LogCaptureFixture) -> None:
+    with SyncNode() as node:
+        manager = Manager(node=node)
+        manager.set_server(socketio.Server(async_mode="threading"))
+        manager._listens = True
+        manager._join()
+        events = manager._listen()
+        for text in ("first", "second"):
+            signal_gap(node)
+            node.scope("socketio.socketio").publish("emits", text)
+            assert next(events) == text
+    assert caplog.text.count("may have missed events") == 1
 
 
 @async_test

@@ -209,10 +209,11 @@ async def test_hung_server_delays_a_script_for_a_bounded_time(
         finally:
             workers[0].process.send_signal(signal.SIGCONT)
         assert max(took_s) < 2 + SLOW_S
-        assert "emit failed: not delivered to all members" in caplog.text
+        assert "emit has not reached all servers yet" in caplog.text
+        texts = ["all are well", "one hangs", "also to a newcomer"]
         for each in visitors[1:]:
-            for text in ("all are well", "one hangs", "also to a newcomer"):
-                assert await each.next("said") == text
+            assert [await each.next("said") for _ in texts] == texts
+        assert sorted([await visitors[0].next("said") for _ in texts]) == sorted(texts)
         for manager in (early, late):
             await (await Node.shared(**manager._options)).close()
 

@@ -1,0 +1,10 @@
+"""Makes a node report a gap, without the seconds that a real pause takes."""
+
+from __future__ import annotations
+
+from crdtpubsub import Node, SyncNode
+
+
+def signal_gap(node: Node | SyncNode) -> None:
+    core = (node._node if isinstance(node, SyncNode) else node)._runtime.core
+    core.transaction(core.signal_gap, lambda: None)

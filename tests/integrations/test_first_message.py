@@ -1,0 +1,37 @@
+"""A process that starts, publishes and ends reaches every subscriber, by each kind of API."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+for needed in ("broadcaster", "channels", "socketio"):
+    pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
+
+from benchmarks.first_message import SCRIPTS  # noqa: E402
+from tests.cluster.cluster import ROOT  # noqa: E402
+
+pytestmark = pytest.mark.net
+
+
+@pytest.mark.parametrize(
+    ("scripts", "options"),
+    [
+        (1, ""),
+        (1, "--pause 1"),
+        pytest.param(20, "", marks=pytest.mark.nightly),
+        pytest.param(3, "--pause 2", marks=pytest.mark.nightly),
+        pytest.param(1, "--memberships 100000", marks=pytest.mark.nightly),
+    ],
+)
+def test_first_message_of_each_kind_arrives_once(scripts: int, options: str) -> None:
+    command = ["-m", "benchmarks.first_message", "--scripts", str(scripts), *options.split()]
+    done = subprocess.run(
+        [sys.executable, *command], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    lines = [json.loads(line) for line in done.stdout.splitlines()]
+    counts = {x["case"].split(",")[0]: (x["arrived"], x["repeated"], x["failed"]) for x in lines}
+    assert counts == dict.fromkeys(SCRIPTS, (scripts, 0, 0)), done.stderr
