@@ -72,18 +72,25 @@ def _unwrap(value: Any) -> Any:
     return value.blocking if isinstance(value, Awaited) else value
 
 
+def create_node(kind: str, bind: str = "tcp://127.0.0.1:*", **options: Any) -> Any:
+    """Return a node of that kind, for `async with`."""
+    create = SyncNode if "blocking" in kind else Node
+    return _wrap(create(bind, **options))
+
+
+def scope_of(kind: str, node: Any) -> Any:
+    return node if "node" in kind else node.scope("games", sharded="sharded" in kind)
+
+
 @asynccontextmanager
-async def scopes(kind: str, count: int) -> AsyncIterator[list[Any]]:
+async def scopes(kind: str, count: int, **options: Any) -> AsyncIterator[list[Any]]:
     """Start a full mesh of nodes, and yield a scope of that kind on each."""
     async with AsyncExitStack() as stack:
         nodes: list[Any] = []
         for n in range(count):
-            create = SyncNode if "blocking" in kind else Node
-            node = create("tcp://127.0.0.1:*", name=f"n{n}", seeds=[x.endpoint for x in nodes[:1]])
-            nodes.append(await stack.enter_async_context(_wrap(node)))
-        opened = nodes
-        if "node" not in kind:
-            opened = [node.scope("games", sharded="sharded" in kind) for node in nodes]
+            node = create_node(kind, name=f"n{n}", seeds=[x.endpoint for x in nodes[:1]], **options)
+            nodes.append(await stack.enter_async_context(node))
+        opened = [scope_of(kind, node) for node in nodes]
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in nodes))
         for node in nodes:
             await node.converged(timeout=WAIT_S)

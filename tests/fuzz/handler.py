@@ -23,6 +23,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.cluster import LEFT_MAX
 from crdtpubsub.engine.membership.handshake import MINE_MAX
+from crdtpubsub.engine.membership.holds import SKIPPED_MAX
 from crdtpubsub.engine.membership.relays import RELAYING_MAX
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.links.outbox import URGENT, Outbox
@@ -33,9 +34,10 @@ from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.errors import FrameError
+from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
 from tests.fuzz.corpus import CLUSTER, encode, messages, spoil
-from tests.links.helpers import send_counters, unbound_outbox
+from tests.links.helpers import gossip, send_counters, unbound_outbox
 from tests.support.internals import cluster_of, liveness_of, replication_of
 
 BLOCK: Final = 5_000
@@ -74,7 +76,7 @@ class Victim:
             ME,
             self.decoder,
             CONFIG.assemblies_bytes_max,
-            held=self.engine.is_visible,
+            held=cluster_of(self.engine).peers.__contains__,
             count=lambda what, _sender: self.counters.update((what,)),
         )
         self.next_seqs = dict.fromkeys(SCOPES, 1)
@@ -112,7 +114,7 @@ class Victim:
                     if isinstance(message, URGENT):
                         outbox.put_urgent(record)
                     else:
-                        outbox.put(record, publication=False)
+                        outbox.put(gossip(record))
             case ef.Greet(endpoint, to, message):
                 self.note(message)
                 record = self.encoder.message(message)
@@ -126,12 +128,13 @@ class Victim:
                 dials.append(endpoint)
             case ef.Disconnect(endpoint):
                 del self.links[endpoint]
-            case ef.Bind(endpoint, node_id):
+            case ef.Bind(endpoint, node_id, resumes):
                 if endpoint in self.links:
                     self.links[endpoint].bind(node_id)
-            case ef.FramesAcked(endpoint, link, seq):
+                    self.links[endpoint].stream.set_resumes(resumes)
+            case ef.FramesAcked(endpoint, link, seq, resend_from):
                 if endpoint in self.links:
-                    self.links[endpoint].release(link, seq, self.now)
+                    self.links[endpoint].release(link, seq, self.now, resend_from)
             case ef.Deliver(sender, msg.Addressed() as asked, clients) if asked.counter:
                 self.engine.answered(sender, asked.counter, took=len(clients), full=0)
             case ef.Replied(sender, reply):
@@ -154,8 +157,8 @@ class Victim:
     def drain(self, outbox: Outbox) -> None:
         """Drain an outbox, and check that a peer could decode every frame."""
         while (drawn := outbox.next_frame(CONFIG.frame_bytes, self.now)) is not None:
-            to, records, published = drawn
-            header = Header(CLUSTER, ME, to, outbox.link, outbox.next_seq(), published)
+            to, records, published, flags = drawn
+            header = Header(CLUSTER, ME, to, outbox.link, outbox.next_seq(), published, flags)
             said = self.echo.decode(frame(self.encoder.header(header), records))
             assert len(said.messages) == len(records)
             self.counters["frames said"] += 1
@@ -181,7 +184,7 @@ class Victim:
         self.now += self.rng.random() * 0.2
         if self.now >= self.engine.next_deadline():
             self.handle(ev.Tick())
-            self.assemblies.sweep()
+            self.assemblies.sweep(cluster_of(self.engine).is_expected)
         turn = self.rng.getrandbits(6)
         scope = SCOPES[turn & 1]
         key = (scope, "abc"[turn % 3], f"c{turn % 7}")
@@ -252,6 +255,9 @@ class Victim:
         assert all(box.queued_bytes <= box.bytes_max for box in self.links.values())
         for peer in cluster.peers.values():
             assert not peer.linked or cluster.links[peer.endpoint].up, "linked without a link"
+        assert cluster.holds.until.keys() <= cluster.peers.keys()
+        assert len(cluster.holds._skipped) <= SKIPPED_MAX
+        assert len(cluster.discovery.pending) <= CONFIG.peers_max
         everybody = {*cluster.peers, ME}
         for state in replication_of(self.engine).scopes.values():
             gossip = state.gossip
@@ -260,6 +266,7 @@ class Victim:
                 gossip._pulls,
                 gossip._differences,
                 gossip._unequal_rounds,
+                state.unsynced.peers,
             ):
                 assert everybody.issuperset(table), "a table remembers somebody forgotten"
             assert everybody.issuperset(state.equal_stamp)
@@ -285,6 +292,11 @@ class Attacker:
         """Return the endpoint of that node."""
         return f"tcp://10.1.{int(node_id[:2], 16)}.{int(node_id[2:4], 16)}:7400"
 
+    @staticmethod
+    def capabilities(node_id: NodeId) -> int:
+        """Return the capabilities of that node: a quarter of all are of an earlier release."""
+        return msg.CAPABILITIES if int(node_id[4], 16) % 4 else 0
+
     def info(self, node_id: NodeId) -> NodeInfo:
         """Return valid node info for that node."""
         return NodeInfo(node_id, "peer", self.endpoint(node_id), 0, SCOPES)
@@ -292,7 +304,7 @@ class Attacker:
     def introduce(self, node_id: NodeId) -> None:
         """Complete a valid handshake, so that the victim accepts later frames."""
         victim, endpoint = self.victim, self.endpoint(node_id)
-        self.say(node_id, msg.Hello(self.info(node_id), 7), to=ANYBODY)
+        self.say(node_id, msg.Hello(self.info(node_id), 7, self.capabilities(node_id)), to=ANYBODY)
         link = cluster_of(victim.engine).links.get(endpoint)
         if link is None:
             return
@@ -309,7 +321,8 @@ class Attacker:
     def header(self, node_id: NodeId, to: NodeId = ME) -> Header:
         """Return a header with the link's next sequence number."""
         seq = self.seqs[node_id] = self.seqs.get(node_id, -1) + 1
-        return Header(CLUSTER, node_id, to, 1, seq)
+        flags = msg.RESUMES if self.capabilities(node_id) and to != ANYBODY else 0
+        return Header(CLUSTER, node_id, to, 1, seq, 0, flags)
 
     def keep_in(self) -> None:
         """Reintroduce or replace peers that are down or were removed."""
@@ -339,11 +352,16 @@ class Attacker:
                 sender=self.bent_node_id(),
                 to=rng.choice((ME, ANYBODY, self.bent_node_id())),
                 link=rng.choice((0, 1, 2, 2**32 - 1)),
-                seq=rng.choice((0, 1, header.seq, header.seq + 7, 2**64 - 1)),
+                seq=rng.choice(
+                    (0, 1, header.seq, header.seq + 7, SEQ_MASK if header.flags else 2**64 - 1)
+                ),
                 published=rng.choice((0, 1, 2**64 - 1)),
             )
         elif kind == 2:
             header = replace(header, to=ANYBODY)
+        elif kind == 5:
+            flags, sent_cs = rng.getrandbits(8) | msg.RESUMES, rng.getrandbits(24)
+            header = replace(header, published=rng.getrandbits(4), flags=flags, sent_cs=sent_cs)
         data = encode(Frame(header, said))
         if kind in (3, 4):
             data = spoil(data, rng, self.recent or [data])
@@ -398,6 +416,8 @@ class Attacker:
             return held
         if isinstance(held, str) and name in ("node", "owner", "target"):
             return self.bent_node_id()
+        if name == "nodes":
+            return tuple(self.bent_node_id() for _ in held)
         if name == "scope":
             return self.scope()
         if name in ("nonce", "echo", "answers", "id", "table") and kind == "int":

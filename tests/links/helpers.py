@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from crdtpubsub.links.budget import Budget
-from crdtpubsub.links.outbox import Outbox, SendCounters
+from crdtpubsub.links.outbox import Outbox
+from crdtpubsub.links.streams import GOSSIP, NO_STAMP, Entry, SendCounters
 from crdtpubsub.names import NodeId
+
+
+def publication(record: bytes) -> Entry:
+    return record, 1, NO_STAMP
+
+
+def gossip(record: bytes) -> Entry:
+    return record, GOSSIP, NO_STAMP
 
 
 def send_counters() -> SendCounters:

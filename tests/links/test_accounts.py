@@ -1,4 +1,7 @@
-"""Publications are accounted for one by one, whatever breaks: sent = received + reported."""
+"""Publications are accounted for one by one, whatever breaks: sent = received + reported.
+
+These links do not resume, as with an earlier release. `test_resume.py` has those that do.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,25 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.accounting import ACK_LATEST_S, Inbound
-from crdtpubsub.links.outbox import Outbox, SendCounters
+from crdtpubsub.links.outbox import Outbox
+from crdtpubsub.links.streams import NO_STAMP, SendCounters
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
-from tests.links.helpers import send_counters, unbound_outbox
+from tests.links.helpers import gossip, send_counters, unbound_outbox
 
 STEPS = st.lists(
     st.sampled_from(["put", "put", "put", "draw", "draw", "arrive", "arrive", "ack", "reset"])
     | st.tuples(st.just("late"), st.integers(0, 5)),
     max_size=120,
 )
+
+
+def account(inbound: Inbound, published: int, count: int) -> int:
+    """Receive a frame of `count` publications; return how many were lost before it."""
+    lost, _ = inbound.begin(msg.Header(b"", PEER, ME, 0, 0, published))
+    inbound.take(PEER, [publication(n) for n in range(count)])
+    return lost
 
 
 @dataclass
@@ -39,18 +50,18 @@ class Pair:
     gaps: int = 0
 
     def put(self) -> None:
-        taken = self.outbox.put(b"publication", publication=True)
+        taken = self.outbox.put((b"publication", 1, NO_STAMP))
         self.queued += taken
         self.refused += not taken
 
     def draw(self) -> None:
         if (drawn := self.outbox.next_frame(20, 0.0)) is not None:
-            _, records, published = drawn
+            _, records, published, _ = drawn
             here = records.count(b"publication")
             self.way.append((self.outbox.link, self.outbox.next_seq(), published, here))
 
     def send_other(self) -> None:
-        self.outbox.put(b"gossip", publication=False)
+        self.outbox.put(gossip(b"gossip"))
         self.draw()
 
     def arrive(self) -> None:
@@ -60,12 +71,12 @@ class Pair:
     def take(self, link: int, seq: int, published: int, here: int) -> None:
         late, _ = self.inbound.record_frame(PEER, link, seq, 0)
         if not late:
-            self.gaps += self.inbound.account(PEER, published, here, 0)
+            self.gaps += account(self.inbound, published, here)
             self.received += here
 
     def ack(self) -> None:
-        if (taken := self.inbound.last_frame(PEER)) is not None:
-            self.outbox.release(*taken, 0.0)
+        if (taken := self.inbound.ack(PEER)) is not None:
+            self.outbox.release(taken.link, taken.seq, 0.0)
 
     def reset(self) -> None:
         self.links += 1
@@ -108,7 +119,7 @@ def test_every_publication_is_received_or_reported_lost(
             getattr(pair, step)()
         sent = pair.outbox.sent
         assert sent.unsent + pair.received + pair.gaps <= pair.queued
-        in_flight = pair.outbox.in_flight_publications
+        in_flight = pair.outbox.stream.in_flight
         assert sent.publications == sent.acknowledged + sent.unknown + in_flight
     pair.settle()
     sent = pair.outbox.sent
@@ -120,21 +131,24 @@ def test_every_publication_is_received_or_reported_lost(
 
 def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:
     inbound = Inbound()
-    assert inbound.account(PEER, 0, 7, 0) == 0
+    assert account(inbound, 0, 7) == 0
     inbound.forget(PEER)  # purged: it may return
-    assert inbound.account(PEER, 9, 1, 0) == 2
-    assert inbound.account(PEER, 0, 0, 0) == 0  # its table was full of others
-    assert inbound.account(PEER, 0, 3, 0) == 0
-    assert inbound.account(PEER, 4, 0, 0) == 1
+    assert account(inbound, 9, 1) == 2
+    assert account(inbound, 0, 0) == 0  # its table was full of others
+    assert account(inbound, 0, 3) == 0
+    assert account(inbound, 4, 0) == 1
 
 
 def test_send_counters_evict_least_recently_used_nodes() -> None:
     sent = send_counters()
+    bound = sent.stream(PEER)
+    bound.in_use = True
     for n in range(3 * SendCounters.NODE_IDS_MAX):
-        sent.add(NodeId(f"{n + 16:032x}"), 1)
-        sent.add(OTHER, 1)
-    assert sent.count_for(OTHER) == 3 * SendCounters.NODE_IDS_MAX
-    assert len(sent._to) == SendCounters.NODE_IDS_MAX
+        sent.stream(NodeId(f"{n + 16:032x}")).published += 1
+        sent.stream(OTHER).published += 1
+    assert sent.stream(OTHER).published == 3 * SendCounters.NODE_IDS_MAX
+    assert sent.stream(PEER) is bound
+    assert len(sent._streams) == SendCounters.NODE_IDS_MAX
 
 
 def test_publications_are_acknowledged_when_a_probe_follows() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from crdtpubsub.links.budget import FLOOR_BYTES, Budget
 from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.names import NodeId
-from tests.links.helpers import unbound_outbox
+from tests.links.helpers import gossip, publication, unbound_outbox
 
 MIB = 1024 * 1024
 PEER = NodeId("02" * 16)
@@ -25,7 +25,7 @@ def outboxes(count: int, budget: Budget) -> list[Outbox]:
 
 
 def fill(box: Outbox, size: int = 100_000) -> None:
-    while box.put(random.Random(1).randbytes(size), publication=True):
+    while box.put(publication(random.Random(1).randbytes(size))):
         pass
 
 
@@ -37,8 +37,8 @@ def test_slow_peers_share_a_budget_and_a_healthy_one_finds_room() -> None:
         fill(box)
     assert budget.bytes <= 64 * MIB + len(slow) * FLOOR_BYTES
     assert budget.refused > 0
-    assert healthy.put(bytes(200_000), publication=True)
-    assert healthy.put(b"small", publication=False)
+    assert healthy.put(publication(bytes(200_000)))
+    assert healthy.put(gossip(b"small"))
     assert not healthy.lagging
     assert healthy.mark_bytes(MIB) >= FLOOR_BYTES // 2  # its publisher waits, and loses nothing
     for box in (*slow, healthy):
@@ -50,7 +50,7 @@ def test_a_message_for_many_is_counted_once() -> None:
     budget = Budget(64 * MIB)
     record = bytes(16 * MIB)
     boxes = outboxes(100, budget)
-    assert all(box.put(record, publication=True) for box in boxes)
+    assert all(box.put(publication(record)) for box in boxes)
     assert budget.bytes == 16 * MIB
     for box in boxes[1:]:
         box.clear()
@@ -62,8 +62,8 @@ def test_a_message_for_many_is_counted_once() -> None:
 def test_dropped_gossip_is_returned_to_the_budget() -> None:
     budget = Budget(64 * MIB)
     (box,) = outboxes(1, budget)
-    box.put(b"p" * 5000, publication=True)
-    while box.put(bytes(100_000), publication=False):
+    box.put(publication(b"p" * 5000))
+    while box.put(gossip(bytes(100_000))):
         pass
     assert box.lagging
     assert budget.bytes == box.queued_bytes == 5000
@@ -79,7 +79,7 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
         box = boxes[number]
         record = {"p": b"small" * 5, "l": bytes(5000 + number), "s": shared}.get(step)
         if record is not None:
-            assert box.put(record, publication=True)
+            assert box.put(publication(record))
             held[number].append(record)
         elif step == "d" and box.next_frame(1 << 20, 0.0) is not None:
             box.release(1, box.next_seq(), 0.0)

@@ -15,9 +15,10 @@ from crdtpubsub.links.outbox import (
     WINDOW_MIN_BYTES,
     Outbox,
 )
+from crdtpubsub.links.streams import CONFIRMED_KIND, NO_STAMP
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.encode import chunk
-from tests.links.helpers import unbound_outbox
+from tests.links.helpers import gossip, publication, unbound_outbox
 
 PEER = NodeId("02" * 16)
 MIB = 1024 * 1024
@@ -65,7 +66,7 @@ class SimulatedLink:
 def test_slow_link_keeps_little_data_in_flight() -> None:
     """At 1 Mbit/s a megabyte in flight delays probe replies by 8 s, so the node seems down."""
     box = outbox()
-    box.put(bytes(2 * MIB), publication=True)
+    box.put(publication(bytes(2 * MIB)))
     line = SimulatedLink(box, 125_000)
     line.run(until=8.0)
     assert box.window_bytes == WINDOW_MIN_BYTES
@@ -74,7 +75,7 @@ def test_slow_link_keeps_little_data_in_flight() -> None:
 
 def test_fast_link_uses_the_whole_credit() -> None:
     box = outbox()
-    box.put(bytes(16 * MIB), publication=True)
+    box.put(publication(bytes(16 * MIB)))
     line = SimulatedLink(box, 500 * MIB)
     line.run(until=0.2)
     assert not box.queued_bytes
@@ -83,7 +84,7 @@ def test_fast_link_uses_the_whole_credit() -> None:
 
 def test_long_round_trip_does_not_shrink_the_window() -> None:
     box = outbox()
-    box.put(bytes(16 * MIB), publication=True)
+    box.put(publication(bytes(16 * MIB)))
     SimulatedLink(box, 500 * MIB, rtt_s=0.3).run(until=9.0)
     assert box.window_bytes == MIB
 
@@ -95,7 +96,7 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
     box = outbox()
     queued = [bytes([number % 100]) * size for number, size in enumerate(sizes)]
     for record in queued:
-        assert box.put(record, publication=True)
+        assert box.put(publication(record))
     received: list[bytes] = []
     open_id, begun = -1, b""
     while box:
@@ -130,17 +131,17 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
 def test_dropping_a_partly_sent_record_resets_chunking() -> None:
     """Its gossip is dropped while the first half is out: the next record starts afresh."""
     box = outbox(bytes_max=1000)
-    box.put(b"a" * 900, publication=False)
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(0, 900, 0, b"a" * 300)], 0)
+    box.put(gossip(b"a" * 900))
+    assert box.next_frame(300, 0.0) == (PEER, [chunk(0, 900, 0, b"a" * 300)], 0, 0)
     assert box.queued_bytes == 600
-    box.put(b"c" * 400, publication=True)
-    assert not box.put(b"b" * 900, publication=False)  # lagging: gossip goes, publications stay
+    box.put(publication(b"c" * 400))
+    assert not box.put(gossip(b"b" * 900))  # lagging: gossip goes, publications stay
     assert (box.lagging, box.queued_bytes) == (True, 400)
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(1, 400, 0, b"c" * 300)], 0)
+    assert box.next_frame(300, 0.0) == (PEER, [chunk(1, 400, 0, b"c" * 300)], 0, 0)
     box.connected(2)
     box.bind(PEER)
-    box.put(b"d" * 400, publication=True)
-    assert box.next_frame(300, 0.0) == (PEER, [chunk(2, 400, 0, b"d" * 300)], 0)
+    box.put(publication(b"d" * 400))
+    assert box.next_frame(300, 0.0) == (PEER, [chunk(2, 400, 0, b"d" * 300)], 0, 0)
 
 
 def test_urgent_records_are_bounded_and_counted() -> None:
@@ -160,9 +161,9 @@ def test_urgent_records_are_bounded_and_counted() -> None:
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     """They have their own acknowledgement; `DrainError` would name them twice."""
     box = outbox()
-    box.put_confirmed(b"asked")
+    box.put((b"asked", CONFIRMED_KIND, NO_STAMP))
     assert (box.has_publications, box.unacknowledged) == (False, 0)
-    box.put(b"said", publication=True)
+    box.put(publication(b"said"))
     assert (box.has_publications, box.unacknowledged) == (True, 1)
     assert box.next_frame(1000, 0.0) is not None
     assert (box.has_publications, box.unacknowledged) == (True, 1)
@@ -172,15 +173,16 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box = outbox()
     record = bytes(WIDE_FRAME_BYTES)
     box.window_bytes = MIB
-    assert box.room_bytes(64 * 1024, MIB) == WIDE_FRAME_BYTES
-    box.put(b"before", publication=True)
-    box.add(record, 30)
-    box.add(record, 30)  # an interrupt came after the first time
+    assert box.batch_bytes(64 * 1024) == WIDE_FRAME_BYTES
+    box.put(publication(b"before"))
+    batch = (record, 30, NO_STAMP)
+    box.add(batch)
+    box.add(batch)  # an interrupt came after the first time
     assert (box.queued_bytes, box.unacknowledged) == (6 + len(record), 31)
-    assert box.next_frame(64 * 1024, 0.0) == (PEER, [b"before"], 0)
-    assert box.next_frame(64 * 1024, 0.0) == (PEER, [record], 1)
-    assert box.sent.count_for(PEER) == 31
-    assert (box.queued_bytes, box.in_flight_publications, box.unacknowledged) == (0, 31, 31)
+    assert box.next_frame(64 * 1024, 0.0) == (PEER, [b"before"], 0, 0)
+    assert box.next_frame(64 * 1024, 0.0) == (PEER, [record], 1, 0)
+    assert box.stream.published == 31
+    assert (box.queued_bytes, box.stream.in_flight, box.unacknowledged) == (0, 31, 31)
     box.release(1, 1, 0.0)
     assert (box.sent.acknowledged, box.has_publications) == (31, False)
 
@@ -188,12 +190,12 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
 def test_batch_is_cut_when_the_link_is_slow() -> None:
     """The messages queued when the link breaks are counted one by one."""
     box = outbox()
-    assert box.room_bytes(64 * 1024, MIB) == WINDOW_MIN_BYTES // 2
-    box.add(bytes(3 * WINDOW_MIN_BYTES // 4), 30)
+    assert box.batch_bytes(64 * 1024) == WINDOW_MIN_BYTES // 2
+    box.add((bytes(3 * WINDOW_MIN_BYTES // 4), 30, NO_STAMP))
     drawn = box.next_frame(64 * 1024, 0.0)
     assert drawn is not None
     assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
-    assert (box.sent.count_for(PEER), box.unacknowledged) == (0, 30)
+    assert (box.stream.published, box.unacknowledged) == (0, 30)
     box.clear()
     assert (box.sent.unsent, box.sent.dropped_publications) == (30, 30)
 
@@ -209,14 +211,14 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
         box = unbound_outbox(MIB, MIB, age=age)
         box.bind(node_id)
-        box.put(b"new", publication=True, since=1.0)
-        assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0)
+        box.put((b"new", 1, (1.0, 0)))
+        assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0, 0)
         assert not encoded
-        for record, since in ((b"a", 2.0), (b"b", 2.001), (b"c", 5.0)):
-            box.put(record, publication=True, since=since)
-        box.put(b"gossip", publication=False)
+        for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
+            box.put((record, 1, (since, 0)))
+        box.put(gossip(b"gossip"))
         drawn = box.next_frame(MIB, 5.0)
-        assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1)
+        assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1, 0)
         assert encoded == [(3000, 0), (0, 0)]
         assert (box.queued_bytes, box.budget.bytes) == (0, 0)
         encoded.clear()
@@ -225,15 +227,11 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 def test_expired_messages_leave_no_trace() -> None:
     box = unbound_outbox(MIB, MIB)
     box.bind(PEER)
-    box.put(b"old", publication=True, since=1.0, max_age_ms=1000)
-    box.put_confirmed(b"asked", 1.0, 1000)
-    box.put(b"kept", publication=True, since=1.0)
+    box.put((b"old", 1, (1.0, 1000)))
+    box.put((b"asked", CONFIRMED_KIND, (1.0, 1000)))
+    box.put((b"kept", 1, (1.0, 0)))
     assert box.unacknowledged == 2
-    assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0)
-    assert (box.unacknowledged, box.sent.expired, box.settled, box.sent.dropped_publications) == (
-        1,
-        1,
-        1,
-        0,
-    )
+    assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0, 0)
+    assert (box.unacknowledged, box.sent.expired, box.stream.settled) == (1, 1, 1)
+    assert box.sent.dropped_publications == 0
     assert (box.queued_bytes, box.budget.bytes) == (0, 0)

@@ -29,7 +29,7 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
                 core.sender.put_urgent(there.endpoint, b"x")
             for _ in range(70):
                 core.sender.put_gossip(there.endpoint, bytes(1 << 20))
-                core.sender.publish(there.endpoint, bytes(1 << 20), [])
+                core.sender.publish(there.id, core.sender.entry(bytes(1 << 20)), [])
             before = core.snapshot()
         dropped = ("dropped_urgent", "dropped_gossip", "dropped_publications")
         assert all(before[counter] for counter in dropped)

@@ -11,6 +11,7 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.runtime.clients import message as message_module
+from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of
 from tests.support.nodes import WAIT_S, message, nodes, until
@@ -35,7 +36,9 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 async def met(*made: Node) -> None:
     """Wait until the nodes know each other's capabilities."""
-    await until(lambda: all(engine_of(a).knows_age(b.id) for a in made for b in made if a is not b))
+    await until(
+        lambda: all(engine_of(a).knows(b.id, KNOWS_AGE) for a in made for b in made if a is not b)
+    )
 
 
 def hold(node: Node, to: Node, *, held: bool) -> None:

@@ -104,6 +104,9 @@ class SteppedNode:
     def take_back(self) -> None: ...
     def wake(self) -> None: ...
 
+    def take_accepted(self) -> list[str]:
+        return []
+
     def waking_here(self) -> bool:
         return False
 

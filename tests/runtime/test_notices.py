@@ -13,6 +13,7 @@ import pytest
 from crdtpubsub import (
     Change,
     Claimed,
+    Config,
     Gap,
     Lost,
     Missed,
@@ -153,7 +154,7 @@ async def test_losses_are_reported_with_their_numbers() -> None:
             for _ in range(3):
                 cluster_of(core.engine).out.append(ef.Report("gap", there.id, 2))
                 core.perform()
-            core.sender.sent.lose(there.id, unsent=4, unknown=5)
+            core.sender.sent.lose(core.sender.sent.stream(there.id), unsent=4, unknown=5)
         reported: set[Notice] = set()
         while len(reported) < 3:
             notice = await next_notice(events)
@@ -169,13 +170,14 @@ async def test_losses_are_reported_with_their_numbers() -> None:
 @async_test
 async def test_refused_publications_are_reported_with_their_number() -> None:
     """The events count as many refusals as the receipts."""
-    async with nodes(2) as [here, there]:
+    async with nodes(2, config=Config(resume_s=0)) as [here, there]:
         await there.client("ann").join("room", wait="all", timeout=WAIT_S)
         events, core, refused = here.events(), core_of(here), 0
         async with asyncio.timeout(WAIT_S):
             while refused < 3:
                 with core.lock:  # it comes back by itself
                     core.engine.handle(ev.LinkDown(there.endpoint), time.monotonic())
+                    cluster_of(core.engine).holds.expire(cluster_of(core.engine).clock.now)
                     core.perform()
                 receipt = await here.publish("room", 1)
                 refused += receipt.owners.get(there.id) is Outcome.REFUSED_NO_LINK

@@ -118,6 +118,7 @@ async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatc
             at_once(here.publish(f"room {number}", number))
         assert not state(here).follows
         assert (await message(client)).data == 1
+        await here.close()  # or the node's `close` would wait for the marks
 
 
 @async_test

@@ -8,8 +8,9 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from math import inf
 
-from crdtpubsub import Client, Events, Member, Node, SyncClient, SyncNode, SyncWatch, Watch
+from crdtpubsub import Client, Events, Member, Node, NodeId, SyncClient, SyncNode, SyncWatch, Watch
 from crdtpubsub.api.watch import WatchReader
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -94,11 +95,31 @@ def confirmed_receiver_of(engine: Engine) -> ConfirmedReceiver:
 
 
 def hide(here: Node, there: Node) -> None:
-    """Make `here` mark `there` as down, as in a partition, until `there` answers."""
+    """Make `here` mark `there` as down, and hold nothing for it, until `there` answers."""
     core = core_of(here)
     with core.lock:
         peer = cluster_of(core.engine).peers[there.id]
         cluster_of(core.engine).transition(peer, PeerEvent.REFUSED_TWICE, time.monotonic())
+        core.perform()
+    core.run_deferred(wake=True)
+
+
+def silence(here: Node | SyncNode, node_id: NodeId) -> None:
+    """Make `here` mark a peer as down, as if it had answered no probe for the suspicion time."""
+    core = core_of(here)
+    with core.lock:
+        cluster = cluster_of(core.engine)
+        for event in (PeerEvent.PROBE_FAILED, PeerEvent.EXPIRED):
+            cluster.transition(cluster.peers[node_id], event, cluster.clock.now)
+        core.perform()
+    core.run_deferred(wake=True)
+
+
+def end_holds(node: Node | SyncNode) -> None:
+    """Let `Config.resume_s` be over for all peers without a link."""
+    core = core_of(node)
+    with core.lock:
+        cluster_of(core.engine).holds.expire(inf)
         core.perform()
     core.run_deferred(wake=True)
 

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 import pytest
 
 from crdtpubsub import Client, Config, Exit, Message, Node
+from tests.support.internals import engine_of
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ def wait_until(
 
 @asynccontextmanager
 async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
-    """Start a full mesh of nodes in this process."""
+    """Start a full mesh of nodes in this process, and wait until they know all members."""
     made: list[Node] = []
     try:
         for n in range(count):
@@ -67,6 +68,7 @@ async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
             given = {"bind": "tcp://127.0.0.1:*", **options}
             made.append(await Node(name=f"n{n}", seeds=seeds, **given).start())
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in made))
+        await until(lambda: not any(engine_of(node).learning for node in made))
         yield made
     finally:
         for node in made:

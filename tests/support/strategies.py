@@ -8,9 +8,12 @@ from crdtpubsub.crdt.delta import PLAIN, Delta
 from crdtpubsub.crdt.intervals import Ranges, count, pairs
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.names import NAME_BYTES_MAX, NodeId
-from crdtpubsub.wire.limits import RELAYS_MAX
+from crdtpubsub.wire.header import SEQ_MASK
+from crdtpubsub.wire.limits import RELAYS_MAX, SENT_CS_MAX
 from crdtpubsub.wire.messages import (
     ANYBODY,
+    RESUMES,
+    Abandoned,
     Accuse,
     Ack,
     Addressed,
@@ -45,8 +48,11 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Request,
+    Resend,
     Seen,
     SegmentHashes,
+    Silent,
+    Summary,
     Terms,
     Welcome,
 )
@@ -115,6 +121,7 @@ infos = st.builds(
     scopes=st.sets(names, max_size=4).map(lambda scopes: tuple(sorted(scopes))),
 )
 _infos = st.lists(infos, max_size=3).map(tuple)
+_packed_marks = st.lists(st.binary(min_size=4, max_size=4), max_size=5).map(b"".join)
 
 
 @st.composite
@@ -147,8 +154,9 @@ def _node_ids(draw: st.DrawFn) -> Live:
 def _marks(draw: st.DrawFn) -> Marks:
     version = draw(st.integers(1, SEQ_MAX))
     since = draw(st.just(0) | st.integers(0, version - 1))
-    packed = st.lists(st.binary(min_size=4, max_size=4), max_size=5).map(b"".join)
-    return Marks(draw(names), since, version, draw(packed), draw(packed) if since else b"")
+    return Marks(
+        draw(names), since, version, draw(_packed_marks), draw(_packed_marks) if since else b""
+    )
 
 
 @st.composite
@@ -174,6 +182,10 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     RelayedAck: st.builds(RelayedAck, u64s, node_ids, st.none() | infos, st.booleans()),
     NodeInfos: st.builds(NodeInfos, _infos),
     FrameAck: st.builds(FrameAck, u32s, u64s),
+    Resend: st.builds(Resend, u32s, u64s, u64s),
+    Silent: st.builds(Silent, _infos),
+    Abandoned: st.builds(Abandoned, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
+    Summary: st.builds(Summary, names, ranges(), _packed_marks),
     Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
     Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Deltas: st.builds(
@@ -279,14 +291,14 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
 
 messages: st.SearchStrategy[Message] = st.one_of(list(messages_by_kind.values()))
 
-headers = st.builds(
+_link = st.binary(min_size=8, max_size=8), node_ids, st.just(ANYBODY) | node_ids, u32s
+headers = st.builds(Header, *_link, u64s, u64s) | st.builds(
     Header,
-    st.binary(min_size=8, max_size=8),
-    node_ids,
-    st.one_of(st.just(ANYBODY), node_ids),
-    u32s,
+    *_link,
+    st.integers(0, SEQ_MASK),
     u64s,
-    u64s,
+    st.integers(0, 255).map(lambda flags: flags | RESUMES),
+    st.integers(0, SENT_CS_MAX),
 )
 
 frames = st.builds(Frame, headers, st.lists(messages, max_size=20).map(tuple))

@@ -165,7 +165,7 @@ def test_chunks_of_unknown_and_closed_nodes_are_dropped() -> None:
     receiver.hears(cut(said())[0])
     assert len(receiver.assemblies) == 1
     receiver.listed.discard(HER)
-    receiver.assemblies.sweep()
+    receiver.assemblies.sweep(receiver.listed.__contains__)
     assert (len(receiver.assemblies), receiver.assemblies.bytes) == (0, 0)
 
 

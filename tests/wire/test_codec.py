@@ -34,7 +34,12 @@ from crdtpubsub.wire.limits import (
 )
 from crdtpubsub.wire.messages import (
     ANYBODY,
+    GAP_STEP,
     REFUSALS,
+    RESENT,
+    RESUMES,
+    RETAINED,
+    Abandoned,
     Accuse,
     Ack,
     Addressed,
@@ -70,8 +75,11 @@ from crdtpubsub.wire.messages import (
     RelayedAck,
     Reply,
     Request,
+    Resend,
     Seen,
     SegmentHashes,
+    Silent,
+    Summary,
     Terms,
     Welcome,
 )
@@ -83,6 +91,8 @@ GOLDEN = Path(__file__).with_name("golden.json")
 CLUSTER = cluster_tag("test")
 A, B = NodeId("0a" * 16), NodeId("0b" * 16)
 HEADER = Header(CLUSTER, A, B, 7, 2**40, 2**33)
+FLAGS = RESUMES | RESENT | RETAINED | 5 * GAP_STEP
+FLAGGED = Header(CLUSTER, A, B, 7, 2**39 + 1, 2**33, FLAGS, 0xABCDEF)
 INFO = NodeInfo(A, "web-1", "tcp://10.0.0.1:5555", 3, ("default", "jobs"))
 DELTA = Delta(
     A, (1, 4, 6, 9), {"prices": {"": 1, "ann": 2}, "größe": {"bob": 7}}, {7: (2, "g", b"\xc0")}
@@ -120,7 +130,14 @@ EXAMPLES: tuple[Message, ...] = (
     Answers(2**63, 5, ((17, 3, 1), (20, 1, REFUSALS + 1))),
     Ask("default", 7, (Writes(A, 12, (3, 5, 9, 10), (2, 3), ((3, 1), (9, 2))),)),
     Seen("default", 7, True),
+    Resend(7, 2**39, 2**33),
+    Silent((INFO,)),
+    Abandoned((A, B)),
+    Summary("default", (1, 4, 6, 9), b"\0\0\0\1\xff\0\0\0"),
 )
+GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
+    "a header with flags": Frame(FLAGGED, (Echo(9),))
+}
 
 
 def encode(frame_: Frame) -> bytes:
@@ -293,10 +310,9 @@ def test_golden() -> None:
     """
     assert {type(example) for example in EXAMPLES} == set(get_args(Message))
     golden = json.loads(GOLDEN.read_text())
-    assert golden == {type(m).__name__: encode(Frame(HEADER, (m,))).hex() for m in EXAMPLES}
-    for message in EXAMPLES:
-        data = bytes.fromhex(golden[type(message).__name__])
-        assert decode(data, CLUSTER) == Frame(HEADER, (message,))
+    assert golden == {name: encode(each).hex() for name, each in GOLDEN_FRAMES.items()}
+    for name, each in GOLDEN_FRAMES.items():
+        assert decode(bytes.fromhex(golden[name]), CLUSTER) == each
 
 
 def test_each_kind_has_an_example() -> None:
@@ -346,10 +362,16 @@ def test_the_tag_of_a_cluster_never_changes() -> None:
     assert cluster_tag("test") != cluster_tag("tess")
 
 
+def test_flags_are_valid_only_with_the_first_bit() -> None:
+    data = encode(Frame(FLAGGED, (Goodbye(),)))
+    valid = [flags for flags in range(256) if not refused(data[:3] + bytes([flags]) + data[4:])]
+    assert valid == [0, *range(RESUMES, 256, 2)]
+
+
 def test_every_refusal_has_its_counter() -> None:
     data = encode(Frame(HEADER, (Goodbye(),)))
     cases = {
-        "header": [b"", data[:55], b"\xc6" + data[1:], data[:3] + b"\x01" + data[4:]],
+        "header": [b"", data[:55], b"\xc6" + data[1:], data[:3] + b"\x02" + data[4:]],
         "version": [data[:2] + b"\x02" + data[3:]],
         "cluster": [data[:4] + bytes(8) + data[12:]],
         "body": [data[:HEADER_BYTES], data + b"\0", data[:-1]],
@@ -512,6 +534,11 @@ def test_a_delta_that_cannot_be(lie: str) -> None:
         [K.DIGEST, "s", 0, None, True, 2**32],
         [K.ACCUSE, NODE_ID, 2**32, 0],
         [K.ACCUSE, NODE_ID, 0, 3],
+        [K.RESEND, 2**32, 0, 0],
+        [K.RESEND, 0, 0, -1],
+        [K.ABANDONED, [bytes(16)]],
+        [K.SUMMARY, "s", q(3, 1), b""],
+        [K.SUMMARY, "s", q(1, 3), b"odd"],
         [K.ECHO, True],
         [K.ECHO, -1],
         [True],
@@ -608,5 +635,5 @@ def test_refused_frames_leave_no_memory_behind() -> None:
 
 
 if __name__ == "__main__":
-    told = {type(m).__name__: encode(Frame(HEADER, (m,))).hex() for m in EXAMPLES}
+    told = {name: encode(each).hex() for name, each in GOLDEN_FRAMES.items()}
     GOLDEN.write_text(json.dumps(told, indent=1) + "\n")

@@ -12,17 +12,21 @@ from crdtpubsub.wire.decode import Decoder, PrefixCache
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import cluster_tag
-from crdtpubsub.wire.messages import Frame, Header, Publications
+from crdtpubsub.wire.messages import RESUMES, RETAINED, Frame, Header, Publications
 
 CLUSTER = cluster_tag("here")
 NODE_IDS = [NodeId("a" * 32), NodeId("b" * 32)]
 
 
 def said(
-    seq: int, channel: str, payloads: tuple[bytes, ...], sender: NodeId = NODE_IDS[0]
+    seq: int,
+    channel: str,
+    payloads: tuple[bytes, ...],
+    sender: NodeId = NODE_IDS[0],
+    flags: int = 0,
 ) -> bytes:
-    encoder = Encoder()
-    header = encoder.header(Header(CLUSTER, sender, NODE_IDS[1], 7, seq, 2 * seq))
+    encoder = Encoder()  # with flags, the high bits of `seq` decode as `sent_cs`
+    header = encoder.header(Header(CLUSTER, sender, NODE_IDS[1], 7, seq, 2 * seq, flags))
     return frame(header, (encoder.publications("default", channel, payloads),))
 
 
@@ -40,6 +44,7 @@ lone = st.builds(
     st.sampled_from(["room", "roof", "r"]),
     st.tuples(payloads) | st.tuples(payloads, payloads),
     st.sampled_from(NODE_IDS),
+    st.sampled_from([0, RESUMES, RESUMES | RETAINED]),
 )
 
 

@@ -1,0 +1,171 @@
+"""Messages for a peer without a connection are held for `Config.resume_s`."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from math import nan
+from typing import Any
+
+import pytest
+
+from crdtpubsub import Config, ConfigError, Outcome
+from tests.api.adapters import KINDS, create_node, scope_of
+from tests.api.test_gaps import GAP, RELINKING, Log
+from tests.support.coroutines import async_test
+from tests.support.internals import end_holds, silence
+from tests.support.lines import Line, line_to
+from tests.support.nodes import WAIT_S, until
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+
+class Pair:
+    """A publisher, and a subscriber of "room" behind a line."""
+
+    def __init__(self, here: Any, there: Any, line: Line) -> None:
+        self.here, self.there, self.line = here, there, line
+        self.log = Log()
+        self.ann = there.client("ann", on_gap=self.log.gap)
+        self.peer = there.node.id
+
+    async def cut(self) -> None:
+        self.line.cut()
+        await until(lambda: not any(peer.linked for peer in self.here.node.peers()))
+
+    async def read_until(self, last: object) -> Log:
+        while last not in self.log:
+            self.log.add(await self.ann.get_many(timeout=WAIT_S))
+        return self.log
+
+    def counter(self, name: str) -> int:
+        return int(self.here.node.stats().counters[name])
+
+
+@asynccontextmanager
+async def pair_of(kind: str, config: Config = RELINKING) -> AsyncIterator[Pair]:
+    """Only the publisher has `config`."""
+    async with (
+        line_to(port := free_port()) as line,
+        create_node(
+            kind, f"tcp://127.0.0.1:{port}", advertise=line.endpoint, config=RELINKING
+        ) as there,
+        create_node(kind, seeds=[line.endpoint], config=config) as here,
+    ):
+        pair = Pair(scope_of(kind, here), scope_of(kind, there), line)
+        await pair.ann.join("room")
+        await pair.here.wait_for("room", timeout=WAIT_S)
+        for node in (here, there):
+            await node.converged(timeout=WAIT_S)
+        yield pair
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@async_test
+async def test_messages_survive_a_broken_connection(kind: str) -> None:
+    async with pair_of(kind) as pair:
+        here = pair.here
+        assert (await here.publish("room", 0)).held == ()
+        await pair.cut()
+        receipts = [
+            await here.publish("room", 1),
+            await here.publish("room", 2, headers={"k": "v"}),
+            await here.send(pair.ann.address, 3),
+        ]
+        for receipt in (*receipts, pickle.loads(pickle.dumps(receipts[0]))):
+            assert (receipt.members, receipt.held) == (1, (pair.peer,))
+            assert receipt.owners == {pair.peer: Outcome.QUEUED}
+        assert (await here.publish("hall", "for nobody")).held == ()
+        assert pair.counter("publications_held") in (3, 4)  # 0 may be unacknowledged
+        pair.line.mend()
+        await here.node.flush(timeout=WAIT_S)
+        assert (await here.publish("room", 4)).held == ()
+        assert await pair.read_until(4) == [0, 1, 2, 3, 4]
+        assert pair.counter("publications_held") == pair.counter("outboxes_bytes") == 0
+
+
+@pytest.mark.parametrize("kind", ["node", "blocking sharded"])
+@async_test
+async def test_messages_are_held_for_a_hidden_peer_that_nothing_waits_for(kind: str) -> None:
+    async with pair_of(kind) as pair:
+        here = pair.here
+        await pair.cut()
+        silence(here.node, pair.peer)
+        assert here.count("room") == 0
+        for receipt in (
+            await here.publish("room", 1),
+            await here.publish("room", 2, confirm=600),
+        ):
+            assert (receipt.members, receipt.owners, receipt.held) == (0, {}, (pair.peer,))
+            assert not receipt.complete
+        await here.node.flush(timeout=0)
+        pair.line.mend()
+        assert [x for x in await pair.read_until(2) if x != GAP] == [1, 2]
+
+
+@pytest.mark.parametrize("kind", ["node", "blocking sharded"])
+@async_test
+async def test_beyond_resume_s_messages_are_dropped_and_the_reader_is_told(kind: str) -> None:
+    async with pair_of(kind) as pair:
+        here = pair.here
+        await here.publish("room", 0)
+        await here.node.flush(timeout=WAIT_S)
+        await pair.cut()
+        assert (await here.publish("room", 1)).held == (pair.peer,)
+        end_holds(here.node)
+        assert pair.counter("publications_held") == pair.counter("outboxes_bytes") == 0
+        assert pair.counter("publications_unsent") == 1
+        receipt = await here.publish("room", 2)
+        assert (receipt.owners, receipt.held) == ({pair.peer: Outcome.REFUSED_NO_LINK}, ())
+        pair.line.mend()
+        await until(lambda: all(peer.linked for peer in here.node.peers()))
+        await here.publish("room", 3)
+        assert await pair.read_until(3) == [0, GAP, 3]
+
+
+@pytest.mark.parametrize("resume_s", [0, 0.05])
+@async_test
+async def test_resume_s_ends_a_hold(resume_s: float) -> None:
+    async with pair_of("node", replace(RELINKING, resume_s=resume_s)) as pair:
+        await pair.cut()
+        await pair.here.publish("room", 1)
+        await until(lambda: not pair.here.publish_nowait("room", 2))
+        assert (await pair.here.publish("room", 2)).held == ()
+        assert pair.counter("publications_held") == 0
+        pair.line.mend()
+        await until(lambda: all(peer.linked for peer in pair.here.peers()))
+        await pair.here.publish("room", 3)
+        assert await pair.read_until(3) == [GAP, 3]
+
+
+@async_test
+async def test_held_message_that_expires_is_no_gap() -> None:
+    async with pair_of("node") as pair:
+        await pair.cut()
+        await pair.here.publish("room", "old", max_age_s=0.001)
+        await pair.here.publish("room", 1)
+        await asyncio.sleep(0.03)
+        pair.line.mend()
+        assert await pair.read_until(1) == [1]
+        assert pair.counter("expired") == 1
+
+
+@async_test
+async def test_nothing_is_held_for_a_peer_that_has_closed() -> None:
+    async with pair_of("node") as pair:
+        await pair.cut()
+        await pair.here.publish("room", 1)
+        await pair.there.close()
+        await until(lambda: not pair.here.peers())
+        assert pair.counter("publications_held") == 0
+        assert (await pair.here.publish("room", 2)).held == ()
+
+
+@pytest.mark.parametrize("wrong", [-1, nan, "60", None, True])
+def test_invalid_resume_s_is_rejected(wrong: Any) -> None:
+    with pytest.raises(ConfigError, match=r"Config\.resume_s must be a number"):
+        Config(resume_s=wrong)

@@ -1,0 +1,342 @@
+"""A `Sender` and a receiver's `Inbound`, joined by frames that get lost, delayed and damaged."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import nullcontext
+from dataclasses import replace
+from random import Random
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.engine.messaging.accounting import Inbound
+from crdtpubsub.links.held import Held
+from crdtpubsub.links.sender import Sender
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.assembly import Assemblies
+from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.encode import Encoder
+from tests.conftest import NIGHTLY, scaled
+from tests.engine.helpers import ME
+from tests.links.helpers import send_counters
+
+MIB: Final = 1024 * 1024
+CLUSTER: Final = bytes(8)
+GAP: Final = -1
+"""Stands for a gap among the numbers that a peer received."""
+
+
+class Publisher:
+    """A sender without an engine, and its transport."""
+
+    def __init__(self, config: Config) -> None:
+        self.now = 0.0
+        self.peers: dict[str, Peer] = {}
+        engine: Any = SimpleNamespace(
+            config=config,
+            me=ME,
+            knows=lambda *_: True,
+            is_visible=lambda node_id: self.peers[node_id].visible,
+            cluster=SimpleNamespace(peers={}),
+        )
+        self.sender = Sender(
+            engine, nullcontext(), CLUSTER, Encoder(), lambda: self.now, send_counters()
+        )
+        self.count = 0
+        self.waits: list[str] = []  # the queues that `publish` was to wait for
+
+    def add_peer(self) -> Peer:
+        peer = Peer(self, NodeId(f"{len(self.peers) + 2:032x}"))
+        self.peers[peer.id] = self.peers[peer.endpoint] = peer
+        self.sender.add(peer.endpoint)
+        peer.link()
+        return peer
+
+    def publish(self, *to: Peer, size: int = 0, count: int = 1, max_age_ms: int = 0) -> range:
+        """Publish the next `count` numbers in one record, and return them."""
+        sender, numbers = self.sender, range(self.count, self.count + count)
+        self.count += count
+        payloads = [(b"%d" % number).ljust(size) for number in numbers]
+        entry = sender.entry(sender.encoder.publications("s", "c", payloads), count, max_age_ms)
+        for peer in to:
+            if not sender.publish(peer.id, entry, self.waits):
+                peer.refused += numbers
+                sender.flag_gap(peer.id)
+        return numbers
+
+    def drain(self) -> None:
+        while self.sender.to_drain:
+            self.sender.drain(self, self._fail)
+
+    def try_send(self, endpoint: str, frame: bytes) -> bool:
+        self.peers[endpoint].frames.append(Decoder(CLUSTER).decode(frame))
+        return True
+
+    def send_asleep(self, endpoint: str, frame: bytes) -> bool:
+        return self.try_send(endpoint, frame)
+
+    @staticmethod
+    def _fail(_endpoint: str, error: Exception) -> NoReturn:
+        raise error
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.sender.counters()["outboxes_bytes"]
+
+
+class Peer:
+    """A receiver, and the frames and acknowledgements on their way."""
+
+    def __init__(self, publisher: Publisher, node_id: NodeId) -> None:
+        self.publisher, self.sender = publisher, publisher.sender
+        self.id, self.endpoint = node_id, f"tcp://{node_id}"
+        self.visible, self.linked, self.links = True, False, 0
+        self.frames: deque[msg.Frame] = deque()
+        self.stray: list[msg.Frame] = []  # of broken links
+        self.acks: deque[msg.FrameAck | msg.Resend] = deque()
+        self.inbound = Inbound()
+        self.assemblies = Assemblies(
+            node_id, Decoder(CLUSTER), 64 * MIB, held=lambda _: True, count=lambda *_: None
+        )
+        self.got: list[int] = []
+        self.refused: list[int] = []
+        self.lost = 0
+
+    def link(self) -> None:
+        if not self.linked:
+            self.linked = self.visible = True
+            self.links += 1
+            self.sender.connected(self.endpoint, self.links)
+            self.sender.bind(self.endpoint, self.id, resumes=True)
+            self.sender.resume(self.id)
+
+    def unlink(self, *, visible: bool = False) -> None:
+        self.linked, self.visible = False, visible
+        self.sender.disconnected(self.endpoint)
+        self.sender.hold(self.id, replay=False)
+        self.stray += self.frames
+        self.frames.clear()
+
+    def receive(self, frame: msg.Frame) -> None:
+        """Account for a frame as `Engine.receive` does."""
+        header, inbound = frame.header, self.inbound
+        whole: msg.Frame | None = self.assemblies.take(frame)
+        if whole is None or inbound.record_frame(ME, header.link, header.seq, 0)[0]:
+            return
+        lost, flagged = inbound.begin(header)
+        self.lost += lost
+        if lost or flagged:
+            self.got.append(GAP)
+        for message in inbound.take(ME, whole.messages)[0]:
+            if isinstance(message, msg.Publications):
+                self.got += map(int, message.payloads)
+        ack = inbound.ack(ME)
+        assert ack is not None
+        self.acks.append(ack)
+
+    def acknowledge(self) -> None:
+        ack = self.acks.popleft()
+        first = ack.published if isinstance(ack, msg.Resend) else None
+        self.sender.release(self.endpoint, ack.link, ack.seq, first)
+
+    def exchange(self) -> None:
+        """Pass frames and acknowledgements until none is left."""
+        self.publisher.drain()
+        while self.frames or self.acks:
+            while self.frames:
+                self.receive(self.frames.popleft())
+            while self.acks:
+                self.acknowledge()
+            self.publisher.drain()
+
+    def settle(self) -> None:
+        """Link again; a probe reveals the loss of the last frames."""
+        self.link()
+        for _ in range(3):
+            self.sender.put_urgent(self.endpoint, Encoder().message(msg.ACK_REQUEST))
+            self.exchange()
+        assert not self.sender.links[self.endpoint].outbox.unacknowledged
+
+
+def run_history(seed: int, *, lossy: bool) -> None:
+    """With `lossy`, the sender also refuses, expires and gives up publications."""
+    rng = Random(seed)
+    limit_bytes = 30_000 if lossy else 16 * MIB
+    config = Config(outbox_bytes_max=limit_bytes, outbox_high_water_bytes=9000, frame_bytes=2000)
+    publisher = Publisher(config)
+    peer, sender = publisher.add_peer(), publisher.sender
+    expiring: set[int] = set()
+
+    def publish() -> None:
+        max_age_ms = rng.choice((0, 0, 0, 50)) if lossy else 0
+        size, count = rng.choice((0, 0, 300, 4500)), rng.choice((1, 1, 3))
+        numbers = publisher.publish(peer, size=size, count=count, max_age_ms=max_age_ms)
+        expiring.update(numbers if max_age_ms else ())
+
+    def give_up() -> None:
+        if lossy and not peer.linked:
+            sender.give_up(peer.id)
+
+    def stall() -> None:
+        sender.stall(peer.endpoint)
+        if lossy and peer.linked and rng.random() < 0.5:
+            sender.links[peer.endpoint].outbox.shed()
+
+    steps: dict[Any, float] = {
+        publish: 10,
+        publisher.drain: 6,
+        lambda: peer.frames and peer.receive(peer.frames.popleft()): 14,
+        lambda: peer.acks and peer.acknowledge(): 10,
+        lambda: peer.frames and peer.frames.popleft(): rng.choice((0, 0.5)),
+        lambda: peer.acks and peer.acks.popleft(): rng.choice((0, 2)),
+        lambda: peer.stray and peer.receive(peer.stray.pop(0)): 3,
+        lambda: peer.linked and peer.unlink(visible=rng.random() < 0.5): rng.choice((0, 1)),
+        peer.link: 2,
+        peer.settle: 0.5,
+        give_up: 0.5,
+        stall: 0.3,
+        sender.recover: 0.3,
+    }
+    for step in rng.choices([*steps], [*steps.values()], k=250):
+        publisher.now += rng.random() * 0.01
+        step()
+    peer.settle()
+
+    sent, numbers = sender.sent, [number for number in peer.got if number != GAP]
+    assert numbers == sorted({*numbers}), "once and in order"
+    if not lossy:
+        assert peer.got == [*range(publisher.count)]
+    previous, told = -1, False
+    for number in (*peer.got, publisher.count):
+        if number != GAP:
+            # A gap in flight when frames are resent is told early, but after the loss.
+            missing = {*range(previous + 1, number)} - expiring - {*peer.refused}
+            assert told or not missing, f"no gap before {number}"
+            previous = number
+        told = number == GAP or (told and bool(lossy))
+    assert GAP in peer.got or not peer.refused
+    queued = publisher.count - len(peer.refused)
+    assert queued == sent.acknowledged + sent.unknown + sent.unsent + sent.expired
+    assert sent.acknowledged <= len(numbers) <= sent.acknowledged + sent.unknown
+    assert peer.lost <= sent.unknown + sent.unsent
+    assert sender.sent.stream(peer.id).settled == queued
+    assert (sender.budget.bytes, sender.spare.bytes, sender.held) == (0, 0, {})
+    assert sender.links[peer.endpoint].outbox.in_flight_bytes == 0
+
+
+@pytest.mark.parametrize("lossy", [False, True])
+def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(lossy: bool) -> None:
+    for seed in range(scaled(5000) if NIGHTLY else 100):
+        try:
+            run_history(seed, lossy=lossy)
+        except AssertionError as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+def test_only_unacknowledged_publications_are_resent() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    for _ in range(5):
+        publisher.publish(peer)
+        publisher.drain()
+    del peer.frames[2]
+    peer.exchange()
+    assert peer.got == [0, 1, 2, 3, 4]
+    assert (publisher.sender.sent.publications, publisher.sender.sent.resent) == (5, 3)
+
+
+def test_expired_publications_are_no_loss_when_a_hold_ends() -> None:
+    publisher = Publisher(Config())
+    peer, sent = publisher.add_peer(), publisher.sender.sent
+    peer.unlink()
+    publisher.publish(peer, count=2, max_age_ms=100)
+    publisher.publish(peer, count=3)
+    assert publisher.sender.counters()["publications_held"] == 5
+    publisher.now = 1.0
+    publisher.sender.give_up(peer.id)
+    assert (sent.expired, sent.unsent, publisher.memory_bytes) == (2, 3, 0)
+    peer.settle()
+    assert (peer.got, peer.lost) == ([GAP], 3)
+
+
+# ---------------------------------------------------------------- memory
+
+
+def test_held_queue_keeps_the_newest_and_never_slows_the_publisher() -> None:
+    publisher = Publisher(Config(outbox_bytes_max=MIB))
+    peer = publisher.add_peer()
+    peer.unlink()
+    for _ in range(30):
+        publisher.publish(peer, size=100_000)
+    assert (publisher.waits, peer.refused) == ([], [])
+    peer.settle()
+    assert (peer.got, peer.lost) == ([GAP, *range(20, 30)], 20)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("stalled", [False, True])
+def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bool) -> None:
+    budget_bytes = 17 * MIB
+    publisher = Publisher(Config(outboxes_bytes_max=budget_bytes))
+    live, *idle = [publisher.add_peer() for _ in range(6)]
+    for peer in idle:
+        if stalled:
+            publisher.now += 1
+            publisher.sender.stall(peer.endpoint)
+        else:
+            peer.unlink()
+    for to in [idle] * 150 if shared else [[peer] for peer in idle] * 30:
+        publisher.publish(*to, size=100_000)
+    assert publisher.memory_bytes > 14 * MIB
+    assert not any(peer.refused for peer in idle)
+    expected = []
+    for _ in range(70):  # a burst that the live peer has not read yet
+        expected += publisher.publish(live, size=100_000)
+        assert publisher.memory_bytes <= budget_bytes
+    assert {*publisher.waits} <= {live.endpoint}
+    for peer in (live, *idle):
+        peer.settle()
+    assert live.got == expected
+    for peer in idle:
+        assert GAP in peer.got or len(peer.got) == (150 if shared else 30)
+    assert any(GAP in peer.got for peer in idle)
+    assert publisher.memory_bytes == 0
+
+
+def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
+    sent, budget = send_counters(), Publisher(Config()).sender.spare
+    held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0))
+    held.add(entry)
+    held.add(entry)
+    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6)
+
+
+# ---------------------------------------------------------------- damaged headers
+
+
+@pytest.mark.parametrize("in_flight", [0, 2])
+@pytest.mark.parametrize(("field", "bits"), [("published", 64), ("flags", 8)])
+def test_one_flipped_bit_blocks_no_link(field: str, bits: int, in_flight: int) -> None:
+    for bit in range(bits):
+        publisher = Publisher(Config())
+        peer = publisher.add_peer()
+        publisher.publish(peer, count=5)
+        peer.exchange()
+        for _ in range(in_flight + 2):
+            publisher.publish(peer)
+            publisher.drain()
+        frame = peer.frames[in_flight]
+        damage: dict[str, Any] = {field: getattr(frame.header, field) ^ 1 << bit}
+        peer.frames[in_flight] = replace(frame, header=replace(frame.header, **damage))
+        peer.settle()
+        missing = {*range(publisher.count)} - {*peer.got}
+        assert GAP in peer.got or not missing, bit
+        peer.got.clear()
+        numbers = publisher.publish(peer, count=2)
+        peer.exchange()
+        assert peer.got == [*numbers], bit
