@@ -1,6 +1,6 @@
 """`python -m tests.chaos --seed 7 --seconds 60 --transport netns`: chaos, and its verdict.
 
-Exit 0: nothing lost, resurrected or made up; 1: something was, and here is what to run again.
+Exit 0: nothing lost silently, resurrected or made up; 1: something was, and here is the replay.
 """
 
 from __future__ import annotations

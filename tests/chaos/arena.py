@@ -14,6 +14,8 @@ class Arena(Cluster):
     """A cluster with lasting faults. Each fault is a `Rules`, and several can be active."""
 
     transport = ""
+    module = "tests.chaos.child"
+    """The program of the processes."""
 
     def __init__(self, names: Sequence[str], *, flags: tuple[str, ...] = STRICT) -> None:
         super().__init__(flags=flags)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import time
+from functools import partial
 from typing import Any
 
-from crdtpubsub import Member, NodeId, QueueFullError
+from crdtpubsub import Client, DrainError, Member, NodeId, QueueFullError
+from tests.chaos.planted import PLANTED
 from tests.cluster.child import Child, main
 
 Seen = tuple[str, str, str, object]
@@ -24,6 +27,19 @@ class Watched(Child):
         self.watching: asyncio.Task[None] | None = None
         self.receipts: list[tuple[int, dict[str, str] | None]] = []
         self.confirming: set[asyncio.Task[None]] = set()
+        self.gaps: list[tuple[str, int, float]] = []
+
+    def client(self, id: str) -> Client:
+        if id not in self.clients:
+            client = self.clients[id] = self.node.client(id, on_gap=partial(self.note_gap, id))
+            self.readers.append(asyncio.create_task(self.read(client)))
+        return self.clients[id]
+
+    def note_gap(self, client: str) -> None:
+        self.gaps.append((client, len(self.messages.get(client, ())), time.monotonic()))
+
+    async def plant(self, bug: str) -> None:
+        PLANTED[bug]()
 
     async def watch(self) -> None:
         """Note from now on, 50 times a second, whose members are shown and whose are hidden."""
@@ -109,6 +125,16 @@ class Watched(Child):
         receipt = await self.node.publish(channel, number)
         return {node: str(outcome) for node, outcome in receipt.owners.items()}
 
+    async def announce(self, channel: str, number: int) -> dict[str, Any]:
+        """Publish; return the members that were known before, and the outcome for each owner."""
+        known = [(m.node, m.id) for m in self.node.members(channel, include_down=True)]
+        return {"subscribers": known, "owners": await self.say(channel, number)}
+
+    async def flush(self, timeout: float) -> None:
+        """Wait until no publication is on its way. The checkers judge what was lost."""
+        with contextlib.suppress(DrainError):
+            await self.node.flush(timeout=timeout)
+
     async def can_confirm(self) -> bool:
         """Whether this version of the library has confirmed publications."""
         return "confirm" in inspect.signature(self.node.publish).parameters
@@ -153,7 +179,9 @@ class Watched(Child):
         messages, self.messages = self.messages, {}
         exits, self.exits = self.exits, {}
         receipts, self.receipts = self.receipts, []
+        gaps, self.gaps = self.gaps, []
         return {
+            "gaps": gaps,
             "listed": listed,
             "hidden": hidden,
             "messages": messages,

@@ -92,7 +92,11 @@ class Forgot:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """`owners`: what the receipt says of each, or None if there was none. The last one counts."""
+    """`owners`: what the receipt says of each, or None if there was none. The last one counts.
+
+    `subscribers`: the `(owner, client)` pairs that the publisher knew just before, hidden or not.
+    It is set only for a channel whose members never leave.
+    """
 
     began: float
     ended: float | None
@@ -101,6 +105,7 @@ class Publication:
     number: int
     confirmed: bool = False
     owners: dict[str, str] | None = None
+    subscribers: tuple[tuple[str, str], ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +116,8 @@ class Received:
     node_id: str
     messages: tuple[tuple[str, int], ...]
     exits: tuple[tuple[str, str], ...] = ()  # (client, channel)
+    gaps: tuple[tuple[str, int, float], ...] = ()
+    """The calls of `on_gap`: the client, how many of its `messages` it had read, and the time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,11 +25,10 @@ RESETS: Final = struct.pack("ii", 1, 0)
 
 
 class _Node(Process):
-    module = "tests.chaos.child"
-
     def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
         super().__init__(cluster, name, flags)
         assert isinstance(cluster, Mesh)
+        self.module = cluster.module
         self.proxy = _Line(cluster, self)
 
 

@@ -55,11 +55,10 @@ async def run(*command: str, said: str | None = None) -> str:
 
 
 class _Node(Process):
-    module = "tests.chaos.child"
-
     def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
         super().__init__(cluster, name, flags)
         assert isinstance(cluster, Namespaces)
+        self.module = cluster.module
         self.port = PORT
         self.ip = cluster.ip(name)
         self.wrapper = ("ip", "netns", "exec", cluster.namespace(name))

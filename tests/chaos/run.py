@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from tests.chaos import exits, queue, setfull
+from tests.chaos import exits, gaps, queue, setfull
 from tests.chaos.arena import Arena
 from tests.chaos.history import (
     Began,
@@ -33,6 +33,8 @@ from tests.cluster.cluster import Gone, Process, until
 
 CHANNELS: Final = tuple(f"room-{n}" for n in range(4))
 CLIENTS: Final = tuple(f"c{n}" for n in range(8))
+NEWS: Final = "news"
+"""Each process has one subscriber in this channel, which never leaves: see `tests.chaos.gaps`."""
 PATIENCE_S: Final = 90.0
 QUIET_WITHIN_S: Final = 60.0
 CONFIRM_S: Final = 10.0
@@ -48,13 +50,14 @@ class Verdict:
     setfull: setfull.SetFull
     queue: queue.Queue
     exits: exits.Exits
+    gaps: gaps.Gaps
     operations: Counter[str]
     faults: Counter[str]
     processes: int
 
     @property
     def valid(self) -> bool:
-        return self.setfull.valid and self.queue.valid and self.exits.valid
+        return self.setfull.valid and self.queue.valid and self.exits.valid and self.gaps.valid
 
     def as_dict(self) -> dict[str, Any]:
         """Plain data, for JSON."""
@@ -87,7 +90,14 @@ class Verdict:
             },
             "exits": {"due": self.exits.due, "seen": self.exits.seen}
             | {"missing": self.exits.missing, "extra": self.exits.extra},
-            "why": [*sets.why, *messages.why, *self.exits.why],
+            "gaps": {
+                name: getattr(self.gaps, name)
+                for name in (
+                    *("due", "delivered", "signalled", "unjudged", "calls"),
+                    *("silent", "reordered"),
+                )
+            },
+            "why": [*sets.why, *messages.why, *self.exits.why, *self.gaps.why],
         }
 
 
@@ -101,6 +111,7 @@ def judge(entries: Sequence[Entry]) -> Verdict:
         setfull.check(entries),
         queue.check(entries),
         exits.check(entries),
+        gaps.check(entries),
         operations,
         Counter(e.what for e in entries if isinstance(e, Fault)),
         sum(isinstance(e, Began) for e in entries),
@@ -119,6 +130,8 @@ class Run:
     """Operations per node and second, about."""
     segment_s: float = 45.0
     log: bool = False
+    config: dict[str, float] = field(default_factory=dict)
+    """The settings of all nodes."""
     _serials: count[int] = field(default_factory=lambda: count(1))
     _numbers: count[int] = field(default_factory=lambda: count(1))
     _away: set[str] = field(default_factory=set)
@@ -133,23 +146,28 @@ class Run:
 
     async def play(self, seconds: float) -> None:
         """Start the nodes, and inject faults for `seconds`."""
+        await self.start()
+        segments = max(1, round(seconds / self.segment_s))
+        each_s, names = seconds / segments, self.arena.names
+        schedules = [
+            schedule(self.seed * 1000 + number, seconds=each_s, nodes=names, kinds=self.kinds)
+            for number in range(segments)
+        ]
+        await self.inject(schedules, each_s)
+
+    async def start(self) -> None:
         names = self.arena.names
         self._locks = {name: asyncio.Lock() for name in names}
-        await self.arena.start_all(*names)
-        for name in names:
-            self._began(self.arena.processes[name])
+        for process in await self.arena.start_all(*names, config=self.config):
+            await self._began(process)
         self._confirms = await self.arena.processes[names[0]].ask("can_confirm")
+
+    async def inject(self, schedules: Sequence[Sequence[Step]], each_s: float) -> None:
+        """Run one segment of `each_s` seconds for each schedule."""
         async with asyncio.TaskGroup() as group:
-            users = [group.create_task(self._user(name)) for name in names]
-            segments = max(1, round(seconds / self.segment_s))
-            for number in range(segments):
-                steps = schedule(
-                    self.seed * 1000 + number,
-                    seconds=seconds / segments,
-                    nodes=names,
-                    kinds=self.kinds,
-                )
-                await self._segment(steps, seconds / segments, number)
+            users = [group.create_task(self._user(name)) for name in self.arena.names]
+            for number, steps in enumerate(schedules):
+                await self._segment(steps, each_s, number)
             for user in users:
                 user.cancel()
 
@@ -190,6 +208,7 @@ class Run:
                 return bool(await process.ask("unconfirmed") == 0)
 
             await until(all_answered, poll_s=0.05)
+            await process.ask("flush", timeout=QUIET_WITHIN_S, patience_s=PATIENCE_S)
         await self.arena.settle(*processes)
         for process in processes:
             await self._read(process, settled=number)
@@ -209,6 +228,8 @@ class Run:
                 process = self.arena.processes[name]
                 if self._work.is_set() and name not in self._away and process.running:
                     await self._operate(process, rng)
+                if self._work.is_set() and name not in self._away and process.running:
+                    await self._announce(process)
 
     async def _operate(self, process: Process, rng: Random) -> None:
         channel, client, pick = rng.choice(CHANNELS), rng.choice(CLIENTS), rng.getrandbits(16)
@@ -291,6 +312,17 @@ class Run:
         at = None if owners is None else ended
         self.history.add(Publication(began, at, node_id, channel, number, owners=owners))
 
+    async def _announce(self, process: Process) -> None:
+        began, node_id, number = time.monotonic(), process.id, next(self._numbers)
+        said, ended = await self._ask(process, "announce", channel=NEWS, number=number)
+        if said is None:
+            self.history.add(Publication(began, None, node_id, NEWS, number, subscribers=()))
+            return
+        known = tuple((owner, client) for owner, client in said["subscribers"])
+        self.history.add(
+            Publication(began, ended, node_id, NEWS, number, False, said["owners"], known)
+        )
+
     async def _read(self, process: Process, settled: int | None = None) -> None:
         began, node_id = time.monotonic(), process.id
         said, ended = await self._ask(process, "look", channels=CHANNELS)
@@ -313,8 +345,9 @@ class Run:
             self.history.add(Publication(at, ended, who, channel, number, True, owners))
         messages = [(client, n) for client, ns in said["messages"].items() for n in ns]
         left = [(client, channel) for client, es in said["exits"].items() for channel, _ in es]
-        if messages or left:
-            self.history.add(Received(ended, node_id, tuple(messages), tuple(left)))
+        calls = tuple((client, position, at) for client, position, at in said["gaps"])
+        if messages or left or calls:
+            self.history.add(Received(ended, node_id, tuple(messages), tuple(left), calls))
 
     # ---------------------------------------------------------------- faults
 
@@ -382,9 +415,10 @@ class Run:
             self.arena.move(process)
         others = [p for p in self.arena.processes.values() if p is not process and p.running]
         async with self._locks[process.name]:
-            await process.start([p.endpoint for p in others[:2]])
-            self._began(process)
+            await process.start([p.endpoint for p in others[:2]], config=self.config)
+            await self._began(process)
             self._away.discard(process.name)
 
-    def _began(self, process: Process) -> None:
+    async def _began(self, process: Process) -> None:
         self.history.add(Began(time.monotonic(), process.id, process.name))
+        await self._join(process, NEWS, "subscriber")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos import exits, queue, setfull
+from tests.chaos import exits, gaps, queue, setfull
 from tests.chaos.history import (
     Began,
     Ended,
@@ -74,6 +74,7 @@ def test_an_empty_test_never_passes() -> None:
     assert not setfull.check([*BEGIN, *quiet(1, 0)]).valid
     assert not setfull.check([*BEGIN, join(1, A, 1), read(2, A, 1)]).valid  # no quiet point
     assert not queue.check([]).valid
+    assert not gaps.check([]).valid
 
 
 def test_member_lost_at_a_reader_that_had_seen_it() -> None:
@@ -227,6 +228,99 @@ def test_received_message_that_was_refused_is_unexpected() -> None:
     assert not verdict.valid
 
 
+# -------------------------------------------------------------------- gaps
+
+
+def announced(number: int, node_id: str = A) -> Publication:
+    """Publication n happens at second n."""
+    return Publication(number, number + 0.1, node_id, "news", number, subscribers=((B, "bob"),))
+
+
+def stream(*items: float, at: float = 8) -> Received:
+    """What bob read: an integer is a message, and a float the time of a call of `on_gap`."""
+    messages: list[tuple[str, int]] = []
+    calls: list[tuple[str, int, float]] = []
+    for item in items:
+        if isinstance(item, int):
+            messages.append(("bob", item))
+        else:
+            calls.append(("bob", len(messages), item))
+    return Received(at, B, tuple(messages), gaps=tuple(calls))
+
+
+THREE: list[Entry] = [announced(1), announced(2), announced(3), *quiet(9, 0)]
+
+
+@pytest.mark.parametrize(
+    ("items", "signalled"),
+    [
+        ((1, 2, 3), 0),
+        ((0.5, 1, 2, 2.5, 3), 0),
+        ((1, 2.5, 3), 1),
+        ((2.5, 1, 3), 1),
+        ((1, 3.5), 2),
+        ((1.5, 2, 3.5), 2),
+    ],
+)
+def test_each_message_is_delivered_or_signalled(items: tuple[float, ...], signalled: int) -> None:
+    verdict = gaps.check([*THREE, stream(*items)])
+    assert verdict.valid, verdict.why
+    assert (verdict.due, verdict.delivered, verdict.signalled) == (3, 3 - signalled, signalled)
+
+
+@pytest.mark.parametrize(
+    ("what", "items"),
+    [
+        pytest.param("silent", (1, 3), id="no call"),
+        pytest.param("silent", (1, 2), id="no call for the last message"),
+        pytest.param("silent", (1, 1.5, 3), id="a call before the publication"),
+        pytest.param("silent", (1, 3, 3.5), id="a call behind a later message"),
+        pytest.param("silent", (1, 2.5), id="a call for only the first of two"),
+        pytest.param("reordered", (1, 3, 2), id="out of order"),
+        pytest.param("reordered", (1, 3.5, 3, 2), id="out of order behind a call"),
+    ],
+)
+def test_a_planted_bug_in_the_stream(what: str, items: tuple[float, ...]) -> None:
+    verdict = gaps.check([*THREE, stream(*items)])
+    assert getattr(verdict, what) == 1
+    assert not verdict.valid
+    assert what in verdict.why[0]
+
+
+def test_stream_continues_across_reads() -> None:
+    assert gaps.check([*THREE, stream(1, at=2), stream(2.5, 3)]).valid
+    assert gaps.check([*THREE, stream(1, 3, at=4), stream(4.5)]).silent == 1
+
+
+def test_only_later_messages_of_the_same_publisher_must_follow_the_call() -> None:
+    assert gaps.check([*THREE, announced(4, C), stream(1, 4, 4.5, 3)]).valid
+
+
+def test_call_of_another_client_signals_nothing() -> None:
+    other = Received(7, B, (), gaps=(("cid", 0, 2.5),))
+    assert gaps.check([*THREE, other, stream(1, 3)]).silent == 1
+
+
+def test_member_that_the_publisher_did_not_know_is_owed_nothing() -> None:
+    history = [replace(announced(1), subscribers=()), announced(2), *quiet(9, 0), stream(2)]
+    assert gaps.check(history).valid
+
+
+def test_killed_publisher_may_lose_only_its_last_messages() -> None:
+    killed = Ended(4, A, "killed")
+    verdict = gaps.check([*THREE, killed, stream(1)])
+    assert (verdict.valid, verdict.unjudged) == (True, 2)
+    assert gaps.check([*THREE, killed, stream(1, 3)]).silent == 1
+    assert gaps.check([*THREE, Ended(4, A, "goodbye"), stream(1)]).silent == 2
+    assert gaps.check([*THREE, Ended(20, A, "killed"), stream(1)]).silent == 2
+
+
+def test_subscriber_that_ended_may_miss_only_the_last_messages() -> None:
+    history = [*THREE[:3], Ended(8.5, B, "killed"), *quiet(9, 0, who=(A,))]
+    assert gaps.check([*history, stream(1)]).valid
+    assert gaps.check([*history, stream(1, 3)]).silent == 1
+
+
 # -------------------------------------------------------------------- exits
 
 
@@ -254,6 +348,8 @@ def test_history_round_trips_through_its_file(tmp_path: Path) -> None:
         Read(3, 4, A, (1, 2), (3,), ("strange",), settled=2),
         published(1, a="delivered 1"),
         Received(5, A, (("ann", 1),), (("ann", "room"),)),
+        announced(2),
+        stream(1, 2.5, 3),
         Fault(6, "cut", ("a", "b"), 2.5, {"loss": 0.1}),
         Ended(7, B, "killed"),
     ]

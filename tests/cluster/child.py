@@ -41,6 +41,7 @@ BATCH = 25
 class Child:
     def __init__(self, options: dict[str, Any]) -> None:
         config = Config(**options.pop("config", {}))
+        self.first = options.pop("first", None)  # channel and data, to publish right at the start
         self.node = Node(config=config, **options)
         self.clients: dict[str, Client] = {}
         self.exits: dict[str, list[list[str]]] = {}
@@ -55,6 +56,8 @@ class Child:
 
     async def start(self) -> str:
         await self.node.start()
+        if self.first is not None:
+            await self.node.publish(*self.first)
         return self.node.endpoint
 
     async def join(
@@ -137,7 +140,7 @@ class Child:
 
     async def publish(self, channel: str, data: object) -> dict[str, object]:
         receipt = await self.node.publish(channel, data)
-        return {"members": receipt.members, "owners": dict(receipt.owners)}
+        return {"members": receipt.members, "owners": dict(receipt.owners), "held": receipt.held}
 
     async def confirm_many(
         self, channel: str, first: int, count: int, confirm: float
@@ -155,6 +158,13 @@ class Child:
 
         await asyncio.gather(*(work() for _ in range(64)))
         return told
+
+    async def count_up(self, channel: str, first: int, count: int) -> None:
+        """Publish consecutive numbers, spread over many frames."""
+        for number in range(first, first + count):
+            await self.node.publish(channel, number)
+            if number % BATCH == 0:
+                await asyncio.sleep(0.002)
 
     async def publish_nowait(self, channel: str, data: object) -> int:
         return self.node.publish_nowait(channel, data)

@@ -476,6 +476,13 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def rss_bytes(process: Process, *, peak: bool = False) -> int:
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    name = "VmHWM" if peak else "VmRSS"
+    (kib,) = [line.split()[1] for line in status.splitlines() if line.startswith(name)]
+    return int(kib) * 1024
+
+
 def suspend(pid: int) -> None:
     """Send SIGSTOP, and wait for it: on a busy machine some threads run on for a while."""
 

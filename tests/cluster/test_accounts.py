@@ -1,4 +1,4 @@
-"""Unconfirmed publications of real processes through resets: each was received or is reported."""
+"""Unconfirmed publications of real processes through resets: each is received and counted once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from tests.cluster.cluster import Cluster, until
+from tests.cluster.cluster import Cluster, equals, until
 from tests.support.coroutines import async_test
 
 RESETS = 8
@@ -14,7 +14,7 @@ BURST = 400
 
 
 @async_test
-async def test_sent_is_received_and_reported_through_link_resets() -> None:
+async def test_sent_is_received_and_counted_once_through_link_resets() -> None:
     async with Cluster() as cluster:
         a, b = await cluster.start_all("a", "b")
         await b.join("room", "ann")
@@ -25,8 +25,8 @@ async def test_sent_is_received_and_reported_through_link_resets() -> None:
             count: int = (await b.ask("stats")).get("publications_received", 0)
             return count
 
-        resets = 0  # a reset may come between two frames, and lose nothing
-        while resets < RESETS or not (await b.ask("stats")).get("publications_lost"):
+        resets = 0  # a reset may come between two frames, and need no resend
+        while resets < RESETS or not (await a.ask("stats"))["publications_resent"]:
             resets += 1
             before = await received()
             flood = asyncio.create_task(
@@ -36,23 +36,20 @@ async def test_sent_is_received_and_reported_through_link_resets() -> None:
             await b.proxy.cut(["a"])
             for outcome, count in (await flood)["outcomes"].items():
                 outcomes[outcome] = outcomes.get(outcome, 0) + count
-            await cluster.meshed(a, b)
+            await equals(received, resets * BURST)
 
-        async def settled() -> bool:
-            sent, heard = await a.ask("stats"), await b.ask("stats")
-            on_its_way = sent["publications_sent"] - sent["publications_acknowledged"]
-            taken = heard["publications_received"] + heard.get("publications_lost", 0)
-            return bool(
-                taken == sent["publications_sent"]
-                and on_its_way == sent["publications_unacknowledged"]
-            )
+        total = resets * BURST
+        assert outcomes == {"queued": total}
 
-        await until(settled)
+        async def acknowledged() -> int:
+            count: int = (await a.ask("stats"))["publications_acknowledged"]
+            return count
+
+        await equals(acknowledged, total)
         sent, heard = await a.ask("stats"), await b.ask("stats")
-        queued = sent["publications_sent"] + sent["publications_unsent"]
-        assert queued == outcomes["queued"]
-        assert sum(outcomes.values()) == resets * BURST
-        assert 0 < heard["publications_lost"] <= sent["publications_unacknowledged"]
+        assert sent["publications_sent"] == heard["publications_received"] == total
+        assert sent["publications_unsent"] == sent["publications_unacknowledged"] == 0
+        assert not heard.get("publications_lost")
 
 
 async def more_than(count: Callable[[], Awaitable[int]], least: int) -> bool:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from pathlib import Path
 from statistics import median
 
 import pytest
 
 from crdtpubsub import Config
-from tests.cluster.cluster import Cluster, Process, until
+from tests.cluster.cluster import Cluster, Process, rss_bytes, until
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
@@ -20,12 +19,6 @@ MIB = 1024 * 1024
 SLACK_BYTES = 24 * MIB
 """What an allocator keeps, the frames inside ZeroMQ (1 MiB a link), and one message in the making.
 Without the bounds each of the two floods below is 160 MB."""
-
-
-def rss_bytes(process: Process) -> int:
-    status = Path(f"/proc/{process.pid}/status").read_text()
-    (kib,) = [line.split()[1] for line in status.splitlines() if line.startswith("VmRSS")]
-    return int(kib) * 1024
 
 
 async def median_latency_s(a: Process, b: Process, count: int) -> float:

@@ -127,7 +127,7 @@ async def test_channel_deleted_on_one_side_and_joined_on_the_other() -> None:
 
 
 @async_test
-async def test_member_without_a_direct_link_is_listed_and_refused() -> None:
+async def test_member_without_a_direct_link_is_listed_and_its_messages_are_held() -> None:
     async with Cluster() as cluster:
         a, b, c = await cluster.start_all("a", "b", "c")
         await cluster.split([a], [c])
@@ -138,22 +138,36 @@ async def test_member_without_a_direct_link_is_listed_and_refused() -> None:
         await until(linked_to_b_alone)
         await c.join("room", "far")
         await equals(partial(a.sees, "room"), {("c", "far")})
-        receipt = await a.ask("publish", channel="room", data="into the void")
-        assert receipt == {"members": 0, "owners": {c.id: "refused: no link"}}
-        with pytest.raises(Refused, match="QueueFullError: no node with members of 'room'"):
-            await a.ask("publish_nowait", channel="room", data="into the void")
+        receipt = await a.ask("publish", channel="room", data="first")
+        assert receipt == {"members": 1, "owners": {c.id: "queued"}, "held": [c.id]}
+        assert await a.ask("publish_nowait", channel="room", data="second") == 1
         await b.join("room", "near")
         await equals(partial(a.sees, "room"), {("c", "far"), ("b", "near")})
-        receipt = await a.ask("publish", channel="room", data="to b alone")
-        assert receipt["members"] == 1
-        assert receipt["owners"] == {b.id: "queued", c.id: "refused: no link"}
-        await equals(partial(b.ask, "got"), {"near": ["to b alone"]})
+        receipt = await a.ask("publish", channel="room", data="third")
+        assert receipt == {"members": 2, "owners": {b.id: "queued", c.id: "queued"}, "held": [c.id]}
+        await equals(partial(b.ask, "got"), {"near": ["third"]})
         assert await c.ask("got") == {}
         cluster.heal()
         await cluster.meshed(a, b, c)
         receipt = await a.ask("publish", channel="room", data="to both")
-        assert receipt["members"] == 2
-        await equals(partial(c.ask, "got"), {"far": ["to both"]})
+        assert (receipt["members"], receipt["held"]) == (2, [])
+        await equals(partial(c.ask, "got"), {"far": ["first", "second", "third", "to both"]})
+
+
+@async_test
+async def test_member_without_a_direct_link_is_refused_after_resume_s() -> None:
+    async with Cluster() as cluster:
+        a, _, c = await cluster.start_all("a", "b", "c", config={"resume_s": 0.5})
+        await cluster.split([a], [c])
+        await c.join("room", "far")
+        refused = {"members": 0, "owners": {c.id: "refused: no link"}, "held": []}
+        await equals(partial(a.ask, "publish", channel="room", data="lost"), refused)
+        with pytest.raises(Refused, match="QueueFullError: no node with members of 'room'"):
+            await a.ask("publish_nowait", channel="room", data="lost")
+        cluster.heal()
+        await cluster.meshed(a, c)
+        await a.ask("publish", channel="room", data="after")
+        await equals(partial(c.ask, "got"), {"far": ["after"]})
 
 
 async def _until_forgotten(process: Process, *nodes: str) -> None:

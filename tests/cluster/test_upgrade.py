@@ -17,6 +17,7 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import Codec, SyncNode
+from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
 from tests.support.internals import engine_of
 from tests.support.ports import free_port
@@ -64,6 +65,10 @@ node.close()
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return first_release(tmp_path_factory)
+
+
+def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The first release, less a socket option that makes libzmq abort at random."""
     place = unpack_release("87ef7b9", tmp_path_factory)
     with (place / "crdtpubsub/transport/security.py").open("a") as source:
@@ -272,7 +277,7 @@ def test_message_ages_are_not_sent_to_a_released_node(
         node.publish("room", 1, max_age_s=60)
         node.publish("room", 2, max_age_s=60, confirm=30)
         assert workers[0].ask("read", 2) == [1, 2]
-        assert not any(engine_of(node).knows_age(peer.node) for peer in node.peers())
+        assert not any(engine_of(node).knows(peer.node, KNOWS_AGE) for peer in node.peers())
         with node.subscribe("hall", max_age_s=60) as hall:
             assert workers[0].ask("wait", "hall", 1)
             assert workers[0].ask("publish", "hall", 3) == 1

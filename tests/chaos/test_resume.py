@@ -1,0 +1,187 @@
+"""Plain publications of real processes survive resets, partitions and pauses, or `on_gap` runs."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import combinations
+from typing import Any, Final
+
+import pytest
+
+from tests.chaos.arena import Arena
+from tests.chaos.schedule import Rules, between
+from tests.chaos.streaming import streaming_arena
+from tests.cluster.cluster import Process, equals, suspend, until, until_down
+from tests.support.coroutines import async_test
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(240)]
+
+RATE_HZ: Final = 500
+QUICK: Final = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}
+"""A silent peer is hidden after about a second, and `close` gives it up sooner."""
+
+SHORT_AND_FULL: Final = pytest.mark.parametrize(
+    ("seconds", "config"),
+    [pytest.param(0, QUICK, id="short"), pytest.param(30, {}, marks=pytest.mark.nightly, id="30s")],
+)
+"""Either way the fault lasts until the peer is hidden."""
+
+
+async def subscribed(processes: Sequence[Process]) -> None:
+    for process in processes:
+        await process.ask("listen", channels=["room"])
+    for process in processes:
+        await process.ask("wait_for", channel="room", count=len(processes), timeout=20)
+
+
+async def heard(process: Process, what: str) -> Any:
+    return (await process.ask("heard"))[what]
+
+
+async def assert_read_all(process: Process, published: Mapping[str, int]) -> None:
+    """Assert that the process reads each of these messages once and in order."""
+    await equals(partial(heard, process, "next"), published, timeout=60.0)
+    assert await heard(process, "jumps") == []
+
+
+async def until_reads_more(reader: Process, publisher: Process) -> None:
+    before = (await heard(reader, "next")).get(publisher.id, 0)
+
+    async def more() -> bool:
+        return bool((await heard(reader, "next")).get(publisher.id, 0) > before)
+
+    await until(more)
+
+
+@asynccontextmanager
+async def steady_streams(arena: Arena, config: Mapping[str, float]) -> AsyncIterator[list[Process]]:
+    """Let all nodes publish to all during the block; then check what each has read."""
+    processes = await arena.start_all(*arena.names, config=config)
+    await subscribed(processes)
+    for process in processes:
+        await process.ask("stream", channel="room", rate_hz=RATE_HZ)
+    await until_reads_more(processes[0], processes[-1])
+    yield processes
+    await until_reads_more(processes[0], processes[-1])
+    published = {process.id: await process.ask("stop_stream") for process in processes}
+    for process in processes:
+        await assert_read_all(process, published)
+        counters = await process.ask("stats")
+        assert not counters.get("publications_lost")
+        print(f"{process.name}: {await process.ask('heard')}", counters["publications_resent"])
+
+
+# -------------------------------------------------------------------- nothing is lost
+
+
+@pytest.mark.parametrize("resets", [2, pytest.param(60, marks=pytest.mark.nightly)])
+@async_test
+async def test_every_connection_is_reset_each_second(resets: int) -> None:
+    async with streaming_arena("abc") as arena:
+        async with steady_streams(arena, {}) as processes:
+            for number in range(resets):
+                await asyncio.sleep(1.0 if number else 0.0)
+                await asyncio.gather(*(arena.reset(x, y) for x, y in combinations("abc", 2)))
+        for process in processes:
+            assert (await process.ask("stats"))["publications_resent"] > 0
+
+
+@SHORT_AND_FULL
+@async_test
+async def test_partition_that_drops_packets(seconds: int, config: dict[str, float]) -> None:
+    async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):
+        ends_s = time.monotonic() + seconds
+        await arena.impose(Rules(drop=between("ab", "c")))
+        await asyncio.gather(until_down(a, c.id), until_down(b, c.id))
+        await asyncio.sleep(ends_s - time.monotonic())
+        await arena.calm()
+
+
+@SHORT_AND_FULL
+@async_test
+async def test_stopped_process(seconds: int, config: dict[str, float]) -> None:
+    async with streaming_arena("abc") as arena, steady_streams(arena, config) as (a, b, c):
+        ends_s = time.monotonic() + seconds
+        suspend(c.pid)
+        await asyncio.gather(until_down(a, c.id), until_down(b, c.id))
+        await asyncio.sleep(ends_s - time.monotonic())
+        c.signal(signal.SIGCONT)
+
+
+# -------------------------------------------------------------------- no needless gap
+
+
+@pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("how", ["close", "kill"])
+@async_test
+async def test_rolling_restart_never_calls_on_gap(how: str, rounds: int) -> None:
+    """`a` publishes and reads throughout, while the others end and start again in turn."""
+    async with streaming_arena("abc") as arena:
+        a, *others = processes = await arena.start_all("a", "b", "c")
+        await subscribed(processes)
+        for process in processes:
+            await process.ask("stream", channel="room", rate_hz=RATE_HZ)
+        for process in others * rounds:
+            await until_reads_more(a, process)
+            assert await heard(process, "gaps") == 0
+            old = process.id
+            await (process.close() if how == "close" else process.kill())
+            await until_down(a, old)
+            await process.start([a.endpoint])
+            await process.ask("listen", channels=["room"])
+            await process.ask("stream", channel="room", rate_hz=RATE_HZ)
+            await arena.meshed(*processes)
+            await until_reads_more(process, a)
+        await arena.settle(*processes)
+        assert [await heard(process, "gaps") for process in processes] == [0, 0, 0]
+        assert await heard(a, "jumps") == []
+
+
+# -------------------------------------------------------------------- a gap is signalled
+
+
+@pytest.mark.parametrize(
+    "config",
+    [pytest.param(QUICK, id="short"), pytest.param({}, marks=pytest.mark.nightly, id="defaults")],
+)
+@pytest.mark.parametrize(
+    ("fault", "names"),
+    [
+        pytest.param("paused", ("reader",), id="paused alone"),
+        pytest.param("paused", ("peer", "reader"), id="paused", marks=pytest.mark.nightly),
+        pytest.param("cut off", ("peer", "reader"), id="cut off", marks=pytest.mark.nightly),
+        pytest.param("cut from the script", ("peer", "reader"), id="cut from the script"),
+    ],
+)
+@async_test
+async def test_script_that_gives_a_subscriber_up_causes_a_gap(
+    fault: str, names: tuple[str, ...], config: dict[str, float]
+) -> None:
+    """The script starts, publishes and ends during the fault, so the subscriber never meets it."""
+    async with streaming_arena((*names, "script")) as arena:
+        processes = await arena.start_all(*names, config=config)
+        await subscribed(processes)
+        *peers, reader = processes
+        before = await heard(reader, "gaps")
+        if fault == "paused":
+            suspend(reader.pid)
+        else:
+            others = ["script", "peer"] if fault == "cut off" else ["script"]
+            await arena.impose(Rules(drop=between(["reader"], others)))
+        script = await arena.start("script", seeds=[processes[0].endpoint], config=config)
+        await script.ask("publish_next", channel="room")
+        await script.close()
+        reader.signal(signal.SIGCONT)
+        await arena.calm()
+
+        async def signalled() -> bool:
+            return bool(await heard(reader, "gaps") > before)
+
+        await until(signalled)
+        for peer in peers:
+            await assert_read_all(peer, {script.id: 1})

@@ -1,0 +1,126 @@
+"""Peers that never answer cost a publisher no time, and bounded memory for a bounded time."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+import pytest
+
+from crdtpubsub import Config
+from tests.chaos.schedule import Rules, between
+from tests.chaos.streaming import MODULE, streaming_arena
+from tests.chaos.test_resume import QUICK, assert_read_all, heard, subscribed
+from tests.cluster.cluster import Cluster, Process, equals, rss_bytes, suspend, until, until_down
+from tests.support.coroutines import async_test
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
+
+MIB: Final = 1024 * 1024
+SLACK_BYTES: Final = 12 * MIB
+"""The frames inside ZeroMQ, the message in the making, and what the allocator keeps."""
+NODES_PER_PROCESS: Final = 10
+
+
+async def counter(process: Process, name: str) -> int:
+    count: int = (await process.ask("stats")).get(name, 0)
+    return count
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        pytest.param({**QUICK, "resume_s": 2.0}, id="short"),
+        pytest.param({}, marks=pytest.mark.nightly, id="defaults"),
+    ],
+)
+@async_test
+async def test_host_that_never_returns(config: dict[str, float]) -> None:
+    async with streaming_arena("abc") as arena:
+        a, b, c = await arena.start_all("a", "b", "c", config=config)
+        await subscribed([a, b, c])
+        await arena.impose(Rules(drop=between("ab", "c")))
+        await until_down(a, c.id)
+        burst = await a.ask("burst", channels=["room"], count=300, size_bytes=20_000)
+        assert burst["waits"] == 0
+        assert burst["peak"] > 5_000_000
+        await a.ask("flush", timeout=20)
+        await assert_read_all(b, {a.id: 300})
+
+        async def free() -> bool:
+            return await counter(a, "publications_held") == 0
+
+        took_s = await until(free, timeout=Config(**config).resume_s + 20, poll_s=0.05)
+        print(f"free after {took_s:.1f} s")
+        await until(partial(below, a, "outbox_bytes", 10_000))
+        assert c.id not in (await a.ask("publish", channel="room", data=["", 0, ""]))["held"]
+        await c.kill()
+
+
+async def below(process: Process, name: str, limit: int) -> bool:
+    return await counter(process, name) < limit
+
+
+class Direct(Process):
+    """A process without a proxy, which would limit the rate."""
+
+    module = MODULE
+
+    @property
+    def endpoint(self) -> str:
+        return f"tcp://127.0.0.1:{self.port}"
+
+    def address(self) -> dict[str, object]:
+        return {"bind": self.endpoint}
+
+
+class DirectCluster(Cluster):
+    def make(self, name: str) -> Process:
+        return Direct(self, name, ())
+
+
+@pytest.mark.parametrize(
+    ("peers", "budget_mib", "size_bytes", "count"),
+    [
+        (5, 17, 100_000, 1000),
+        pytest.param(50, 64, 1_000_000, 1000, marks=pytest.mark.nightly),
+        pytest.param(50, 64, 10_000, 50_000, marks=pytest.mark.nightly),
+        pytest.param(50, 64, 10, 1_500_000, marks=pytest.mark.nightly),
+    ],
+)
+@async_test
+async def test_silent_peers_stay_within_the_budget(
+    peers: int, budget_mib: int, size_bytes: int, count: int
+) -> None:
+    """Each silent peer has its own channel, so their queues share no message."""
+    channels = [f"room-{number}" for number in range(peers)]
+    config = {"outboxes_bytes_max": budget_mib * MIB, "resume_s": 600.0}
+    async with DirectCluster() as cluster:
+        a, b = await cluster.start_all("a", "b", config=config)
+        await b.ask("listen", channels=channels)
+        hosts: list[Process] = []
+        for first in range(0, peers, NODES_PER_PROCESS):
+            hosts.append(await cluster.start(f"host{first}"))
+            some = channels[first : first + NODES_PER_PROCESS]
+            await hosts[-1].ask("add_nodes", channels=some, patience_s=120)
+        for channel in channels:
+            await a.ask("wait_for", channel=channel, count=2, timeout=120, patience_s=130)
+
+        async def linked() -> int:
+            return len(await a.linked())
+
+        await equals(linked, peers + len(hosts) + 1, timeout=120)
+        for host in hosts:
+            suspend(host.pid)
+        before = rss_bytes(a)
+        burst = await a.ask(
+            "burst", channels=channels, count=count, size_bytes=size_bytes, patience_s=300
+        )
+        grown = rss_bytes(a, peak=True) - before
+        print(f"{burst}; counted {burst['peak'] / MIB:.1f} MiB, RSS grew {grown / MIB:.1f} MiB")
+        await assert_read_all(b, {a.id: count})
+        assert await heard(b, "gaps") == 0
+        assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB
+        assert grown <= budget_mib * MIB + SLACK_BYTES
+        await asyncio.gather(*(host.kill() for host in hosts))
