@@ -8,6 +8,7 @@ from math import inf, log10
 from typing import Final
 
 from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.support.dataclass import restore_fields
 
 __all__ = ["Config"]
 
@@ -160,7 +161,6 @@ class Config:
     transfer_births: int = 400
     sums_births: int = 4096
 
-    resume_s: float = 60.0
     hello_interval_s: float = 0.5
     redial_interval_s: float = 1.0
     discovery_interval_s: float = 5.0
@@ -179,6 +179,11 @@ class Config:
     link_credit_bytes: int = _MIB
     frame_bytes: int = 64 * _KIB
     assemblies_bytes_max: int = 64 * _MIB
+
+    # New settings go last: a pickle has the values in this order.
+    resume_s: float = 60.0
+
+    __setstate__ = restore_fields
 
     def __post_init__(self) -> None:
         """Check each setting by itself, and then those that depend on each other."""

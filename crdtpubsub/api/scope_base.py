@@ -7,6 +7,7 @@ import threading
 import warnings
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
@@ -43,6 +44,7 @@ from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import (
     ClosedError,
     ConfigError,
+    CrdtPubSubError,
     QueueFullError,
     short_repr,
 )
@@ -930,11 +932,17 @@ class ScopeBase:
             # Leave time to send the message to those that are known.
             limit_s = confirm_s - min(confirm_s / 2, self._runtime.config.publish_wait_max_s)
             known = bool if owner is None else partial(self._runtime.queries.is_linked, owner)
-            unanswered = await self._wait_for_members(message, limit_s, known)
-            confirm_s = max(confirm_s - (monotonic() - began_at), confirm_s - limit_s)
+            try:
+                unanswered = await self._wait_for_members(message, limit_s, known)
+            except BaseException:  # cancelled: callers rely on the message being queued by now
+                with suppress(CrdtPubSubError):
+                    self._runtime.confirmations.send(message, confirm_s)
+                raise
+            unanswered += self._runtime.overdue()
+            confirm_s -= min(monotonic() - began_at, limit_s)
         ticket = self._runtime.confirmations.send(message, confirm_s)
         if message.owner is None:
-            ticket.unanswered = [*unanswered, *self._runtime.overdue()]
+            ticket.unanswered = unanswered
         if ticket.open:
             await wait_for_outcome(ticket)
         else:

@@ -295,7 +295,7 @@ class Dispatcher:
     # ---------------------------------------------------------------- members that are found late
 
     def on_learned(self, effect: Learned) -> None:
-        """Serve the queue groups of a peer whose members have arrived; end the replay log."""
+        """Serve the queue groups of a peer whose members have arrived."""
         self._sender.seal()
         log, state, peer = self._sender.replay, self._scopes.get(effect.scope), effect.node
         if state is not None and peer is not None:
@@ -310,12 +310,6 @@ class Dispatcher:
             for entry, audience in [*log.entries] if late else ():
                 for group in sorted(late.get(audience, ())):
                     self._serve_late(entry, group)
-        if log.entries and not self._engine.learning:
-            for entry, audience in log.entries:
-                cluster = self._engine.cluster
-                if audience.owner is not None and audience.owner not in cluster.peers:
-                    self._sender.sent.skip(self._sender.sent.stream(audience.owner), entry[1])
-            log.clear()
 
     def _serve_late(self, entry: Entry, group: str) -> None:
         for message in _messages_in(entry):

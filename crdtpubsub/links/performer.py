@@ -66,7 +66,7 @@ class Performer:
     def perform(self) -> list[ef.Effect]:
         """Perform and return the engine's pending effects. The caller holds the lock."""
         engine, sender, driver = self._engine, self._sender, self._driver
-        effects = engine.take()
+        effects, learned = engine.take(), False
         for effect in effects:
             match effect:
                 case ef.Send():
@@ -109,12 +109,15 @@ class Performer:
                 case ef.Missed():
                     driver.on_missed()
                 case ef.Learned():
+                    learned = True
                     driver.on_learned(effect)
                     effects += engine.take()  # it may have asked for members
                 case ef.DigestMatched():
                     driver.on_progress(effect)
                 case ef.Report() | ef.PeerChanged():
                     driver.report(effect)
+        if learned:  # only now: each of these effects may need the log
+            sender.end_replay()
         return effects
 
     def send_acks(self) -> None:

@@ -303,6 +303,18 @@ class Queues:
         if self.room_at(REPLAY_LOG) is not None:
             full.append(REPLAY_LOG)
 
+    def end_replay(self) -> None:
+        """Drop the replay log if all members are known. Messages to unknown nodes are lost."""
+        self.seal()
+        if not self.replay.entries or self._engine.learning:
+            return
+        cluster = self._engine.cluster
+        for entry, audience in self.replay.entries:
+            owner = audience.owner
+            if owner is not None and owner not in cluster.peers and owner not in cluster.departed:
+                self.sent.skip(self.sent.stream(owner), entry[1])
+        self.replay.clear()
+
     def gather(self, batch: PublishBatch, payload: bytes) -> bool:
         """Add `payload` to `batch`. Return False if a queue is full or `payload` is too long.
 
@@ -430,6 +442,7 @@ class Queues:
         self.seal()
         self.budget.clear()
         self.spare.clear()
+        self.replay.recount()
         for held in self.held.values():
             held.recount()
         for endpoint, link in self.links.items():

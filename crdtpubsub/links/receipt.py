@@ -10,6 +10,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.errors import ConfigError, NoMembersError, UnreachableError
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import restore_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +39,9 @@ class Receipt:
     groups: Mapping[str, Outcome] = field(default_factory=dict)
     _missing: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
     """With `confirm=`: a description of each node or queue group that lacks the message."""
-    held: tuple[NodeId, ...] = field(default=(), kw_only=True)
+    held: tuple[NodeId, ...] = field(default=(), kw_only=True, repr=False)
+
+    __setstate__ = restore_fields
 
     @property
     def complete(self) -> bool:

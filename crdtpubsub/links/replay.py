@@ -42,9 +42,10 @@ class ReplayLog:
         self.entries.append((entry, audience))
         self.bytes += len(entry[0])
         while self.bytes > self._bytes_max and len(self.entries) > 1:
-            (record, publications, _), _ = self.entries.popleft()
+            record, publications, _ = self.entries[0][0]
+            self.dropped += publications  # first: after an interrupt, rather a gap too many
             self.bytes -= len(record)
-            self.dropped += publications
+            del self.entries[0]
         if len(self.served) > 2 * len(self.entries):
             self.served = {audience: self.served[audience] for _, audience in self.entries}
 
@@ -57,6 +58,9 @@ class ReplayLog:
     @property
     def publications(self) -> int:
         return sum([entry[1] for entry, _ in self.entries])
+
+    def recount(self) -> None:
+        self.bytes = sum([len(entry[0]) for entry, _ in self.entries])
 
     def clear(self) -> None:
         self.entries.clear()

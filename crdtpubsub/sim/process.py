@@ -262,6 +262,8 @@ class Process(NoClients):
         except WireError:
             self.faulty_frames += 1
             return
+        if arrived is None:
+            return
         writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
             self.engine.counters["received_in_order"] += 1

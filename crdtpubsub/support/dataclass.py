@@ -1,9 +1,9 @@
-"""The dataclass decorator for messages, events and effects."""
+"""Helpers for dataclasses: a fast decorator, and loading pickles of earlier releases."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TypeVar, dataclass_transform
+from dataclasses import MISSING, dataclass, field, fields
+from typing import Any, TypeVar, dataclass_transform
 
 _T = TypeVar("_T")
 
@@ -17,3 +17,10 @@ def fast_dataclass(cls: type[_T]) -> type[_T]:
     and must not be mutated.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)
+
+
+def restore_fields(self: Any, state: list[object]) -> None:
+    """Serve as `__setstate__` of a frozen dataclass that has gained fields at its end."""
+    for number, each in enumerate(fields(self)):
+        default = each.default if each.default_factory is MISSING else each.default_factory()
+        object.__setattr__(self, each.name, state[number] if number < len(state) else default)

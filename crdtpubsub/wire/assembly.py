@@ -60,8 +60,11 @@ class Assemblies:
     def __len__(self) -> int:
         return len(self._partials)
 
-    def take(self, frame: Frame) -> Frame:
+    def take(self, frame: Frame) -> Frame | None:
         """Return `frame` with each chunk replaced by the record that it completes, if any.
+
+        Return None if a record has failed that its sender can resend. The frame of its last chunk
+        counts the record, and so must be treated as lost.
 
         Raises:
             FrameError: a completed record does not decode.
@@ -79,6 +82,8 @@ class Assemblies:
                 messages.append(message)
             elif header.to == self._me and (whole := self._add(message, header)) is not None:
                 messages.append(whole)
+            elif header.flags and message.at + len(message.data) == message.size:
+                return None
         return replace(frame, messages=tuple(messages))
 
     def sweep(self, is_expected: Callable[[NodeId], bool]) -> None:

@@ -95,7 +95,7 @@ def test_unknown_senders_leave_no_state() -> None:
         node.receive(frame_from(node_id, msg.Accuse(OTHER, 0, msg.Opinion.DOWN), seq=3), 100, 0.3)
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
-    assert cluster_of(node).inbound.last_frame(PEER) == (1, 3), "a peer is not evicted"
+    assert cluster_of(node).inbound.ack(PEER) == msg.FrameAck(1, 3), "a peer is not evicted"
 
 
 def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:

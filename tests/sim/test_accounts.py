@@ -8,12 +8,13 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import Weather
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_sent_is_received_and_reported(seed: int) -> None:
+@pytest.mark.parametrize("earlier", [False, True])
+@pytest.mark.parametrize("seed", range(6))
+def test_sent_is_received_and_reported(seed: int, earlier: bool) -> None:
     """Resets with late frames, lost and overtaken ones, a cut each way, a peer that lags."""
     loss = 0.05 * (seed % 3)
     weather = Weather(loss=loss, duplicate=0.02, shuffle=0.02 * (seed % 2))
-    world = World(seed=seed, nodes=3, weather=weather)
+    world = World(seed=seed, nodes=3, weather=weather, earlier_share=earlier)
     world.join(1, "room", "ann")
     world.run_until(lambda: world.members(0, "room") == {"ann@1"}, within=60.0)
     rng = world.rng
@@ -36,8 +37,14 @@ def test_sent_is_received_and_reported(seed: int) -> None:
     publisher, receiver = world.slots[0], world.slots[1]
     sent, received = publisher.publications, receiver.engine.counters["publications_received"]
     assert sent.publications > 50
-    assert sent.publications == received + receiver.gaps.get(publisher.node, 0)
     assert received == len(receiver.delivered) == len(set(receiver.delivered))
-    assert receiver.engine.counters["publications_lost"] > 0
-    if not loss and not seed % 2:  # frames get lost with their link alone: then the sender knows
-        assert receiver.gaps.get(publisher.node, 0) <= sent.unknown
+    lost = receiver.gaps.get(publisher.node, 0)
+    if earlier:
+        assert sent.publications == received + lost
+        assert lost > 0
+        if not loss and not seed % 2:  # frames get lost with their link alone: the sender knows
+            assert lost <= sent.unknown
+    else:  # only the small outboxes of the simulator lose messages
+        assert sent.publications + sent.unsent == received + lost
+        assert lost <= sent.unknown + sent.unsent
+        assert sent.resent > 0

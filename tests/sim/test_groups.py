@@ -150,7 +150,7 @@ def test_each_job_goes_to_one_worker_and_all_get_equal_shares() -> None:
     assert sum(client == "plain" for client, _, _ in world.slots[1].delivered) == 40
 
 
-def test_unconfirmed_job_is_done_once_or_reported_as_lost() -> None:
+def test_unconfirmed_job_is_done_once_although_frames_are_lost() -> None:
     world = crew(3, 6)
     world.network.weather = Weather(loss=0.2)
     for n in range(300):
@@ -161,9 +161,8 @@ def test_unconfirmed_job_is_done_once_or_reported_as_lost() -> None:
     world.run_until_quiet()
     times = done(world)
     assert set(times.values()) == {1}
-    lost = sum(process.gaps.get(world.slots[0].node, 0) for process in world.slots)
-    assert len(times) + lost == 300
-    assert lost > 20
+    assert len(times) == 300
+    assert world.slots[0].publications.resent > 20
 
 
 def test_workers_on_dead_or_unreachable_nodes_are_skipped() -> None:

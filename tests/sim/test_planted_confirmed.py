@@ -93,10 +93,12 @@ def table_id_ignored(patch: pytest.MonkeyPatch) -> None:
     """Bug: both sides ignore the table id. Either side's check alone would be enough."""
     plain, heard = ConfirmedReceiver.terms, ConfirmedSender.answers
 
-    def terms(self: ConfirmedReceiver, said: Terms, sender: NodeId, now: float) -> None:
+    def terms(
+        self: ConfirmedReceiver, said: Terms, sender: NodeId, now: float, *, late: bool
+    ) -> None:
         if said.table:
             said = replace(said, table=self._table(sender).id)
-        plain(self, said, sender, now)
+        plain(self, said, sender, now, late=late)
 
     def answers(
         self: ConfirmedSender, said: Answers, sender: NodeId, now: float, *, late: bool

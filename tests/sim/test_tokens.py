@@ -291,7 +291,8 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
         process.publish(Outgoing(DEFAULT_SCOPE, "ears", payload, after=token))
         if script.rng.random() < 0.2:
             world.reset(1, 2)
-    world.run_for(5.0)
+        # A message that is resent could otherwise arrive after the next writes.
+        world.run_until(lambda: delivered == len(known), within=60.0, what="delivered")
     return delivered
 
 

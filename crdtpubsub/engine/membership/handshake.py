@@ -98,7 +98,7 @@ class Handshake:
         link.handshaken, link.up, link.link = True, False, number
         if link.refused and link.until is not None:  # a process has restarted there
             link.until = now + 4 * TRIAL_S
-        link.refused, link.refusers = False, ()
+        link.refused, link.refusers, link.backing_off = False, (), False
         cluster.unopened.pop(endpoint, None)
         cluster.nonces.pop(link.nonce, None)
         link.nonce = cluster.rng.getrandbits(63) | 1
@@ -260,7 +260,10 @@ class Handshake:
             )
             return
         peer = cluster.peers.get(sender)
-        if peer is not None and not link.handshaken and cluster.is_held(sender) and not peer.up:
+        if link.backing_off and peer is None:  # a new process there keeps messages for this node
+            link.backing_off = False
+            cluster.out.append(Redial(link.endpoint))
+        elif peer is not None and not link.handshaken and cluster.is_held(sender) and not peer.up:
             self.reconnect(peer, now)
         if link.until is None and not known:
             link.until = now + 4 * TRIAL_S
@@ -324,6 +327,8 @@ class Handshake:
         link = self._by_nonce(nonce, sender)
         if link is not None and peer is not None and peer.endpoint == link.endpoint:
             self._bind_verified(link, peer.info, now)
+        elif link is not None and not link.up:  # its WELCOME is lost, and it may publish already
+            self._hello(link, now)
 
     def _by_nonce(self, nonce: int, sender: NodeId) -> Link | None:
         """Return the link that carried `nonce`, or None if the answer must be ignored.

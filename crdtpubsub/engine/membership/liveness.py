@@ -338,6 +338,7 @@ class Liveness:
         cluster.discovery.finish(endpoint)
         if (link := cluster.links.get(endpoint)) is not None:
             link.refused, link.refusers = True, (link.guest, *link.owed)
+            link.backing_off = True
             if link.spare:
                 cluster.disconnect(endpoint)  # no node has returned
         for candidate in cluster.candidates.values():

@@ -174,6 +174,7 @@ class Link:
     until: float | None = None  # the deadline of a trial dial
     spare: bool = False  # dialled speculatively, in case a node has returned
     refused: bool = False  # the last dial was refused
+    backing_off: bool = False  # since that refusal, the transport redials ever more rarely
     announced: NodeInfo | None = None  # this node's info, as the last WELCOME gave it
     refusers: tuple[NodeId | None, ...] = ()  # nodes that had greeted from here by that time
     silent_since: float | None = None  # time of the last dial, handshake or peer failure

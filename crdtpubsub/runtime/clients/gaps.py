@@ -66,26 +66,43 @@ class GapMailbox(Mailbox):
         while True:
             items = super().take_many(at_most)
             try:
+                while True:  # a mark at the head needs no place any more
+                    if not items or items[0] is not _GAP:
+                        break
+                    del items[0]  # atomic from here to the end of the loop body
+                    self._gaps -= 1
+                    self._skipped += 1
                 # Read after the items, so that no eviction can come in between.
-                at_head, marks = self._at_head, 0
-                if at_head == self._told and not self._gaps:
+                at_head = self._at_head
+                if at_head == self._told:
+                    if self._gaps and (ends := [n for n, x in enumerate(items) if x is _GAP]):
+                        self._requeue(items, ends[0])
                     return items
-                while marks < len(items) and items[marks] is _GAP:
-                    marks += 1
-                if at_head == self._told and not marks:
-                    end = next((n for n, item in enumerate(items) if item is _GAP), len(items))
-                    items, later = items[:end], items[end:]
-                    self.give_back(later)
-                    return items
+                self._requeue(items, 0)
             except BaseException:
                 self.give_back(items)
                 raise
-            self.give_back(items[marks:])
-            self._tell(at_head, marks)
+            self._tell(at_head)
 
-    def _tell(self, at_head: int, marks: int) -> None:
+    def _requeue(self, items: list[Message | Exit], start: int) -> None:
+        """Move `items[start:]` back to the head of the queue. An interrupt moves all or none."""
+        later = items[start:][::-1]
+        sizes = [item.size_bytes for item in later if not isinstance(item, Exit)]
+        messages, exits, size_bytes = len(sizes), len(later) - len(sizes), sum(sizes)
+        if self._reader_lock is None:
+            self._allocate()
+        with self._reader_lock:
+            del items[start:]  # atomic from here to the end
+            self._leading_exits = 0
+            self._exits += exits
+            self._removed -= messages
+            self._removed_bytes -= size_bytes
+            self._fan_out.queued_bytes += size_bytes
+            self._items.extendleft(later)
+
+    def _tell(self, at_head: int) -> None:
         """Call `on_gap`. If an interrupt ends the call, the next read repeats it."""
-        self._told, self._gaps = at_head, self._gaps - marks
+        self._told = at_head
         try:
             self._on_gap()
         except Exception:

@@ -367,6 +367,7 @@ class Mailbox(Inbox):
             self.overflow != "drop_oldest"
             or run.count > self.max_pending
             or run.size_bytes > self.max_pending_bytes
+            or self._fan_out.expiring  # `put` discards expired messages before it evicts others
         ):
             return False
         try:

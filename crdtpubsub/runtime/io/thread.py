@@ -214,6 +214,8 @@ class IOThread:
         except FrameError as error:
             self._on_malformed(data, error)
             return None
+        if frame is None:
+            return None
         core.counters["frames"] += 1
         if unknown := self.decoder.unknown_records:  # of a newer version
             self.decoder.unknown_records = 0
