@@ -17,7 +17,7 @@ import pytest
 from crdtpubsub import Config, DrainError, Exit, Node, NoMembersError, UnreachableError
 from tests.api.adapters import KINDS, create_node, scope_of, scopes
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.internals import core_of, mailbox_of, stalled
 from tests.support.nodes import PATIENT, WAIT_S, exits, joined, message, nothing_before, until
 from tests.support.ports import free_port
 
@@ -203,15 +203,11 @@ async def test_first_message_through_the_directory() -> None:
 async def test_first_request_waits_for_a_member(kind: str) -> None:
     async with existing(kind) as others:
         server = await joined(others[1], "server", "room")
-
-        async def serve() -> None:
-            (await message(server)).reply("pong")
-
-        serving = asyncio.create_task(serve())
         async with newcomer(kind, others) as new:
-            reply = await new.after_release(new.scope.request("room", "ping", timeout=WAIT_S))
-            assert reply.data == "pong"
-        await serving
+            asking = asyncio.ensure_future(new.scope.request("room", "ping", timeout=WAIT_S))
+            await new.after_release(until(lambda: mailbox_of(server).ready()))
+            (await message(server)).reply("pong")
+            assert (await asking).data == "pong"
         async with newcomer(kind, others) as new:
             with pytest.raises(NoMembersError):
                 await new.after_release(new.scope.request("hall", "ping", timeout=WAIT_S))

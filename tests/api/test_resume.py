@@ -133,8 +133,9 @@ async def test_resume_s_ends_a_hold(resume_s: float) -> None:
     async with pair_of("node", replace(RELINKING, resume_s=resume_s)) as pair:
         await pair.cut()
         await pair.here.publish("room", 1)
-        await until(lambda: not pair.here.publish_nowait("room", 2))
-        assert (await pair.here.publish("room", 2)).held == ()
+        async with asyncio.timeout(WAIT_S):
+            while (await pair.here.publish("room", 2)).held:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
         assert pair.counter("publications_held") == 0
         pair.line.mend()
         await until(lambda: all(peer.linked for peer in pair.here.peers()))

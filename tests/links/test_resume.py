@@ -124,7 +124,7 @@ class Peer:
     def receive(self, frame: msg.Frame) -> None:
         """Account for a frame as `Engine.receive` does."""
         header, inbound = frame.header, self.inbound
-        whole: msg.Frame | None = self.assemblies.take(frame)
+        whole = self.assemblies.take(frame)
         if whole is None or inbound.record_frame(ME, header.link, header.seq, 0)[0]:
             return
         lost, flagged = inbound.begin(header)
@@ -169,13 +169,13 @@ def run_history(seed: int, *, lossy: bool) -> None:
     config = Config(outbox_bytes_max=limit_bytes, outbox_high_water_bytes=9000, frame_bytes=2000)
     publisher = Publisher(config)
     peer, sender = publisher.add_peer(), publisher.sender
-    expiring: set[int] = set()
+    published_at: dict[int, int] = {}  # number without an age limit -> `len(peer.got)` then
 
     def publish() -> None:
         max_age_ms = rng.choice((0, 0, 0, 50)) if lossy else 0
         size, count = rng.choice((0, 0, 300, 4500)), rng.choice((1, 1, 3))
         numbers = publisher.publish(peer, size=size, count=count, max_age_ms=max_age_ms)
-        expiring.update(numbers if max_age_ms else ())
+        published_at.update(dict.fromkeys(() if max_age_ms else numbers, len(peer.got)))
 
     def give_up() -> None:
         if lossy and not peer.linked:
@@ -210,15 +210,9 @@ def run_history(seed: int, *, lossy: bool) -> None:
     assert numbers == sorted({*numbers}), "once and in order"
     if not lossy:
         assert peer.got == [*range(publisher.count)]
-    previous, told = -1, False
-    for number in (*peer.got, publisher.count):
-        if number != GAP:
-            # A gap in flight when frames are resent is told early, but after the loss.
-            missing = {*range(previous + 1, number)} - expiring - {*peer.refused}
-            assert told or not missing, f"no gap before {number}"
-            previous = number
-        told = number == GAP or (told and bool(lossy))
-    assert GAP in peer.got or not peer.refused
+    for number in sorted(published_at.keys() - {*numbers}):
+        later = next((n for n, other in enumerate(peer.got) if other > number), len(peer.got))
+        assert GAP in peer.got[published_at[number] : later], f"no gap for {number}"
     queued = publisher.count - len(peer.refused)
     assert queued == sent.acknowledged + sent.unknown + sent.unsent + sent.expired
     assert sent.acknowledged <= len(numbers) <= sent.acknowledged + sent.unknown

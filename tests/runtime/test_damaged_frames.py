@@ -1,0 +1,78 @@
+"""One damaged number in a frame blocks no link for good."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Header, Message, Terms
+from tests.api.test_gaps import GAP, Log
+from tests.support.coroutines import async_test
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
+
+pytestmark = pytest.mark.net
+
+
+@pytest.mark.parametrize(
+    ("field", "bit"),
+    [
+        *[("published", 1 << bit) for bit in (0, 1, 20, 63)],
+        *[("flags", flag) for flag in (RESENT, RETAINED, GAP_STEP)],
+    ],
+)
+@async_test
+async def test_publications_go_on_after_a_damaged_header(
+    field: str, bit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with nodes(2, config=PATIENT) as (here, there):
+        log, encode, damaged = Log(), Encoder.header, list[Header]()
+        ann = there.client(on_gap=log.gap)
+        await ann.join("room", wait="all", timeout=WAIT_S)
+
+        def damage(header: Header) -> bytes:
+            if header.sender == here.id and header.published == 2 and not damaged:
+                damaged.append(header)
+                flipped: dict[str, Any] = {field: getattr(header, field) ^ bit}
+                header = replace(header, **flipped)
+            return encode(header)
+
+        monkeypatch.setattr(Encoder, "header", staticmethod(damage))
+        for number in range(6):
+            await here.publish("room", number)
+            await here.flush(timeout=WAIT_S)
+        log.add(await ann.get_many())
+        while ann.pending:
+            log.add(await ann.get_many())
+        assert damaged
+        assert [x for x in log if x != GAP] == [*range(6)]
+        assert log[-2:] == [4, 5]
+
+
+@pytest.mark.parametrize("bit", [1 << 3, 1 << 62])
+@async_test
+async def test_confirmed_messages_go_on_after_a_damaged_lowest(
+    bit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with nodes(2, config=PATIENT) as (here, there):
+        ann = await joined(there, "ann", "room")
+        (await here.publish("room", 0, confirm=WAIT_S)).check()
+        encode, damaged = Encoder.message, list[Terms]()
+
+        def damage(encoder: Encoder, record: Message) -> bytes:
+            if isinstance(record, Terms) and not damaged:
+                damaged.append(record)
+                record = replace(record, lowest=record.lowest ^ bit)
+            return encode(encoder, record)
+
+        monkeypatch.setattr(Encoder, "message", damage)
+        # The message in that frame, and the one that reveals the damage, may stay unanswered.
+        numbers = iter(range(1, 100))
+        while not (await here.publish("room", last := next(numbers), confirm=0.1)).complete:
+            assert last < 90
+        (await here.publish("room", 100, confirm=WAIT_S)).check()
+        got = [(await message(ann)).data for _ in range(ann.pending)]
+        assert damaged
+        assert got == sorted({0, last, 100, *got})
