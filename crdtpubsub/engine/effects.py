@@ -208,7 +208,7 @@ class Learned:
     """This node knows more of the peers that ran before it started, or before it opened `scope`."""
 
     scope: str  # '' for all scopes
-    node: NodeId | None  # the peer whose members have arrived, if any
+    node: NodeId | None  # the peer whose members or queue groups have arrived, if any
 
 
 @fast_dataclass

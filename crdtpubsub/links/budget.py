@@ -11,6 +11,9 @@ SHARED_BYTES: Final = 4096
 """A record of at least this size is counted once, however many outboxes share it. Shorter records
 are counted per outbox, because the queue entry costs about as much as the record."""
 
+ENTRY_BYTES: Final = 128
+"""The memory of a short record besides its bytes. Live queues are short, and do not count it."""
+
 
 class Budget:
     """Counts the bytes queued in all outboxes, and limits each outbox accordingly.
@@ -20,11 +23,12 @@ class Budget:
     healthy peer can always queue as much as a slow one.
     """
 
-    __slots__ = ("_holders", "bytes", "bytes_max", "refused")
+    __slots__ = ("_holders", "bytes", "bytes_max", "entry_bytes", "refused")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
+        self.entry_bytes = 0  # charged for each short record, besides its size
         self.refused = 0  # records that fitted their outbox but not the budget
         self._holders: dict[int, int] = {}  # `id` of a long record -> outboxes that hold it
 
@@ -48,6 +52,8 @@ class Budget:
             holders = self._holders[id(record)] = self._holders.get(id(record), 0) + 1
             if holders > 1:
                 return
+        else:
+            size += self.entry_bytes
         self.bytes += size
 
     def release(self, record: bytes) -> None:
@@ -57,6 +63,8 @@ class Budget:
             if holders > 0:
                 self._holders[id(record)] = holders
                 return
+        else:
+            size += self.entry_bytes
         self.bytes -= size
 
     def clear(self) -> None:
@@ -72,6 +80,7 @@ class SpareBudget(Budget):
 
     def __init__(self, live: Budget) -> None:
         super().__init__(live.bytes_max)
+        self.entry_bytes = ENTRY_BYTES
         self._live = live
 
     @property

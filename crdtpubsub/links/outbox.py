@@ -355,7 +355,7 @@ class Outbox:
             queue.popleft()
             # `Budget.release` inlined: runs hundreds of times a frame.
             if record_bytes < SHARED_BYTES:
-                budget.bytes -= record_bytes
+                budget.bytes -= record_bytes + budget.entry_bytes
             else:
                 budget.release(record)
             size += left

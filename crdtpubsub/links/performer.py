@@ -63,7 +63,7 @@ class Performer:
         self._sender = sender
         self._driver = driver
 
-    def perform(self) -> list[ef.Effect]:
+    def perform(self) -> list[ef.Effect]:  # noqa: PLR0915  (one case for each effect)
         """Perform and return the engine's pending effects. The caller holds the lock."""
         engine, sender, driver = self._engine, self._sender, self._driver
         effects, learned = engine.take(), False

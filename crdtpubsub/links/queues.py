@@ -26,8 +26,9 @@ from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.limits import CHUNK, U32_MAX
 from crdtpubsub.wire.messages import ANYBODY, KNOWS_AGE, KNOWS_RESUME, Age
 
-TRIM_BYTES: Final = 64 * 1024
-"""Over budget, the longest queues of held publications shrink in steps of this size."""
+TRIM_STEPS: Final = 32
+"""Over budget, the longest queues of held publications shrink by one such part at a time."""
+
 REPLAY_LOG: Final = "replay log"
 """Names the replay log among the queues that publishers wait for. The others are named by their
 endpoint or, without a link, by their node id."""
@@ -193,7 +194,8 @@ class Queues:
         spare = self.spare
         while spare.excess_bytes > 0 and (queues := [h for h in self.held.values() if h.bytes]):
             # Shared records count once, so all long queues must drop them.
-            limit_bytes = max([held.bytes for held in queues]) - TRIM_BYTES
+            longest_bytes = max([held.bytes for held in queues])
+            limit_bytes = longest_bytes - longest_bytes // TRIM_STEPS - 1
             for held in queues:
                 held.shrink(limit_bytes, self.clock())
         for link in self.links.values() if spare.excess_bytes > 0 else ():

@@ -29,7 +29,7 @@ class ReplayLog:
     def __init__(self, bytes_max: int) -> None:
         self.entries: deque[tuple[Entry, Audience]] = deque()
         self.served: dict[Audience, set[str]] = {}  # every audience -> groups that got it later
-        self.bytes = 0
+        self.bytes = self.publications = 0
         self.dropped = 0  # publications that made room for newer ones
         self.stalled = False  # a publisher timed out on the log; others no longer wait for it
         self._bytes_max = bytes_max
@@ -41,10 +41,12 @@ class ReplayLog:
         self.served.setdefault(audience, set())
         self.entries.append((entry, audience))
         self.bytes += len(entry[0])
+        self.publications += entry[1]
         while self.bytes > self._bytes_max and len(self.entries) > 1:
             record, publications, _ = self.entries[0][0]
             self.dropped += publications  # first: after an interrupt, rather a gap too many
             self.bytes -= len(record)
+            self.publications -= publications
             del self.entries[0]
         if len(self.served) > 2 * len(self.entries):
             self.served = {audience: self.served[audience] for _, audience in self.entries}
@@ -55,14 +57,12 @@ class ReplayLog:
             if audience.owner == node_id or (audience.owner is None and audience.scope in scopes):
                 yield entry
 
-    @property
-    def publications(self) -> int:
-        return sum([entry[1] for entry, _ in self.entries])
-
     def recount(self) -> None:
         self.bytes = sum([len(entry[0]) for entry, _ in self.entries])
+        self.publications = sum([entry[1] for entry, _ in self.entries])
 
     def clear(self) -> None:
         self.entries.clear()
         self.served.clear()
-        self.bytes, self.dropped, self.stalled = 0, 0, False
+        self.bytes = self.publications = self.dropped = 0
+        self.stalled = False

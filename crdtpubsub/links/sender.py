@@ -106,11 +106,12 @@ class Sender(Queues):
         """
         if self.open is not None or self.to_drain or len(payload) > DIRECT_BYTES_MAX:
             return False
-        now, links = self.clock(), batch.receivers
+        now, links = self.clock(), batch.links
         if len(links) > DIRECT_LINKS_MAX or self._direct_at - now > DIRECT_INTERVAL_S:
             return False
-        if batch.audience is not None:
-            return False
+        for node_id in batch.route.held:
+            if self._engine.is_visible(node_id):  # publishers may have to wait for it
+                return False
         for _, endpoint in links:
             link = self.links.get(endpoint)
             if link is None or link.blocked or link.stalled or link.parked or not link.outbox.idle:
@@ -127,6 +128,10 @@ class Sender(Queues):
             if not transport.send_asleep(endpoint, data):
                 link.parked = data
                 self.to_drain.add(endpoint)
+        for node_id in batch.route.held:
+            self.publish(node_id, entry, [])
+        if batch.audience is not None:
+            self.replay.add(entry, batch.audience)
         self.streamed += 1
         return True
 

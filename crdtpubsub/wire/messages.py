@@ -334,7 +334,7 @@ class Summary:
 
     scope: str
     ranges: Ranges  # the sequence numbers of its own members, live or not
-    groups: bytes  # the marks of its channels that have queue groups
+    groups: bytes  # the marks of its channels with queue groups whose members did not precede this
 
 
 @fast_dataclass

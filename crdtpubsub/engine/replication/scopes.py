@@ -25,9 +25,12 @@ from crdtpubsub.engine.rng import Rng
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import SCOPES_MAX
-from crdtpubsub.wire.messages import Addressed, Publication, Publications, Summary
+from crdtpubsub.wire.messages import Addressed, Deltas, Publication, Publications, Summary
 
 SKIP_INTERVAL_S = 1.0
+
+GROUPED_AHEAD_MAX: Final = 32
+"""Each may open a range of sequence numbers, and a peer accepts 64 of these for an owner."""
 
 LARGE: Final = 1_000_000
 """Above this many memberships (130 MB on each node), a scope should be sharded."""
@@ -102,12 +105,25 @@ class ScopeState:
     def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the `sharded_peers` that have not agreed since that stamp."""
 
-    def summary(self) -> Summary:
+    def summary(self, scope: str) -> Summary:
+        """Return the summary of the local members, addressed to `scope`."""
         members = self.members
-        marks = [
-            mark_of(channel, grouped=True) for channel in members.add_owner(members.me).grouped
-        ]
-        return Summary(self.scope, members.seen(members.me), pack_marks(marks))
+        channels = members.add_owner(members.me).grouped
+        marks = pack_marks([mark_of(channel, grouped=True) for channel in channels])
+        return Summary(scope, members.seen(members.me), marks)
+
+    def introduction(self) -> list[Deltas | Summary]:
+        """Return the summary for a full node, behind the members of queue groups if they are few.
+
+        Its first messages then need not wait for all other members.
+        """
+        members, me = self.members, self.members.me
+        grouped = members.add_owner(me).grouped
+        if not grouped or sum(map(len, grouped.values())) > GROUPED_AHEAD_MAX:
+            return [self.summary(self.scope)]
+        seqs = [members.clients(me, channel)[c] for channel in grouped for c in grouped[channel]]
+        ahead = Deltas(self.scope, (members.delta(me, from_seqs(seqs)),))
+        return [ahead, Summary(self.scope, members.seen(me), b"")]
 
     def request_groups(self, peer: NodeId, channels: Iterable[str], now: float) -> None:
         """Ask a synced peer for those of its queue groups in `channels` that are not known."""

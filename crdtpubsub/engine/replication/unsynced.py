@@ -39,7 +39,7 @@ class Unsynced:
         self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
         self._on_change()
 
-    def expect(self, peer: NodeId, ranges: Ranges, groups: bytes | None = None) -> None:
+    def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
         """Record what a peer says of its own members."""
         if (expected := self.peers.get(peer)) is None:
             return
@@ -47,7 +47,7 @@ class Unsynced:
             expected.ranges = ranges
         if groups is not None:
             expected.groups = frozenset(read_marks(groups))
-            self._cluster.out.append(Learned(self._scope, None))
+            self._cluster.out.append(Learned(self._scope, peer))
         self.check(peer)
 
     def check(self, peer: NodeId) -> None:

@@ -29,7 +29,16 @@ from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.engine.sharding.router import GroupLookup, ShardedRouter
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Digest, DigestEntry, Follow, Marks, Members, Message, Pull
+from crdtpubsub.wire.messages import (
+    Digest,
+    DigestEntry,
+    Follow,
+    Marks,
+    Members,
+    Message,
+    Pull,
+    Summary,
+)
 
 FRAMES_PER_S: Final = 2000
 """The maximum rate of outgoing frames with changed marks."""
@@ -218,6 +227,8 @@ class ShardedState(ScopeState):
             self.send_digest(peer.node)
 
     def _introduce(self, peer: Peer) -> None:
+        if peer.linked and peer.resumes:  # ahead of the marks, which may take a second to load
+            self._cluster.send([peer.node], self.summary(self.marks_scope_name))
         if peer.linked:
             self._cluster.send([peer.node], self._marks_since(0))
 
@@ -459,6 +470,8 @@ class ShardedState(ScopeState):
             self._cluster.count("marks_of_others")  # gossip will deliver the sender's node info
             return
         match message:
+            case Summary():
+                self.unsynced.expect(sender, None, message.groups)
             case Marks():
                 if not self.interests.take(sender, message):
                     self._ask(sender, now)

@@ -53,8 +53,13 @@ def undiscovered(core: Core) -> Counter[NodeId]:
     """
     core.sender.seal()
     log = core.sender.replay
-    awaited = {x for to in log.served for x in core.engine.awaited(to.scope, to.channel)}
-    return Counter(dict.fromkeys(map(NodeId, awaited), log.publications if awaited else 0))
+    if not log.entries:
+        return Counter()
+    awaited = core.engine.cluster.discovery.awaited()
+    for audience in () if awaited else log.served:  # there may be thousands, so stop at the first
+        if awaited := core.engine.awaited(audience.scope, audience.channel):
+            break
+    return Counter(dict.fromkeys(map(NodeId, awaited), log.publications))
 
 
 def with_names(core: Core, counts: Mapping[NodeId, int]) -> Missing:
