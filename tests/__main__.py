@@ -27,7 +27,7 @@ LINTERS: Final = (
     ("mypy",),
     ("lint-imports",),
 )
-# Three workers for two cores: tests on real processes mostly wait.
+# Four workers for two cores: tests on real processes mostly wait.
 PYTEST: Final = (
     "pytest",
     "-q",
@@ -35,7 +35,7 @@ PYTEST: Final = (
     "-W",
     "error",
     "-n",
-    "3",
+    "4",
     "--dist",
     "loadgroup",
 )

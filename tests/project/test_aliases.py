@@ -90,6 +90,7 @@ def test_pickles_of_a_release_are_read(release: Path) -> None:
             assert value == crdtpubsub.Config(probe_interval_s=2.0)
         else:
             assert repr(value) == old_repr
+    assert pickle.loads(pickles["receipt"][0]).held == ()
 
 
 @pytest.mark.parametrize("old", MOVED)

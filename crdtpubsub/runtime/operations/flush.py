@@ -164,7 +164,10 @@ class FinalFlush:
             self._discovering = bool(undiscovered(core))
             self._undelivered = {node_id: n for node_id, n in counts if n}
             self._owed = {
-                node_id: n for node_id, n in counts if (is_visible if n else link_of)(node_id)
+                node_id: n
+                for node_id, n in counts
+                if (is_visible if n else link_of)(node_id)
+                and not core.engine.cluster.has_refused(node_id)  # no second opinion comes now
             }
             for node_id, count in self._owed.items():
                 link = core.sender.links.get(link_of(node_id) or "")
