@@ -12,6 +12,7 @@ Install them with `pip install 'crdtpubsub[socketio]'`.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
@@ -57,6 +58,9 @@ except ImportError as error:
 __all__ = ["AsyncManager", "Manager"]
 
 _NodeOrScope = Node | Scope | SyncNode | SyncScope
+
+log: Final = logging.getLogger("crdtpubsub.socketio")
+"""For warnings of undelivered events: by default, the logger of a server shows only errors."""
 
 _EMITS: Final = "emits"
 """The channel in which all servers listen."""
@@ -291,7 +295,7 @@ class _Base(BaseManager):
     def _warn_of_gap(self) -> None:
         if monotonic() >= self._warned_at + _GAP_WARNING_S:
             self._warned_at = monotonic()
-            self._get_logger().warning(
+            (self.logger or log).warning(
                 "clients of this server may have missed events, because it was paused, cut off or "
                 "too slow"
             )
@@ -314,7 +318,7 @@ class _Base(BaseManager):
                 "%s reached nobody: no server is running, or none answered in time", what
             )
         elif isinstance(error, DrainError):
-            self._get_logger().warning("%s has not reached all servers yet: %s", what, error)
+            (self.logger or log).warning("%s has not reached all servers yet: %s", what, error)
         else:
             self._get_logger().error("%s failed: %s", what, error)
 

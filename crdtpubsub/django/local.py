@@ -277,8 +277,8 @@ class LocalLayer:
         """Send a message to one reader of a normal channel, or keep it; False if all is full."""
         if not self._knows_readers:  # a kept message would be lost if this process ends now
             readers = partial(self.scope.count, READERS + channel)
-            await wait_until_known(self.scope, MEMBERS_S, readers)
-            self._knows_readers = self._knows_readers or not readers()
+            if not await wait_until_known(self.scope, self._expiry_s, readers):
+                self._knows_readers = True
         if channel not in self.kept and self.scope.count(READERS + channel):
             outcome = await self._send_to_reader(channel, data)
             if outcome is Outcome.REFUSED_FULL or not outcome.refused:

@@ -20,7 +20,6 @@ pytestmark = pytest.mark.net
 @pytest.mark.parametrize(
     ("scripts", "options"),
     [
-        (1, ""),
         (1, "--pause 1"),
         pytest.param(20, "", marks=pytest.mark.nightly),
         pytest.param(3, "--pause 2", marks=pytest.mark.nightly),

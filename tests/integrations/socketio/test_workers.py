@@ -19,7 +19,7 @@ from socketio.exceptions import ConnectionError as RefusedError
 
 from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
-from tests.cluster.cluster import ROOT, suspend
+from tests.cluster.cluster import ROOT, suspend, without_slowness
 from tests.integrations.asgi.workers import workers as web_servers
 from tests.integrations.socketio.servers import (
     KINDS,
@@ -166,7 +166,7 @@ async def test_scripts_that_end_at_once_reach_all_servers(
             capture_output=True,
             text=True,
         )
-        assert (done.returncode, done.stderr) == (0, "")
+        assert (done.returncode, without_slowness(done.stderr)) == (0, "")
 
     async with visits() as visit:
         visitors = [await visit(worker, rooms=["lobby"]) for worker in workers]
