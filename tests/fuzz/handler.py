@@ -171,7 +171,7 @@ class Victim:
         except FrameError:
             return False
         size = len(data)
-        for part in slices(arrived, CONFIG.slice_births):
+        for part in () if arrived is None else slices(arrived, CONFIG.slice_births):
             self.engine.receive(part, size, self.now)
             self.perform_effects()
             size = 0

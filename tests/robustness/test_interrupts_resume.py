@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from crdtpubsub import Client, Node
-from tests.api.test_first_message import existing, newcomer
-from tests.api.test_gaps import GAP, Log
-from tests.api.test_resume import pair_of
 from tests.robustness.test_interrupts import breaks, check, everywhere
+from tests.runtime.test_first_message import existing, newcomer
+from tests.runtime.test_gaps import GAP, Log
+from tests.runtime.test_resume import pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, mailbox_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, nodes

@@ -9,7 +9,7 @@ import pytest
 
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Header, Message, Terms
-from tests.api.test_gaps import GAP, Log
+from tests.runtime.test_gaps import GAP, Log
 from tests.support.coroutines import async_test
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
 

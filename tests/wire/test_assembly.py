@@ -16,7 +16,7 @@ from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.header import cluster_tag
-from crdtpubsub.wire.messages import Chunk, Frame, Header, Message, Probe, Publication
+from crdtpubsub.wire.messages import RESUMES, Chunk, Frame, Header, Message, Probe, Publication
 
 CLUSTER = cluster_tag("test")
 ME, HER, HIM = (NodeId(f"{number:032x}") for number in (1, 2, 3))
@@ -43,7 +43,9 @@ class Receiver:
         self, *records: bytes, by: NodeId = HER, to: NodeId = ME, link: int = 1
     ) -> tuple[Message, ...]:
         data = frame(Encoder().header(Header(CLUSTER, by, to, link, 0)), records)
-        return self.assemblies.take(self.decoder.decode(data)).messages
+        taken = self.assemblies.take(self.decoder.decode(data))
+        assert taken is not None
+        return taken.messages
 
 
 def said(text: str = "hello " * 10) -> Publication:
@@ -55,6 +57,14 @@ def cut(message: Message, number: int = 0, *, each: int = 7) -> list[bytes]:
     return [
         chunk(number, len(record), at, record[at : at + each]) for at in range(0, len(record), each)
     ]
+
+
+def test_last_frame_of_a_failed_record_counts_as_lost_if_its_sender_resends() -> None:
+    receiver, (first, _, *rest, last) = Receiver(), cut(said())
+    header = Encoder().header(Header(CLUSTER, HER, ME, 1, 0, flags=RESUMES))
+    frames = [receiver.decoder.decode(frame(header, [part])) for part in (first, *rest, last)]
+    lost = [receiver.assemblies.take(each) is None for each in frames]
+    assert lost == [False] * (len(frames) - 1) + [True]
 
 
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=8), st.integers(1, 50))

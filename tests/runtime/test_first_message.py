@@ -10,12 +10,14 @@ import logging
 import socket
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import pytest
 
 from crdtpubsub import Config, DrainError, Exit, Node, NoMembersError, UnreachableError
 from tests.api.adapters import KINDS, create_node, scope_of, scopes
+from tests.runtime.test_gaps import GAP, Log
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, mailbox_of, stalled
 from tests.support.nodes import PATIENT, WAIT_S, exits, joined, message, nothing_before, until
@@ -54,8 +56,10 @@ class Newcomer:
 
 
 @asynccontextmanager
-async def newcomer(kind: str, others: list[Any], seed: str = "") -> AsyncIterator[Newcomer]:
-    node = create_node(kind, seeds=[seed or others[0].node.endpoint], config=PATIENT)
+async def newcomer(
+    kind: str, others: list[Any], seed: str = "", config: Config = PATIENT
+) -> AsyncIterator[Newcomer]:
+    node = create_node(kind, seeds=[seed or others[0].node.endpoint], config=config)
     async with AsyncExitStack() as stack, AsyncExitStack() as stalls:
         for other in others:
             await stalls.enter_async_context(stalled(other.node))
@@ -163,7 +167,8 @@ async def test_first_message_of_a_scope_that_was_just_opened(kind: str) -> None:
     async with existing(kind, 1) as [other]:
         ann, worker = await joined(other, "ann", "room"), other.client()
         await worker.join("room", queue="workers")
-        async with create_node(kind, seeds=[other.node.endpoint], config=PATIENT) as node:
+        config = replace(PATIENT, publish_wait_max_s=0.02)  # a sharded scope waits for marks
+        async with create_node(kind, seeds=[other.node.endpoint], config=config) as node:
             await node.met(timeout=WAIT_S)
             for number in range(2):  # the second time, it is opened again
                 async with stalled(other.node):
@@ -193,6 +198,21 @@ async def test_first_message_through_the_directory() -> None:
         async with Node() as node:
             await node.publish("room", 1)
         assert [await data(client, client.pending) for client in clients] == [[1], [1]]
+
+
+@async_test
+async def test_subscriber_is_told_if_the_first_messages_exceed_the_limit() -> None:
+    """The publisher waits once for the node that has not answered."""
+    config = replace(PATIENT, outbox_bytes_max=2**20, publish_stall_s=0.02)
+    async with existing("node", 1) as [other]:
+        log = Log()
+        ann = other.client(on_gap=log.gap)
+        await ann.join("room")
+        async with newcomer("node", [other], config=config) as new:
+            for number in range(30):
+                await new.scope.publish("room", [number, bytes(100_000)])
+        numbers = [item.data[0] for item in await ann.get_many()]
+        assert (log, numbers) == ([GAP], [*range(20, 30)])
 
 
 # ---------------------------------------------------------------- calls that wait for members
@@ -240,7 +260,7 @@ async def test_first_join_replaces_an_older_client(kind: str) -> None:
 
 
 @pytest.mark.parametrize("call", ["flush", "drain"])
-@every_kind
+@pytest.mark.parametrize("kind", ["node", "sharded", "blocking node"])
 @async_test
 async def test_flush_and_drain_wait_for_the_first_message(kind: str, call: str) -> None:
     async with existing(kind) as others:

@@ -14,7 +14,7 @@ import pytest
 
 from crdtpubsub import Config, ConfigError, Outcome
 from tests.api.adapters import KINDS, create_node, scope_of
-from tests.api.test_gaps import GAP, RELINKING, Log
+from tests.runtime.test_gaps import GAP, RELINKING, Log
 from tests.support.coroutines import async_test
 from tests.support.internals import end_holds, silence
 from tests.support.lines import Line, line_to
