@@ -53,8 +53,9 @@ for text in map(str.strip, sys.stdin):
     began_at = time.monotonic()
     if not (pid := os.fork()):
         break
-    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    print(json.dumps(dict(code=code, ms=(time.monotonic() - began_at) * 1e3)), flush=True)
+    _, code, usage = os.wait4(pid, 0)
+    ms, cpu_ms = (time.monotonic() - began_at) * 1e3, (usage.ru_utime + usage.ru_stime) * 1e3
+    print(json.dumps(dict(code=code, ms=ms, cpu_ms=cpu_ms)), flush=True)
 else:
     sys.exit()
 os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -290,6 +291,7 @@ def count_arrivals(kinds: Sequence[str], count: int, memberships: int, pause_s: 
             repeated=sum([repeated[text] for text in texts]),
             failed=sum([results[text]["code"] != 0 for text in texts]),
             script_ms=round(median([results[text]["ms"] for text in texts]), 1),
+            script_cpu_ms=round(median([results[text]["cpu_ms"] for text in texts]), 1),
         )
     return not (due - arrived or repeated)
 
