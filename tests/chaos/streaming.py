@@ -30,7 +30,7 @@ class Streaming(Child):
         self.waits = 0
         self.publishing: asyncio.Task[None] | None = None
         self.stopping = False
-        self.outbox_bytes_peak = 0
+        self.queued_bytes_peak = 0
         self.others: list[Node] = []
 
     async def listen(self, channels: list[str]) -> None:
@@ -83,9 +83,9 @@ class Streaming(Child):
         for number, channel in zip(range(count), cycle(channels)):
             await self.publish_next(channel, size_bytes)
             if number % (count // 200 + 1) == 0:
-                queued = self.node.stats().counters["outbox_bytes"]
-                self.outbox_bytes_peak = max(self.outbox_bytes_peak, queued)
-        return {"published": self.published, "waits": self.waits, "peak": self.outbox_bytes_peak}
+                queued = self.node.stats().counters["outboxes_bytes"]
+                self.queued_bytes_peak = max(self.queued_bytes_peak, queued)
+        return {"published": self.published, "waits": self.waits, "peak": self.queued_bytes_peak}
 
     async def flush(self, timeout: float) -> None:
         await self.node.flush(timeout=timeout)

@@ -53,7 +53,7 @@ async def test_host_that_never_returns(config: dict[str, float]) -> None:
 
         took_s = await until(free, timeout=Config(**config).resume_s + 20, poll_s=0.05)
         print(f"free after {took_s:.1f} s")
-        await until(partial(below, a, "outbox_bytes", 10_000))
+        await until(partial(below, a, "outboxes_bytes", 10_000))
         assert c.id not in (await a.ask("publish", channel="room", data=["", 0, ""]))["held"]
         await c.kill()
 
@@ -83,10 +83,10 @@ class DirectCluster(Cluster):
 @pytest.mark.parametrize(
     ("peers", "budget_mib", "size_bytes", "count"),
     [
-        (5, 17, 100_000, 1000),
+        (10, 17, 1_000_000, 100),
         pytest.param(50, 64, 1_000_000, 1000, marks=pytest.mark.nightly),
-        pytest.param(50, 64, 10_000, 50_000, marks=pytest.mark.nightly),
-        pytest.param(50, 64, 10, 1_500_000, marks=pytest.mark.nightly),
+        pytest.param(50, 64, 10_000, 30_000, marks=pytest.mark.nightly),
+        pytest.param(50, 17, 10, 150_000, marks=pytest.mark.nightly),
     ],
 )
 @async_test
@@ -121,6 +121,7 @@ async def test_silent_peers_stay_within_the_budget(
         print(f"{burst}; counted {burst['peak'] / MIB:.1f} MiB, RSS grew {grown / MIB:.1f} MiB")
         await assert_read_all(b, {a.id: count})
         assert await heard(b, "gaps") == 0
+        assert burst["waits"] < peers / 2, "silent peers share a wait"
         assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB
         assert grown <= budget_mib * MIB + SLACK_BYTES
         await asyncio.gather(*(host.kill() for host in hosts))
