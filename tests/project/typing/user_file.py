@@ -209,6 +209,7 @@ def values(
     assert_type(receipt.owners, Mapping[NodeId, Outcome])
     assert_type(receipt.clients, Mapping[NodeId, int])
     assert_type(receipt.groups, Mapping[str, Outcome])
+    assert_type(receipt.held, tuple[NodeId, ...])
     assert_type((receipt.complete, receipt.check()), tuple[bool, Receipt])
     for outcome in receipt.owners.values():
         assert_type((outcome.refused, outcome.reason), tuple[bool, str])
