@@ -318,7 +318,8 @@ class _Base(BaseManager):
                 "%s reached nobody: no server is running, or none answered in time", what
             )
         elif isinstance(error, DrainError):
-            (self.logger or log).warning("%s has not reached all servers yet: %s", what, error)
+            logger = self._get_logger() if self.server is None else self.logger or log
+            logger.warning("%s has not reached all servers yet: %s", what, error)
         else:
             self._get_logger().error("%s failed: %s", what, error)
 
