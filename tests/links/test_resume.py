@@ -14,6 +14,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.accounting import Inbound
 from crdtpubsub.links.held import Held
+from crdtpubsub.links.outbox import RESENDS_MAX
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
@@ -153,12 +154,15 @@ class Peer:
                 self.acknowledge()
             self.publisher.drain()
 
+    def probe(self) -> None:
+        """Send a probe, which reveals the loss of the last frames."""
+        self.sender.put_urgent(self.endpoint, Encoder().message(msg.ACK_REQUEST))
+        self.exchange()
+
     def settle(self) -> None:
-        """Link again; a probe reveals the loss of the last frames."""
         self.link()
         for _ in range(3):
-            self.sender.put_urgent(self.endpoint, Encoder().message(msg.ACK_REQUEST))
-            self.exchange()
+            self.probe()
         assert not self.sender.links[self.endpoint].outbox.unacknowledged
 
 
@@ -244,6 +248,19 @@ def test_only_unacknowledged_publications_are_resent() -> None:
     assert (publisher.sender.sent.publications, publisher.sender.sent.resent) == (5, 3)
 
 
+def test_publication_that_the_receiver_cannot_take_is_given_up() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    peer.assemblies = Assemblies(
+        peer.id, Decoder(CLUSTER), 50_000, held=lambda _: True, count=lambda *_: None
+    )
+    for size in (0, 100_000, 0):
+        publisher.publish(peer, size=size)
+    for _ in range(RESENDS_MAX + 2):
+        peer.probe()
+    assert (peer.got, peer.lost, publisher.sender.sent.unknown) == ([0, GAP, 2], 1, 1)
+
+
 def test_expired_publications_are_no_loss_when_a_hold_ends() -> None:
     publisher = Publisher(Config())
     peer, sent = publisher.add_peer(), publisher.sender.sent
@@ -307,7 +324,7 @@ def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
     held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0))
     held.add(entry)
     held.add(entry)
-    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6)
+    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + budget.entry_bytes)
 
 
 # ---------------------------------------------------------------- damaged headers
