@@ -551,10 +551,13 @@ class Outbox:
     def shed(self) -> None:
         """Give up the queued publications that were never sent, and flag a gap in their place."""
         resent = self.stream.sent_max - self.stream.published
+        if resent <= 0 and self._records and self._records[0][1] > 0:
+            self.queued_bytes += self._chunk_offset
+            self._end_chunking()
         kept: deque[Entry] = deque()
         lost = 0
         for entry in self._records:
-            if entry[1] <= 0 or resent > 0 or (self._chunk_offset and not kept):
+            if entry[1] <= 0 or resent > 0:
                 resent -= max(entry[1], 0)
                 kept.append(entry)
                 continue
@@ -565,6 +568,11 @@ class Outbox:
         if lost:
             self.add(GAP_ENTRY)
             self.sent.lose(self.stream, unsent=lost, unknown=0)
+
+    @property
+    def busy_since(self) -> float:
+        """When the oldest frame in flight was drawn, or infinity."""
+        return self._unacked[0][4] if self._unacked and self.has_publications else inf
 
     def mark_bytes(self, high_water_bytes: int) -> int:
         """Return the size above which publishers wait. A nearly full budget lowers it."""

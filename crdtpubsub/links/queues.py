@@ -278,6 +278,11 @@ class Queues:
         self.to_drain.add(endpoint)
         if not outbox.put(entry):
             return False
+        # A few more long records would fill the budget: find out now which peers are silent.
+        long = 4 * len(entry[0]) > self.budget.share_bytes
+        if long and endpoint not in full and self._room_bytes(link) < 0:
+            full.append(endpoint)
+            link.awaited = True
         if self.spare.bytes:
             self._trim()
         return True
@@ -417,9 +422,19 @@ class Queues:
         return link is None or link.outbox.queued_bytes > link.outbox.mark_bytes(high_water_bytes)
 
     def stall(self, queue: str) -> None:
-        """Stop publishers from waiting for this queue until it drains."""
+        """Stop publishers from waiting for this queue until it drains.
+
+        Links that have been silent for as long stall too, so that they share one wait.
+        """
         if (link := self.links.get(queue)) is not None:
             self._stall(link)
+            silent_at = self.clock() - self.config.publish_stall_s
+            for other in self.links.values():
+                outbox = other.outbox
+                busy_at = outbox.busy_since if outbox.stream.flags else inf
+                if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
+                    self._stall(other)
+            self._trim()
         elif queue == REPLAY_LOG:
             self.replay.stalled = True
         elif (held := self.held.get(NodeId(queue))) is not None:

@@ -61,6 +61,10 @@ class Unsynced:
             self._on_change()
             self._cluster.out.append(Learned(self._scope, peer))
 
+    def has_no_groups(self, peer: NodeId) -> bool:
+        """Return whether an unsynced peer has said that no queue group of its own is unknown."""
+        return peer in self.peers and self.peers[peer].groups == frozenset()
+
     def awaited(self, channel: str | None = None) -> list[NodeId]:
         """Return the peers that callers wait for; with `channel`, if they may have groups there."""
         cluster = self._cluster

@@ -11,6 +11,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.queue_groups import RoundRobin
 from crdtpubsub.engine.messaging.routes import Route, Router
+from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
@@ -113,9 +114,8 @@ class GroupLookup:
     """
 
     def __init__(
-        self, cluster: Cluster, interests: Interests, follows: Follows, unsynced: Iterable[NodeId]
+        self, cluster: Cluster, interests: Interests, follows: Follows, unsynced: Unsynced
     ) -> None:
-        """`unsynced` is a live view of the peers whose members or marks have not arrived yet."""
         self._cluster = cluster
         self._interests = interests
         self._follows = follows
@@ -130,11 +130,13 @@ class GroupLookup:
         """Return whether to wait for a peer's first marks, or for a full node's members."""
         peers = self._interests.peers
         unknown = [peer for peer in self._interests.unknown if not peers[peer].too_many]
-        since = [
-            self._awaited_since.setdefault(peer, now)
-            for peer in filter(self._cluster.is_visible, [*unknown, *self._unsynced])
+        awaited = [
+            peer
+            for peer in (*unknown, *self._unsynced.peers)
+            if self._cluster.is_visible(peer) and not self._unsynced.has_no_groups(peer)
         ]
-        loading = any(peers[peer].loading is not None for peer in unknown)
+        since = [self._awaited_since.setdefault(peer, now) for peer in awaited]
+        loading = any(peer in peers and peers[peer].loading is not None for peer in awaited)
         return loading or any(now - at < self._wait_s for at in since)
 
     def awaits_members(self, channel: str, now: float) -> bool:

@@ -49,6 +49,11 @@ UNMARK_S: Final = 1.0
 ANSWER_S: Final = 0.5
 """The minimum interval between two requests for the marks of one peer."""
 
+MANY_MARKS: Final = 10_000
+MANY_MARKS_DELAY_S: Final = 0.25
+"""A new peer gets so long a list this much later: a script has ended by then, and sorting the list
+would delay the acknowledgement that it waits for."""
+
 SLICE_ENDED: Final = 1000
 """Members of expired follows that are freed per slice."""
 
@@ -138,11 +143,12 @@ class ShardedState(ScopeState):
             str, float
         ] = {}  # channels without members: when they lose their mark
         self._asked_at: dict[NodeId, float] = {}
+        self._marks_due: dict[NodeId, float] = {}  # new peers that get all marks later
         self._is_observed = is_observed
         """Whether a local caller still reads the members of a channel."""
         followed = members.followed
         self.follows = Follows(self.marks_scope_name, followed, self._owners_of, self._ask_members)
-        self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced.peers)
+        self.groups = GroupLookup(cluster, self.interests, self.follows, self.unsynced)
         part, send = config.transfer_births, cluster.send
         self._followers = Followers(self.marks_scope_name, members, part, send)
         self._changed_channels: dict[
@@ -195,11 +201,12 @@ class ShardedState(ScopeState):
         elif sharded:
             self.interests.meet(node_id)
             self._asked_at[node_id] = now
-            self._introduce(peer)
+            self._introduce(peer, now)
 
     def forget(self, node_id: NodeId) -> None:
         self.interests.forget(node_id)
         self._asked_at.pop(node_id, None)
+        self._marks_due.pop(node_id, None)
         self.unsynced.finish(node_id)
         self._full.discard(node_id)
         self._followers.forget(node_id)
@@ -222,14 +229,18 @@ class ShardedState(ScopeState):
         self._refresh_patterns()
         if peer.new or not self.interests.peers[peer.node].version:
             self._asked_at[peer.node] = now
-            self._introduce(peer)
+            self._introduce(peer, now)
         else:
             self.send_digest(peer.node)
 
-    def _introduce(self, peer: Peer) -> None:
-        if peer.linked and peer.resumes:  # ahead of the marks, which may take a second to load
+    def _introduce(self, peer: Peer, now: float) -> None:
+        if not peer.linked:
+            return
+        if peer.resumes:
             self._cluster.send([peer.node], self.summary(self.marks_scope_name))
-        if peer.linked:
+        if peer.resumes and len(self.marks) > MANY_MARKS:
+            self._marks_due.setdefault(peer.node, now + MANY_MARKS_DELAY_S)
+        else:
             self._cluster.send([peer.node], self._marks_since(0))
 
     def request_groups(self, peer: NodeId, channels: Iterable[str], now: float) -> None:
@@ -391,6 +402,9 @@ class ShardedState(ScopeState):
         """Send the announcements and requests that are due, and run a slice of pending work."""
         if now >= self._next_announcement():
             self.announce(now)
+        if due := [peer for peer, at in self._marks_due.items() if now >= at]:
+            self._marks_due = {x: at for x, at in self._marks_due.items() if now < at}
+            self._cluster.send(due, self._marks_since(0))
         if self.interests.busy:
             self.interests.work()
         if self._followers.busy:
@@ -404,7 +418,7 @@ class ShardedState(ScopeState):
 
     def next_deadline(self) -> float:
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
-        return min(self._next_announcement(), asked_at)
+        return min(self._next_announcement(), asked_at, *self._marks_due.values())
 
     def _next_announcement(self) -> float:
         if (

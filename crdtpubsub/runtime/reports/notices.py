@@ -73,6 +73,7 @@ COUNTED: Final = (
     "internal_errors",
     "mailbox_dropped",
     "publications_lost",
+    "gaps_signalled",
     "publications_received",
     "publications_refused",
     "records_unknown",
