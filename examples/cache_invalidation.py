@@ -83,7 +83,7 @@ async def respond(cache: Cache, reader: asyncio.StreamReader, writer: asyncio.St
 
 
 async def serve(port: int) -> None:
-    cache = Cache(partial(asyncio.to_thread, read_price))
+    cache = Cache(lambda name: asyncio.to_thread(read_price, name))
     async with (
         Node.from_env() as node,
         node.subscribe("invalidate", on_gap=cache.clear) as names,
