@@ -17,7 +17,6 @@ import os
 import sys
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import suppress
-from functools import partial
 from json import JSONEncoder
 from math import inf
 from time import monotonic
@@ -40,7 +39,7 @@ from crdtpubsub import (
     SyncScope,
     WouldBlockError,
 )
-from crdtpubsub.api.waits import wait_for_members
+from crdtpubsub.api.starting import has_receivers
 from crdtpubsub.concurrency.native import cooperative_rlock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.errors import short_repr
@@ -144,14 +143,9 @@ async def _emit_and_flush(scope: Scope, text: str, *, needs_server: bool) -> Non
     """
     receipt = await scope.publish(_EMITS, text)
     await scope.node.flush(timeout=_FLUSH_S)
-    if needs_server and not receipt.members and not receipt.held:
-        runtime = scope._runtime  # noqa: SLF001  (`met` would wait for the members of all scopes)
-        has_server = partial(runtime.queries.has_receivers, scope.name, _EMITS)
-        if (
-            not await wait_for_members(runtime, scope.name, _WAIT_S, has_server)
-            and not has_server()
-        ):
-            raise NoMembersError("no server is running")
+    unheard = needs_server and not receipt.members and not receipt.held
+    if unheard and not await has_receivers(scope, _EMITS, _WAIT_S):
+        raise NoMembersError("no server is running")
 
 
 class _Sessions:

@@ -6,7 +6,7 @@ import os
 import threading
 import warnings
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -940,6 +940,11 @@ class ScopeBase:
                 raise
             unanswered += self._runtime.overdue()
             confirm_s -= min(monotonic() - began_at, limit_s)
+        return await self._send_confirmed(message, confirm_s, unanswered)
+
+    async def _send_confirmed(
+        self, message: Outgoing, confirm_s: float, unanswered: Sequence[str] = ()
+    ) -> Receipt:
         ticket = self._runtime.confirmations.send(message, confirm_s)
         if message.owner is None:
             ticket.unanswered = unanswered

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Final
 
 from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Receipt
-from crdtpubsub.api.waits import wait_for_outcome
+from crdtpubsub.api.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.cli import stdin
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import notify, print_json
@@ -47,10 +47,10 @@ async def _run(args: argparse.Namespace) -> int:
     async with joined(args, "pub") as node:
         channel, until = check_channel(args.channel), monotonic() + patience_s(args)
         await wait_for_link(node, args)
-        await poll(lambda: _knows_recipients(node, channel), until)
+        await poll(lambda: knows_groups(node, channel), until)
         silent = warn_of_silent(node)
         receipt = None
-        if not args.lines and _can_ask_all(node):
+        if not args.lines and not is_discovering(node):  # else a second try could repeat it
             receipt = await _publish(node, args, data)
         if receipt is None or not (receipt.owners or receipt.groups):
             if not await poll(lambda: _has_readers(node, channel), until):
@@ -61,29 +61,8 @@ async def _run(args: argparse.Namespace) -> int:
         return _report(node, args, receipt) or int(silent > 0)
 
 
-def _knows_recipients(node: Node, channel: str) -> bool:
-    """Return whether the nodes of the start have answered, and named the channel's queue groups."""
-    core = node._runtime.core  # noqa: SLF001
-    with core.lock:
-        return not core.engine.awaited(DEFAULT_SCOPE, channel)
-
-
-def _can_ask_all(node: Node) -> bool:
-    """Return whether a message that finds no member is gone, so that it may be sent again."""
-    return not node._runtime.core.engine.cluster.discovering  # noqa: SLF001
-
-
 async def _publish(node: Node, args: argparse.Namespace, data: object) -> Receipt:
-    """Like `Node.publish` with `confirm`, which would first load the members of all nodes.
-
-    Each node looks up its own clients instead, and answers with their number.
-    """
-    runtime, packed = node._runtime, node._packers.packer.pack(data, node._payload_max)  # noqa: SLF001
-    message = node._outgoing(args.channel, packed, dict(args.header))  # noqa: SLF001
-    ticket = runtime.confirmations.send(message, patience_s(args))
-    if ticket.open:
-        await wait_for_outcome(ticket)
-    return ticket.receipt(runtime.queries.names_of)
+    return await confirmed(node, args.channel, data, patience_s(args), headers=dict(args.header))
 
 
 def _has_readers(node: Node, channel: str) -> bool:

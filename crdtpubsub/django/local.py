@@ -30,16 +30,16 @@ from crdtpubsub import (
     Receipt,
     Scope,
 )
-from crdtpubsub.concurrency.native import cooperative_rlock
-from crdtpubsub.django.inbox import Inbox
-from crdtpubsub.django.kept import Kept, KeptMessages
-from crdtpubsub.django.runtime import (
+from crdtpubsub.api.starting import (
     can_hold,
     confirmed,
     is_loading_members,
     wait_for_links,
     wait_until_known,
 )
+from crdtpubsub.concurrency.native import cooperative_rlock
+from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.kept import Kept, KeptMessages
 from crdtpubsub.names import is_node_id
 
 log: Final = logging.getLogger("crdtpubsub.django")

@@ -192,15 +192,15 @@ class Runtime:
         """Track the publications that are unacknowledged now, until `Backlog.close`."""
         return self.core.submit(lambda: Backlog(self.core))
 
-    def awaited(self, scope: str) -> list[str]:
-        """Return the names of the nodes whose members in `scope` callers still wait for."""
+    def awaited(self, scope: str, channel: str | None = None) -> list[str]:
+        """Return the names of the nodes that `Engine.awaited` lists."""
         self.status.check()
         if not self.core.engine.cluster.discovery.pending:  # nearly always: avoid the lock
             state = self.core.engine.replication.scopes.get(scope)
-            if state is None or not state.unsynced.peers:
+            if state is None or not (state.unsynced.peers or state.groups_requested):
                 return []
         with self.core.lock:
-            awaited = dict.fromkeys(map(NodeId, self.core.engine.awaited(scope)), 0)
+            awaited = dict.fromkeys(map(NodeId, self.core.engine.awaited(scope, channel)), 0)
             return [name for name, _ in with_names(self.core, awaited).values()]
 
     def overdue(self) -> list[str]:

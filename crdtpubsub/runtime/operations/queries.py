@@ -33,6 +33,12 @@ class Queries:
                 rows[p.node] = p.node, p.name, p.endpoint, str(p.state), p.linked
         return sorted(rows.values())
 
+    def is_held(self, node_id: NodeId) -> bool:
+        return self._core.engine.cluster.is_held(node_id)
+
+    def is_discovering(self) -> bool:
+        return self._core.engine.cluster.discovering
+
     def is_linked(self, node_id: NodeId) -> bool:
         engine = self._core.engine
         return node_id == engine.me or engine.link_of(node_id) is not None

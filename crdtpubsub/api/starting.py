@@ -1,0 +1,81 @@
+"""What integrations and commands need from a node that has just started, beyond the public API.
+
+It must not wait for a process that hangs, or for the members of a large cluster, and its
+messages must arrive nevertheless.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from crdtpubsub.api.addressing import addressed
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Address
+from crdtpubsub.api.waits import wait_for_members
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.names import NodeId, check_channel
+
+
+async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:
+    """Wait until the dialled nodes have answered; return the endpoints that have not."""
+    dials = scope._runtime.unanswered_dials
+    awaited = await wait_until_known(scope, timeout_s, lambda: not dials())
+    return sorted(dials()) if awaited else []
+
+
+async def wait_until_known(
+    scope: ScopeBase, timeout_s: float, enough: Callable[[], object]
+) -> list[str]:
+    """Wait for the members of all nodes, or for `enough`; return the nodes that are missing."""
+    return await wait_for_members(scope._runtime, scope._scope_name, timeout_s, enough)
+
+
+def is_loading_members(scope: ScopeBase) -> bool:
+    """Return whether a node has answered, but its members have not arrived yet."""
+    awaited = scope._runtime.awaited(scope._scope_name)
+    return bool(awaited) and not scope._runtime.unanswered_dials().issuperset(awaited)
+
+
+def knows_groups(scope: ScopeBase, channel: str) -> bool:
+    """Return whether the nodes of the start have answered, and named the channel's queue groups."""
+    return not scope._runtime.awaited(scope._scope_name, channel)
+
+
+def is_discovering(scope: ScopeBase) -> bool:
+    """Return whether a message that finds no member now is kept for nodes that answer later."""
+    return scope._runtime.queries.is_discovering()
+
+
+async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> bool:
+    """Wait for a receiver; return False only if all nodes have answered and none has one."""
+    found = partial(scope._runtime.queries.has_receivers, scope._scope_name, channel)
+    return bool(await wait_until_known(scope, timeout_s, found)) or found()
+
+
+def can_hold(scope: ScopeBase, node: NodeId) -> bool:
+    """Return whether an unconfirmed message would be kept for a node that is not listed."""
+    runtime = scope._runtime
+    return runtime.queries.is_held(node) or bool(runtime.awaited(scope._scope_name))
+
+
+async def confirmed(
+    scope: ScopeBase,
+    to: str | Address,
+    data: object,
+    confirm_s: float,
+    max_age_s: float | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Receipt:
+    """Like `publish` or `send` with `confirm`, but without waiting for the members of new nodes.
+
+    Each node looks up its own clients instead, and answers with their number.
+    """
+    payload = scope._packers.packer.pack(data, scope._payload_max)
+    channel = check_channel(to) if isinstance(to, str) else ""
+    message = scope._outgoing(channel, payload, headers, None, max_age_s)
+    if isinstance(to, Address):
+        message = addressed(to, message)
+    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))
