@@ -98,6 +98,7 @@ class Release:
     """Drop the publications for `node_id`, and flag a gap in case it returns."""
 
     node_id: NodeId
+    harmless: bool = False  # they were sent on a guess, to a node that has ended: report no loss
 
 
 @fast_dataclass

@@ -103,7 +103,7 @@ class Performer:
                 case ef.Resume():
                     sender.resume(effect.node_id)
                 case ef.Release():
-                    sender.give_up(effect.node_id)
+                    sender.give_up(effect.node_id, harmless=effect.harmless)
                 case ef.FlagGap():
                     sender.flag_gap(effect.node_id)
                 case ef.Missed():

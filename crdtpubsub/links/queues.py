@@ -169,13 +169,15 @@ class Queues:
         link.outbox.extend(held.take())
         self.to_drain.add(self._bound[node_id])
 
-    def give_up(self, node_id: NodeId) -> None:
+    def give_up(self, node_id: NodeId, *, harmless: bool = False) -> None:
         """Drop the unacknowledged publications for a node, and count them as lost."""
         self.seal()
         if (link := self._link_of(node_id)) is not None:
             self._unbind(link)
         if (held := self.held.pop(node_id, None)) is not None:
+            held.stream.harmless = harmless
             held.shrink(0, self.clock())
+            held.stream.harmless = False
             held.stream.in_use, held.stream.gap_due = False, True
 
     def flag_gap(self, node_id: NodeId) -> None:

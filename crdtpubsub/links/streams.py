@@ -36,6 +36,7 @@ class Stream:
     flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
     gaps: int = 0
     gap_due: bool = False  # flag a gap on the next link
+    harmless: bool = False  # what is given up now is counted, but not reported
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
 
     def set_resumes(self, resumes: bool) -> None:
@@ -86,6 +87,8 @@ class SendCounters:
         self.dropped_publications += unsent
         self.unknown += unknown
         stream.settled += unsent + unknown
+        if stream.harmless:
+            return
         self._on_loss(stream.node_id, unsent + unknown)
         for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
             if count:

@@ -683,7 +683,7 @@ class Cluster:
         self._forget_aliases(peer.node)
         self.detector.forget(peer.node)
         self.inbound.forget(peer.node)
-        self.holds.purged(peer)
+        self.holds.purged(peer, self.clock.now)
         self.disconnect_if_idle(peer.endpoint)
         if remember and peer.endpoint not in self.links and self.may_dial(peer.endpoint):
             self.book.add(peer.endpoint)

@@ -16,6 +16,7 @@ All times are those of `LocalClock`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Final
 
 from crdtpubsub.config import Config
@@ -79,17 +80,17 @@ class Holds:
         """Handle a refusal, a goodbye, or another process at the peer's endpoint."""
         self._end_silence(peer, now)
         if peer.node in self.until:
-            self._release(peer)
+            self._release(peer, harmless=_was_guessed(peer, now))
 
-    def purged(self, peer: Peer) -> None:
+    def purged(self, peer: Peer, now: float) -> None:
         if peer.state is not PeerState.LEFT:
             self.skip(peer.node)
         if peer.resumes or peer.node in self.until:
-            self._release(peer)
+            self._release(peer, harmless=peer.state is PeerState.LEFT and _was_guessed(peer, now))
 
-    def _release(self, peer: Peer) -> None:
+    def _release(self, peer: Peer, *, harmless: bool = False) -> None:
         self.until.pop(peer.node, None)
-        self._emit(Release(peer.node))
+        self._emit(Release(peer.node, harmless))
         self._on_release(peer)
 
     def expire(self, now: float) -> None:
@@ -140,3 +141,8 @@ class Holds:
         since, peer.silent_since = peer.silent_since, None
         if since is not None and now - since >= SILENT_MIN_S:
             self.missed()
+
+
+def _was_guessed(peer: Peer, now: float) -> bool:
+    """Return whether a peer that ended got publications only because its members were unknown."""
+    return peer.guessed_until == inf or (peer.state is PeerState.LEFT and now < peer.guessed_until)

@@ -76,6 +76,7 @@ class Peer:
     new: bool = True  # never linked yet, and not admitted through a relay
     resumes: bool = False  # the peer had `KNOWS_RESUME` when it was last linked
     preexisting: bool = False  # it may have had members before this node learned of it
+    guessed_until: float = float("-inf")  # it gets, or just got, publications on a guess
     silent_since: float | None = None  # a probe failed, and not even its host has answered since
     lagging: bool = False
     unlinked_at: float = 0.0  # when the link last broke

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 
 from crdtpubsub.crdt.intervals import Ranges, difference
 from crdtpubsub.crdt.marks import mark_of, read_marks
@@ -37,6 +38,7 @@ class Unsynced:
 
     def add(self, peer: NodeId) -> None:
         self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
+        self._cluster.peers[peer].guessed_until = inf
         self._on_change()
 
     def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
@@ -58,6 +60,8 @@ class Unsynced:
 
     def finish(self, peer: NodeId) -> None:
         if self.peers.pop(peer, None) is not None:
+            if (known := self._cluster.peers.get(peer)) is not None:
+                known.guessed_until = self._cluster.clock.now + patience_s(self._cluster.config)
             self._on_change()
             self._cluster.out.append(Learned(self._scope, peer))
 

@@ -160,7 +160,7 @@ class FinalFlush:
         core = self._core
         with core.lock:
             is_visible, link_of = core.engine.is_visible, core.engine.link_of
-            counts = sorted(owed(core).items())
+            counts = [(x, n) for x, n in sorted(owed(core).items()) if not self._is_moot(x)]
             self._discovering = bool(undiscovered(core))
             self._undelivered = {node_id: n for node_id, n in counts if n}
             self._owed = {
@@ -177,6 +177,12 @@ class FinalFlush:
         since = [self._progress[node_id][2] for node_id in self._owed]
         progressing = now - max(since, default=-inf) < self._silence_s
         return now < self._deadline and (self._discovering or progressing)
+
+    def _is_moot(self, node_id: NodeId) -> bool:
+        """Return whether a peer has ended before it named any member, as other scripts do."""
+        cluster = self._core.engine.cluster
+        peer = cluster.peers.get(node_id)
+        return peer is not None and peer.guessed_until == inf and cluster.has_refused(node_id)
 
     def done(self) -> tuple[NodeId, ...]:
         """Return the linked peers that owe nothing, or () if the same peers owe as last time.
