@@ -72,6 +72,10 @@ def set_price(name: str, price: str) -> None:
         node.publish("invalidate", name)
 
 
+async def load_price(name: str) -> str | None:
+    return await asyncio.to_thread(read_price, name)
+
+
 async def respond(cache: Cache, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer `GET /name`. This stands in for a web framework."""
     with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
@@ -83,7 +87,7 @@ async def respond(cache: Cache, reader: asyncio.StreamReader, writer: asyncio.St
 
 
 async def serve(port: int) -> None:
-    cache = Cache(lambda name: asyncio.to_thread(read_price, name))
+    cache = Cache(load_price)
     async with (
         Node.from_env() as node,
         node.subscribe("invalidate", on_gap=cache.clear) as names,

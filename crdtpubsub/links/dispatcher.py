@@ -19,7 +19,7 @@ from crdtpubsub.links.performer import Driver
 from crdtpubsub.links.receipt import Receipt, receipt_of
 from crdtpubsub.links.replay import Audience
 from crdtpubsub.links.sender import FrameSink, Sender
-from crdtpubsub.links.streams import Entry, Stamp
+from crdtpubsub.links.streams import Entry
 from crdtpubsub.names import NodeId
 from crdtpubsub.support import speedups
 from crdtpubsub.support.dataclass import fast_dataclass
@@ -122,8 +122,6 @@ class Dispatcher:
                     refused[owner] = Outcome.REFUSED_LAGGING
             if batch.audience is not None:
                 sender.keep_for_replay(entry, batch.audience, full)
-        for owner in refused:
-            sender.flag_gap(owner)
         if route.clients:
             self._driver.deliver_local(message, route.clients)
         self._engine.counters["publications"] += not batched  # the sender counts the others
@@ -189,7 +187,8 @@ class Dispatcher:
         """Return what `publish` or `send` would most likely return, and change nothing."""
         me = self._engine.me
         if (owner := message.owner) is not None:
-            linked = owner == me or self._engine.link_of(owner) is not None
+            cluster = self._engine.cluster
+            linked = owner == me or cluster.link_of(owner) is not None or cluster.is_held(owner)
             return Receipt(
                 int(linked), {owner: Outcome.QUEUED if linked else Outcome.REFUSED_NO_LINK}
             )
@@ -218,6 +217,8 @@ class Dispatcher:
         self._engine.counters["publications_refused"] += len(refused)
         for owner, outcome in refused.items():
             self._driver.report(Report(_REFUSALS[outcome], owner))
+            if owner in self._engine.cluster.peers:
+                self._sender.flag_gap(owner)
 
     # ---------------------------------------------------------------- queue groups
 
@@ -259,8 +260,6 @@ class Dispatcher:
         candidates: Sequence[GroupMember],
         refused: dict[NodeId, Outcome],
         full: list[str],
-        *,
-        stamp: Stamp | None = None,
     ) -> tuple[NodeId | None, Outcome]:
         """Try the candidates in turn; return the owner that accepted, or None, and the outcome."""
         me, sender = self._engine.me, self._sender
@@ -278,7 +277,7 @@ class Dispatcher:
                 took = self._driver.deliver_to(message, client, group)
             else:
                 record = sender.encoder.picked(message.addressed(), group, client, ahead)
-                entry = (record, 1, stamp) if stamp else sender.entry(record, 1, message.max_age_ms)
+                entry = sender.entry(record, 1, message.max_age_ms)
                 took = owner not in refused and sender.publish(owner, entry, full)
             if took:
                 round_robin.took(message.channel, group, (client, owner))
@@ -307,16 +306,26 @@ class Dispatcher:
                 if groups := groups - audience.groups - log.served[audience]:
                     late[audience] = groups
                     log.served[audience] |= groups
+            if late and log.dropped:
+                self._sender.sent.lose(
+                    self._sender.sent.stream(peer), unsent=log.dropped, unknown=0
+                )
+                self._sender.flag_gap(peer)
             for entry, audience in [*log.entries] if late else ():
                 for group in sorted(late.get(audience, ())):
-                    self._serve_late(entry, group)
+                    self._serve_late(entry, group, peer)
 
-    def _serve_late(self, entry: Entry, group: str) -> None:
+    def _serve_late(self, entry: Entry, group: str, peer: NodeId) -> None:
+        """Queue logged messages for a group on `peer`. The log bounds them, so none is refused."""
         for message in _messages_in(entry):
-            members = dict(self._engine.route(message.scope, message.channel).groups).get(group, ())
-            owner, outcome = self._pick(message, (), group, members, {}, [], stamp=entry[2])
-            if owner is None and members and outcome is not Outcome.REFUSED_NOBODY:
-                self._count_refusals({members[0][1]: outcome})
+            state, channel = self._scopes[message.scope], message.channel
+            grouped = state.members.grouped(peer, channel).items()
+            members = [(c, peer) for c, g in grouped if g == group and (peer, c) != message.exclude]
+            order = state.router.round_robin.order(channel, group, sorted(members), unlinked=True)
+            if (member := next(order, None)) is not None:
+                state.router.round_robin.took(channel, group, member)
+                record = self._sender.encoder.picked(message.addressed(), group, member[0])
+                self._sender.add_unlimited(peer, (record, 1, entry[2]))
 
 
 def _messages_in(entry: Entry) -> Iterator[Outgoing]:

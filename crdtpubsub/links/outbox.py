@@ -548,23 +548,25 @@ class Outbox:
                 budget.charge(record)
             self.budget = budget
 
-    def shed(self) -> None:
-        """Give up the queued publications that were never sent, and flag a gap in their place."""
-        resent = self.stream.sent_max - self.stream.published
-        if resent <= 0 and self._records and self._records[0][1] > 0:
-            self.queued_bytes += self._chunk_offset
-            self._end_chunking()
-        kept: deque[Entry] = deque()
+    def shed(self, size_bytes: int) -> None:
+        """Give up `size_bytes` of the newest publications, and flag a gap in their place."""
+        queue, stream = self._records, self.stream
+        unsent = self.unacknowledged - stream.in_flight - (stream.sent_max - stream.published)
+        kept: list[Entry] = []
         lost = 0
-        for entry in self._records:
-            if entry[1] <= 0 or resent > 0:
-                resent -= max(entry[1], 0)
-                kept.append(entry)
+        while queue and size_bytes > 0 and lost < unsent:
+            if queue[-1][1] <= 0:
+                kept.append(queue.pop())
                 continue
-            lost += entry[1]
-            self.queued_bytes -= len(entry[0])
-            self.budget.release(entry[0])
-        self._records = kept
+            record, publications, _ = queue.pop()
+            if not queue:
+                self.queued_bytes += self._chunk_offset
+                self._end_chunking()
+            lost += publications
+            size_bytes -= len(record)
+            self.queued_bytes -= len(record)
+            self.budget.release(record)
+        queue.extend(reversed(kept))
         if lost:
             self.add(GAP_ENTRY)
             self.sent.lose(self.stream, unsent=lost, unknown=0)

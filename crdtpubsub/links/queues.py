@@ -178,7 +178,9 @@ class Queues:
             held.stream.harmless = harmless
             held.shrink(0, self.clock())
             held.stream.harmless = False
-            held.stream.in_use, held.stream.gap_due = False, True
+        stream = self.sent.stream(node_id)
+        # The stream of a peer must not be evicted, or its gap would be forgotten.
+        stream.in_use, stream.gap_due = node_id in self._engine.cluster.peers, True
 
     def flag_gap(self, node_id: NodeId) -> None:
         """Tell a node of a gap behind the queued publications, or else on its next link."""
@@ -202,7 +204,7 @@ class Queues:
                 held.shrink(limit_bytes, self.clock())
         for link in self.links.values() if spare.excess_bytes > 0 else ():
             if link.outbox.budget is spare and spare.excess_bytes > 0:
-                link.outbox.shed()
+                link.outbox.shed(max(spare.excess_bytes, link.outbox.queued_bytes // TRIM_STEPS))
 
     # ---------------------------------------------------------------- queueing
 
@@ -288,6 +290,16 @@ class Queues:
         if self.spare.bytes:
             self._trim()
         return True
+
+    def add_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+        """Queue or hold a publication, even if the node's queue is full."""
+        if (held := self.held.get(node_id)) is not None:
+            held.add(entry)
+        elif (link := self._link_of(node_id)) is not None:
+            link.outbox.add(entry)
+            self.to_drain.add(self._bound[node_id])
+        else:
+            self.sent.skip(self.sent.stream(node_id), entry[1])
 
     def _hold_one(self, held: Held, entry: Entry, full: list[str]) -> bool:
         node_id = held.stream.node_id
@@ -394,6 +406,7 @@ class Queues:
             return link.progress_at if self._room_bytes(link) < 0 else None
         if queue == REPLAY_LOG:
             full = 2 * self.replay.bytes > self.config.outbox_bytes_max and not self.replay.stalled
+            full = full and any(map(self._engine.awaited, self._engine.scopes()))
         else:
             held = self.held.get(NodeId(queue))
             full = held is not None and not held.stalled and self._held_room_bytes(held) < 0

@@ -12,6 +12,7 @@ from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.messaging import accounting
 from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.unsynced import Unsynced
+from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.streams import SendCounters, Stream
 from crdtpubsub.sim import CutMode, Violation, World, run_world
@@ -144,6 +145,44 @@ def test_first_message_goes_once_to_a_queue_group_on_two_nodes() -> None:
     script(world, b"7")
     world.run_for(1.0)
     assert numbers(world.slots[0]) + numbers(world.slots[2]) == [7] == numbers(world.slots[1])
+
+
+def test_queue_group_that_is_found_late_gets_more_than_an_outbox_holds() -> None:
+    world = room(2)
+    world.join(0, "jobs", "worker", group="workers")
+    i = world.add_node()  # its outboxes hold 2 kB
+    for number in range(100):
+        world.publish(i, "jobs", (b"%d" % number).ljust(100))
+    world.run_for(1.0)
+    assert numbers(world.slots[0]) == list(range(100))
+
+
+def test_messages_for_a_script_without_members_are_no_loss_when_it_ends() -> None:
+    world = room()
+    other = world.add_node()
+    world.run_for(0.1)
+    i = script(world, b"7")
+    reports = []
+    world.slots[i].publications.report = reports.append
+    while world.slots[i].engine.link_of(world.slots[other].node) is None:
+        world.run_for(0.0001)
+    world.goodbye(other)
+    world.run_for(1.0)
+    assert world.slots[i].publications.unknown + world.slots[i].publications.unsent == 1
+    assert reports == []
+
+
+def test_refused_message_to_one_client_is_a_gap() -> None:
+    world = World(1, nodes=2, settle=True)
+    world.join(1, "room", "ann")
+    world.run_for(1.0)
+    world.lag(0, 1)
+    to_ann = Outgoing("default", "", bytes(500), owner=world.slots[1].node, client="ann")
+    receipts = [world.slots[0]._dispatcher.send(to_ann, []) for _ in range(10)]
+    world.unlag()
+    world.run_for(1.0)
+    assert 0 < sum(receipt.members for receipt in receipts) < 10
+    assert world.slots[1].gaps_at == [sum(receipt.members for receipt in receipts)]
 
 
 def test_fresh_node_does_not_wait_for_a_node_that_others_call_down() -> None:

@@ -558,7 +558,7 @@ class Cluster:
         self._up = None
         self.news_at = now
         if event is PeerEvent.PROBE_FAILED:
-            peer.silent_since = now
+            peer.silent_since = None if is_local(peer.endpoint) else now  # no partition there
         elif peer.state is PeerState.ALIVE:
             peer.silent_since = None
         if peer.state is PeerState.SUSPECT:
@@ -659,7 +659,7 @@ class Cluster:
         kept_s = self.config.forget_after_s
         for node_id in [node_id for node_id, at in self.departed.items() if now - at >= kept_s]:
             del self.departed[node_id]
-        self.inbound.forget_strangers(self.peers)
+        self.inbound.forget_strangers(self.peers.keys() | self.forgotten.keys())
         self.holds.expire(now)
         for peer in [p for p in self.peers.values() if p.state is PeerState.DOWN]:
             after_s = self.config.suspicion_min_s(len(self.peers) + 1) if peer.replaced else kept_s

@@ -85,8 +85,7 @@ class Holds:
     def purged(self, peer: Peer, now: float) -> None:
         if peer.state is not PeerState.LEFT:
             self.skip(peer.node)
-        if peer.resumes or peer.node in self.until:
-            self._release(peer, harmless=peer.state is PeerState.LEFT and _was_guessed(peer, now))
+        self._release(peer, harmless=peer.state is PeerState.LEFT and _was_guessed(peer, now))
 
     def _release(self, peer: Peer, *, harmless: bool = False) -> None:
         self.until.pop(peer.node, None)

@@ -69,8 +69,12 @@ class Publisher:
     def stall(self, queue: str) -> None:
         """Stop publishers from waiting for this queue until it drains."""
         core = self._core
-        core.transaction(core.sender.stall, lambda _: None, queue)
-        core.counters["stalled"] += 1
+
+        def operation() -> None:
+            core.sender.stall(queue)
+            core.counters["stalled"] += 1
+
+        core.transaction(operation, lambda: None)
 
 
 def _remove_last(payloads: list[bytes], payload: bytes) -> bool:
