@@ -84,10 +84,6 @@ class Config:
             checksums before they list the memberships. There is no need to change it. 1 to 4,096.
 
     Connections:
-        resume_s: Messages for a peer whose connection broke, or that is silent, are held for this
-            time, and delivered when it is connected again. Beyond it they are dropped, and its
-            clients are told by `on_gap`. Raise it to survive longer partitions; lower it to free
-            memory sooner. A node that is forgotten (`forget_after_s`) loses them in any case.
         hello_interval_s: A node that has not answered yet is contacted again after this time. Raise
             it for less traffic to endpoints that do not answer.
         redial_interval_s: Each interval the node tries again to reach its seeds, the nodes that are
@@ -140,6 +136,10 @@ class Config:
         assemblies_bytes_max: Maximum size of all long messages that have arrived in part. Beyond it
             one of them is dropped. Raise it if `LimitReached` reports `chunks_refused`. At least
             17 MiB.
+        resume_s: Messages for a peer whose connection broke, or that is silent, are held for this
+            time, and delivered when it is connected again. Beyond it they are dropped, and its
+            clients are told by `on_gap`. Raise it to survive longer partitions; lower it to free
+            memory sooner. A node that is forgotten (`forget_after_s`) loses them in any case.
 
     Raises:
         ConfigError: a setting is not a number, or breaks one of these rules. The message names the
@@ -179,7 +179,6 @@ class Config:
     link_credit_bytes: int = _MIB
     frame_bytes: int = 64 * _KIB
     assemblies_bytes_max: int = 64 * _MIB
-
     # New settings go last: a pickle has the values in this order.
     resume_s: float = 60.0
 

@@ -3,8 +3,8 @@
 `python -m tests --nightly` adds soaks, fuzzing and many more random worlds: about 20 minutes on two
 cores. `--scale N` multiplies their counts by N, for example 20 or 0.1.
 
-The linters run first and print one line each on success. pytest runs last, so that its summary is
-the last line. All checks run even if one fails; the exit code is that of the first failure.
+The linters print one line each on success. The main run of pytest is last, so its summary is the
+last line. All checks run even if one fails; the exit code is that of the first failure.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import subprocess
 import sys
 import sysconfig
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -55,9 +56,16 @@ def main(arguments: list[str]) -> int:
         if not options.nightly or not 0 < options.scale < float("inf"):
             parser.error(f"--scale needs --nightly and a number above 0, got {options.scale:g}")
         os.environ["CRDTPUBSUB_TEST_PERCENT"] = f"{100 * options.scale:g}"
-    codes = [_lint(command) for command in LINTERS]
-    if all(argument == "--require-tools" for argument in pytest_arguments):
-        codes.append(_pytest(WITHOUT_SPEEDUPS, CRDTPUBSUB_TEST_PLAIN="1", HYPOTHESIS_PROFILE="ci"))
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each worker compiles all modules anew
+    codes = []
+    with ThreadPoolExecutor(1) as pool:  # the linters use one core, so tests run beside them
+        linted = pool.map(_lint, LINTERS)
+        if all(argument == "--require-tools" for argument in pytest_arguments):
+            plain = {"CRDTPUBSUB_TEST_PLAIN": "1", "HYPOTHESIS_PROFILE": "ci"}
+            codes.append(_pytest(WITHOUT_SPEEDUPS, **plain))
+        for code, report in linted:
+            print(report, flush=True)
+            codes.append(code)
     codes.append(_pytest(("--durations=20", *pytest_arguments)))
     return next((code if code > 0 else 128 - code for code in codes if code != 0), 0)
 
@@ -70,9 +78,8 @@ def _pytest(arguments: tuple[str, ...], **variables: str) -> int:
     ).returncode
 
 
-def _lint(command: tuple[str, ...]) -> int:
-    """Run one linter, and show its output only if it fails."""
-    print("$", shlex.join(command), end="  ", flush=True)
+def _lint(command: tuple[str, ...]) -> tuple[int, str]:
+    """Run one linter; return its exit code, and a report that has its output only if it fails."""
     started_s = time.monotonic()
     ran = subprocess.run(
         _here(command),
@@ -83,12 +90,9 @@ def _lint(command: tuple[str, ...]) -> int:
         text=True,
     )
     took_s = time.monotonic() - started_s
-    if ran.returncode == 0:
-        print(f"# ok, {took_s:.1f} s", flush=True)
-    else:
-        print(f"# FAILED with exit code {ran.returncode}, {took_s:.1f} s", flush=True)
-        print(ran.stdout, flush=True)
-    return ran.returncode
+    result = f"FAILED with exit code {ran.returncode}" if ran.returncode else "ok"
+    report = f"$ {shlex.join(command)}  # {result}, {took_s:.1f} s"
+    return ran.returncode, f"{report}\n{ran.stdout}" if ran.returncode else report
 
 
 def _here(command: tuple[str, ...]) -> list[str]:

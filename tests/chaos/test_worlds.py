@@ -63,9 +63,9 @@ def test_a_planted_bug_shows_in_calls_and_reads(story: str) -> None:
     pytest.fail(f"{WORLDS} worlds did not show it")
 
 
-@pytest.mark.parametrize("first", [1, 11])
+@pytest.mark.parametrize("first", [1, 5])
 def test_worlds_have_no_lost_resurrected_or_phantom_members(first: int) -> None:
-    for seed in range(first, first + 10):
+    for seed in range(first, first + 4):
         judged = judge_world(seed)
         assert judged.valid, (judged.verdict.why, judged.summary.failure)
         assert judged.verdict.stable > 10

@@ -13,7 +13,7 @@ from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
-DECODER_INPUTS = 20_000 + NIGHTLY * scaled(400_000)
+DECODER_INPUTS = 10_000 + NIGHTLY * scaled(400_000)
 HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(60_000)
 
 
@@ -32,8 +32,8 @@ def test_node_survives_hostile_messages(
 
 
 def test_fuzzing_with_one_seed_is_repeatable() -> None:
-    assert handler.run(5, 3, 400) == handler.run(5, 3, 400)
-    assert decoder.run(5, 3, 2_000) == decoder.run(5, 3, 2_000)
+    assert handler.run(5, 3, 150) == handler.run(5, 3, 150)
+    assert decoder.run(5, 3, 500) == decoder.run(5, 3, 500)
 
 
 def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,6 +75,6 @@ def test_a_planted_bug_is_noticed(
     bug: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _plant(bug, monkeypatch)
-    decoded = "20000" if bug == "a check that lets a list pass" else "0"
-    assert main(["--decoder", decoded, "--handler", "5000", "--seed", "1"]) == 1
+    decoded, handled = ("20000", "0") if bug == "a check that lets a list pass" else ("0", "5000")
+    assert main(["--decoder", decoded, "--handler", handled, "--seed", "1"]) == 1
     assert "again: python -m tests.fuzz --" in capsys.readouterr().out

@@ -188,7 +188,7 @@ def run_history(seed: int, *, lossy: bool) -> None:
     def stall() -> None:
         sender.stall(peer.endpoint)
         if lossy and peer.linked and rng.random() < 0.5:
-            sender.links[peer.endpoint].outbox.shed()
+            sender.links[peer.endpoint].outbox.shed(rng.choice((1, 1000, 1 << 30)))
 
     steps: dict[Any, float] = {
         publish: 10,

@@ -5,8 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from crdtpubsub.config import Config
+from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
+from crdtpubsub.wire.messages import Addressed
 from tests.sim.queues import QueueCheck, Verdict
 
 QUICK = Config(
@@ -42,8 +44,12 @@ class Confirmed:
             return
         what = f"m{self.asked}"
         self.asked += 1
-        counter, owners = self.world.ask(i, "room", what.encode(), confirm_s=confirm_s)
+        # Not `World.ask`, which also holds the message for nodes that the receipt does not name.
         process = self.world.slots[i]
+        route = process.engine.route(DEFAULT_SCOPE, "room")
+        owners = (*(owner for owner, _ in route.links), *route.unlinked)
+        message = Addressed(0, DEFAULT_SCOPE, "room", "", what.encode())
+        counter = process.ask(message, owners, confirm_s)
         self.open.append((self.world.processes.index(process), counter, what))
         for owner in owners:
             self.check.asked(what, self.process_number(owner))

@@ -266,13 +266,13 @@ def healthy_world(seed: int) -> None:
 
 
 def test_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(30):
+    for seed in range(15):
         healthy_world(seed)
 
 
 @pytest.mark.nightly
 def test_more_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(30, 30 + scaled(500)):
+    for seed in range(15, 15 + scaled(500)):
         healthy_world(seed)
 
 

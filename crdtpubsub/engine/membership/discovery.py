@@ -22,8 +22,12 @@ CONNECT_S: Final = 1.5
 
 
 def patience_s(config: Config) -> float:
-    """Return how long a starting or closing node waits for a peer that may be paused."""
-    return 2 * config.suspicion_min_s(1)
+    """Return how long a starting or closing node waits for a peer that may be paused.
+
+    A peer that is paused for longer must notice that itself: see `Holds.paused`.
+    """
+    suspicion_s = config.suspicion_min_s(1)
+    return suspicion_s + max(suspicion_s, 1.0)
 
 
 @dataclass(slots=True)
