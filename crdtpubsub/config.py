@@ -8,6 +8,7 @@ from math import inf, log10
 from typing import Final
 
 from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.support.dataclass import restore_fields
 
 __all__ = ["Config"]
 
@@ -113,13 +114,14 @@ class Config:
             longer pauses of a peer.
         outboxes_bytes_max: Maximum size of the queues for all peers together; a long message counts
             once for all of them. Each queue can take what is left of it, and at least 256 KiB: a
-            few slow peers get much each, and many get little. Raise it if `LimitReached` reports
-            `outboxes_full`. At least 17 MiB, which the longest message needs.
+            few slow peers get much each, and many get little. Messages for peers that are paused
+            or not connected get only the rest, and are dropped first. Raise it if `LimitReached`
+            reports `outboxes_full`. At least 17 MiB, which the longest message needs.
         outbox_high_water_bytes: `await publish()` waits while the queue for a healthy peer is
             longer than this. Lower it for shorter delays, raise it for more throughput to slow
             peers. At most `outbox_bytes_max`.
         publish_stall_s: If a peer above that mark accepts nothing for this time, publishers no
-            longer wait for it: messages to it are refused until its queue is empty. Raise it if
+            longer wait for it, and its queue grows up to `outbox_bytes_max`. Raise it if
             publishers should wait for peers that pause for longer.
         publish_wait_max_s: The longest time that one `await publish()` waits for a peer that is
             slow but does accept messages. Lower it if publishers must not be held up for so long.
@@ -134,6 +136,10 @@ class Config:
         assemblies_bytes_max: Maximum size of all long messages that have arrived in part. Beyond it
             one of them is dropped. Raise it if `LimitReached` reports `chunks_refused`. At least
             17 MiB.
+        resume_s: Messages for a peer whose connection broke, or that is silent, are held for this
+            time, and delivered when it is connected again. Beyond it they are dropped, and its
+            clients are told by `on_gap`. Raise it to survive longer partitions; lower it to free
+            memory sooner. A node that is forgotten (`forget_after_s`) loses them in any case.
 
     Raises:
         ConfigError: a setting is not a number, or breaks one of these rules. The message names the
@@ -173,6 +179,10 @@ class Config:
     link_credit_bytes: int = _MIB
     frame_bytes: int = 64 * _KIB
     assemblies_bytes_max: int = 64 * _MIB
+    # New settings go last: a pickle has the values in this order.
+    resume_s: float = 60.0
+
+    __setstate__ = restore_fields
 
     def __post_init__(self) -> None:
         """Check each setting by itself, and then those that depend on each other."""

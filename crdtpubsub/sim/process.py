@@ -22,6 +22,7 @@ from crdtpubsub.engine.effects import (
     Exited,
     FramesAcked,
     Greet,
+    Learned,
     PeerChanged,
     Redial,
     Replied,
@@ -35,10 +36,10 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import WireError
 from crdtpubsub.links.dispatcher import Dispatcher, Outgoing
-from crdtpubsub.links.outbox import SendCounters
 from crdtpubsub.links.performer import Performer
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.slicing import slices
+from crdtpubsub.links.streams import SendCounters
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.wire.assembly import Assemblies
@@ -46,6 +47,7 @@ from crdtpubsub.wire.decode import Bodies, Decoder
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import (
+    KNOWS_AGE,
     Ack,
     Addressed,
     Counted,
@@ -139,7 +141,7 @@ class Process(NoClients):
     Sockets, the clock and the clients are simulated.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         world: Surroundings,
         index: int,
@@ -150,8 +152,11 @@ class Process(NoClients):
         config: Config,
         rng: Random,
         name: str,
+        resumes: bool = True,
     ) -> None:
+        """With `resumes=False`, the node has the capabilities of an earlier release."""
         self.world = world
+        self.resumes = resumes
         self.index = index
         self.node = node
         self.endpoint = endpoint
@@ -168,6 +173,8 @@ class Process(NoClients):
         self.full: set[str] = set()  # clients whose queues have no room
         self.settled: dict[int, dict[NodeId, tuple[Outcome, int]]] = {}  # outcomes by counter
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
+        self.gaps_at: list[int] = []  # the length of `delivered` at each call of `on_gap`
+        self.gap_times: list[float] = []
         self.asked: list[tuple[NodeId, Request]] = []  # requests that local clients received
         self.replies: list[tuple[NodeId, Reply]] = []  # all replies received
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
@@ -197,6 +204,8 @@ class Process(NoClients):
             now=self.clock(),
             clients=self,
         )
+        if not resumes:
+            self.engine.handshake.own_capabilities = KNOWS_AGE
         self.publications = SendCounters(self.report, lambda _node_id, _count: None)
         self.sender = Sender(
             self.engine, nullcontext(), CLUSTER, world.encoder, self.clock, self.publications
@@ -208,7 +217,7 @@ class Process(NoClients):
             node,
             self._decoder,
             config.assemblies_bytes_max,
-            held=self.engine.is_visible,
+            held=self.engine.cluster.peers.__contains__,
             count=lambda what, _sender: self.engine.counters.update((what,)),
         )
 
@@ -252,6 +261,8 @@ class Process(NoClients):
             arrived = self.assemblies.take(self._decoder.decode(item))
         except WireError:
             self.faulty_frames += 1
+            return
+        if arrived is None:
             return
         writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
@@ -327,7 +338,7 @@ class Process(NoClients):
         if self.engine.next_deadline() <= self.clock() + 1e-9:
             self._guard_against_spinning()
             self.engine.handle(Tick(self.sender.overdue()), self.clock())
-            self.assemblies.sweep()
+            self.assemblies.sweep(self.engine.cluster.is_expected)
             self.perform()
         else:
             self._schedule_tick()
@@ -415,6 +426,9 @@ class Process(NoClients):
             self.sent["Publication"] += 1
         self.engine.counters["batched"] += self.sender.gathered > 1
         self._end_call()
+
+    def hold_unasked(self, message: Outgoing) -> None:
+        self._dispatcher.hold_unasked(message, self.engine.route(message.scope, message.channel))
 
     def push_pending_changes(self, scope: str) -> None:
         self.feed(lambda writer: writer.push_pending_changes(scope))
@@ -512,6 +526,13 @@ class Process(NoClients):
 
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
+
+    def on_missed(self) -> None:
+        self.gaps_at.append(len(self.delivered))
+        self.gap_times.append(self.world.now)
+
+    def on_learned(self, effect: Learned) -> None:
+        self._dispatcher.on_learned(effect)
 
     def on_progress(self, effect: DigestMatched | Bind | FramesAcked) -> None:
         """Do nothing: the script asks `peers_out_of_sync` itself."""

@@ -10,7 +10,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.messages import Chunk, Frame, Header, Message
 
-_ONE_RECORD: Final = b"\x91"
+ONE_RECORD: Final = b"\x91"
 """The msgpack header of a one-item array. With this prefix a record decodes without a copy."""
 
 
@@ -60,8 +60,11 @@ class Assemblies:
     def __len__(self) -> int:
         return len(self._partials)
 
-    def take(self, frame: Frame) -> Frame:
+    def take(self, frame: Frame) -> Frame | None:
         """Return `frame` with each chunk replaced by the record that it completes, if any.
+
+        Return None if a record has failed that its sender can resend. The frame of its last chunk
+        counts the record, and so must be treated as lost.
 
         Raises:
             FrameError: a completed record does not decode.
@@ -79,11 +82,13 @@ class Assemblies:
                 messages.append(message)
             elif header.to == self._me and (whole := self._add(message, header)) is not None:
                 messages.append(whole)
+            elif header.flags and message.at + len(message.data) == message.size:
+                return None
         return replace(frame, messages=tuple(messages))
 
-    def sweep(self) -> None:
-        """Drop the partial records of senders that are no longer known."""
-        for sender in [node_id for node_id in self._partials if not self._is_known(node_id)]:
+    def sweep(self, is_expected: Callable[[NodeId], bool]) -> None:
+        """Drop the partial records of senders that are not expected to send the rest."""
+        for sender in [node_id for node_id in self._partials if not is_expected(node_id)]:
             self.drop(sender)
 
     def drop(self, sender: NodeId) -> None:
@@ -104,9 +109,9 @@ class Assemblies:
                 self._count("chunks_refused", sender)
                 return None
             partial = self._partials[sender] = _PartialRecord(
-                header.link, chunk.id, chunk.size, bytearray(_ONE_RECORD)
+                header.link, chunk.id, chunk.size, bytearray(ONE_RECORD)
             )
-            self.bytes += len(_ONE_RECORD)
+            self.bytes += len(ONE_RECORD)
         elif partial is None or (partial.link, partial.id, partial.size) != (
             header.link,
             chunk.id,
@@ -114,7 +119,7 @@ class Assemblies:
         ):
             self._count("chunks_orphaned", sender)
             return None
-        received_bytes = len(partial.body) - len(_ONE_RECORD)
+        received_bytes = len(partial.body) - len(ONE_RECORD)
         if chunk.at < received_bytes:
             self._count("chunks_orphaned", sender)  # duplicate
             return None
@@ -135,7 +140,7 @@ class Assemblies:
             self.drop(sender)
             return None
         self.bytes += len(chunk.data)
-        if len(partial.body) - len(_ONE_RECORD) < partial.size:
+        if len(partial.body) - len(ONE_RECORD) < partial.size:
             return None
         del self._partials[sender]
         self.bytes -= len(partial.body)

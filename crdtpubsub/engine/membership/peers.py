@@ -74,6 +74,10 @@ class Peer:
     state: PeerState = PeerState.ALIVE
     linked: bool = False  # the link to the peer's endpoint is up and bound to the peer
     new: bool = True  # never linked yet, and not admitted through a relay
+    resumes: bool = False  # the peer had `KNOWS_RESUME` when it was last linked
+    preexisting: bool = False  # it may have had members before this node learned of it
+    guessed_until: float = float("-inf")  # it gets, or just got, publications on a guess
+    silent_since: float | None = None  # a probe failed, and not even its host has answered since
     lagging: bool = False
     unlinked_at: float = 0.0  # when the link last broke
     down_since: float = 0.0
@@ -171,6 +175,7 @@ class Link:
     until: float | None = None  # the deadline of a trial dial
     spare: bool = False  # dialled speculatively, in case a node has returned
     refused: bool = False  # the last dial was refused
+    backing_off: bool = False  # since that refusal, the transport redials ever more rarely
     announced: NodeInfo | None = None  # this node's info, as the last WELCOME gave it
     refusers: tuple[NodeId | None, ...] = ()  # nodes that had greeted from here by that time
     silent_since: float | None = None  # time of the last dial, handshake or peer failure
