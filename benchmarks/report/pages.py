@@ -235,7 +235,7 @@ def _cut(found: Found) -> str:
 
 
 def _first_message(found: Found) -> str:
-    return f"{found['first_message', '4 subscribers']['published_ms']:.0f} ms"
+    return f"{found['first_message', '4 subscribers']['read_ms']:.0f} ms"
 
 
 def _micro(unit: str, *cases: str) -> Callable[[Found], str]:
@@ -246,7 +246,11 @@ def _micro(unit: str, *cases: str) -> Callable[[Found], str]:
 
 
 ROWS: Final[Sequence[tuple[str, str, Callable[[Found], str]]]] = (
-    ("from `Node()` in a script to its first message, 4 peers", "first_message", _first_message),
+    (
+        "from `Node()` in a script until 4 peers have read its message",
+        "first_message",
+        _first_message,
+    ),
     (
         "making a client / one with `max_pending=0`",
         "micro",

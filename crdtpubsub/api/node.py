@@ -259,15 +259,16 @@ class Node(ScopeBase):
         """Wait until the other nodes have received all messages published before this call.
 
         They have then offered the messages to their clients; only `confirm=` reports a full queue
-        there. Messages that were refused are not waited for; the `Receipt` reports these.
+        there. Messages that were refused, or are held for a node that is down, are not waited for;
+        the `Receipt` reports these.
 
         Args:
             timeout: seconds to wait.
 
         Raises:
-            DrainError: some messages were not acknowledged in time, or a connection broke while
-                they were on their way. The error names the peers and the number of messages. The
-                node keeps running.
+            DrainError: some messages were not acknowledged in time, or their peer went down
+                meanwhile. The error names the peers and the number of messages. The node keeps
+                running.
             ConfigError: `timeout` is not a number.
             ClosedError, ForkedError: the node is not running in this process.
         """
@@ -286,10 +287,11 @@ class Node(ScopeBase):
         """Deliver the published messages, tell the other nodes, and stop. Idempotent.
 
         Each peer removes the members of this node as soon as it has received all messages that were
-        published to it, which takes milliseconds. If a peer accepts nothing for 2 s
-        (`Config.suspicion_min_s(1)`), or has not accepted everything after 8 s, the remaining
-        messages are dropped. `events` reports them as `Lost`, and a warning in the log names the
-        peer and their number. To wait longer, use `drain`.
+        published to it, which takes milliseconds. If a peer accepts nothing for 4 s (twice
+        `Config.suspicion_min_s(1)`), or has not accepted everything after 8 s, the remaining
+        messages are dropped, and so are those held for a peer that is down. `events` reports them
+        as `Lost`, and a warning in the log names the peer and their number. A node that has just
+        started also waits for the nodes that it is dialling. To wait longer, use `drain`.
 
         The clients of this node are closed, and messages in their queues can still be read. `close`
         can be called from any thread and event loop, several times at once, and while the node
