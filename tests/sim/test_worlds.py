@@ -79,6 +79,11 @@ def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     assert summary.converged, summary.failure
 
 
+def test_late_frame_after_a_purge_repeats_no_message() -> None:
+    summary = run_world(3144)
+    assert summary.converged, summary.failure
+
+
 def test_partition_option_forces_a_partition() -> None:
     assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1
 

@@ -116,13 +116,16 @@ class Inbound:
         return False
 
     def forget(self, sender: NodeId) -> None:
-        """Forget a purged sender, but keep its publication count in case it returns."""
+        """Forget a purged sender, but keep its publication count in case it returns.
+
+        With the count stays its position, or a late frame could lower the count.
+        """
+        if sender not in self._accounted:
+            self._last.pop(sender, None)
         self.ages.pop(sender, None)
         self._clocks.pop(sender, None)
-        self._holes.pop(sender, None)
         self._skip.pop(sender, None)
         self._owed.pop(sender, None)
-        self._last.pop(sender, None)
         self._unacked.pop(sender, None)
         self._greeted.pop(sender, None)
         self._overruled.pop(sender, None)
