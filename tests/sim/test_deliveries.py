@@ -215,6 +215,16 @@ def test_subscriber_that_was_away_while_a_script_ran_is_told(fault: str) -> None
     assert world.slots[0].gaps_at == [] or fault == "partition"
 
 
+def test_pause_before_the_first_tick_is_a_gap() -> None:
+    world = World(1, nodes=1)
+    process = world.slots[0]
+    process.engine.cluster.start("node-0", process.endpoint, (), resolving=False)
+    world.pause(0)
+    world.run_for(4.0)
+    world.resume(0)
+    assert process.gaps_at == [0]
+
+
 def test_script_that_cannot_reach_a_subscriber_has_another_node_tell_it() -> None:
     world = room()
     world.cut(1, 3)

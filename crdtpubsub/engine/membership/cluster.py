@@ -210,6 +210,7 @@ class Cluster:
         self.seeds, self.mine, self._local = seeds, {endpoint}, is_local(endpoint)
         others = [seed for seed in seeds if seed != endpoint]
         self.discovery.start(others, self.clock.now, resolving=resolving)
+        self.clock.expect_tick(self.clock.now)  # a pause before the first tick counts too
 
     def report_discovery(self) -> None:
         """Report that a dial of the start has ended, or that callers no longer wait for it."""
