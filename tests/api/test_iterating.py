@@ -1,12 +1,13 @@
-"""Iterators of clients and subscriptions continue after a timeout, and lose no burst."""
+"""Iterators of clients and subscriptions continue after a timeout, and close on their own."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing, closing
 
 import pytest
 
-from crdtpubsub import Client, Message, Node, Subscription
+from crdtpubsub import Client, Message, Node, Subscription, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 
@@ -28,6 +29,40 @@ async def test_iterator_continues_after_a_timeout() -> None:
                 item = await asyncio.wait_for(anext(items), WAIT_S)
                 assert isinstance(item, Message)
                 assert item.data == n
+
+
+@pytest.mark.parametrize("kind", ["subscription", "client"])
+def test_closing_an_iterator_leaves_the_channels_joined(kind: str) -> None:
+    with SyncNode() as node, node.subscribe("room") as messages:
+        reader = messages if kind == "subscription" else messages.client
+
+        def delegate():
+            yield from reader
+
+        for n in range(4):
+            node.publish("room", n)
+        for first in delegate():
+            assert first.data == 0
+            break
+        with closing(iter(reader)) as items:
+            assert next(items).data == 1
+        assert (list(items), node.count("room")) == ([], 1)
+        assert [next(reader).data, next(iter(reader)).data] == [2, 3]
+
+
+@pytest.mark.parametrize("kind", ["subscription", "client"])
+@async_test
+async def test_closing_an_async_iterator_leaves_the_channels_joined(kind: str) -> None:
+    async with Node() as node, node.subscribe("room") as messages:
+        reader = messages if kind == "subscription" else messages.client
+        for n in range(3):
+            await node.publish("room", n)
+        async with aclosing(aiter(reader)) as items:
+            async for first in items:
+                assert first.data == 0
+                break
+        assert ([item async for item in items], node.count("room")) == ([], 1)
+        assert [(await anext(reader)).data, (await anext(aiter(reader))).data] == [1, 2]
 
 
 @pytest.mark.parametrize("confirm", [None, WAIT_S])
