@@ -7,22 +7,30 @@ nothing changes on the wire, and nodes with and without one understand each othe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import MISSING, dataclass, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache
+from functools import cache, reduce
 from importlib import import_module
+from operator import getitem
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 
 __all__ = ["Codec"]
 
 TYPE: Final = "$type"
-"""The key that tells what a map stands for."""
+"""The first key of a dict that stands for another type."""
+
+_TUPLES: Final = "$tuples"
+"""The key for the paths to the lists in a dataclass that were tuples."""
+
+Table = dict[Any, Any]
 
 
 def _refuse(value: Any) -> Any:
@@ -62,10 +70,13 @@ class Codec:
     def standard(*types: type) -> Codec:
         """Return a codec for datetime, Decimal, UUID, Enum, dataclasses and numpy.
 
-        It also converts date, time and timedelta. A value is sent as a dict with the key `$type`,
-        such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as further
-        keys. A numpy array arrives read-only, and a numpy number as a Python number. An `IntEnum`
-        or `StrEnum` is plain data, and arrives as its value.
+        It also converts date, time and timedelta. A value is sent as a dict whose first key is
+        `$type`, such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as
+        further keys. It arrives equal, or the publisher gets a `PayloadError`.
+
+        A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
+        a numpy number as a Python number, and a numpy array read-only. A time zone other than a
+        `ZoneInfo` arrives as its UTC offset.
 
         Args:
             types: the dataclasses and enums that this node creates from received data. All others
@@ -92,23 +103,40 @@ def _standard(types: tuple[type, ...]) -> Codec:
     return Codec(functions.default, functions.object_hook)
 
 
-class _Plain(NamedTuple):
-    """How values of a type are written as plain data, and read."""
+def escaper_of(codec: Codec) -> _Escaper | None:
+    """Return the escaper for a result of `Codec.standard`; None for any other codec."""
+    standard = getattr(codec.object_hook, "__self__", None)
+    return _Escaper(standard.claims, codec.default) if isinstance(standard, _Standard) else None
 
-    write: Callable[[Any], Any]
-    read: Callable[[Any], Any]
 
+class _Escaper:
+    """Moves `$type` to the end of plain dicts that would otherwise be decoded.
 
-_PLAIN: Final[Mapping[type, _Plain]] = {
-    datetime: _Plain(datetime.isoformat, datetime.fromisoformat),  # first: it is a date, too
-    date: _Plain(date.isoformat, date.fromisoformat),
-    time: _Plain(time.isoformat, time.fromisoformat),
-    timedelta: _Plain(lambda it: [it.days, it.seconds, it.microseconds], lambda it: timedelta(*it)),
-    Decimal: _Plain(str, Decimal),
-    UUID: _Plain(str, UUID),
-}
-_ARRAY: Final = "ndarray"
-_READERS: Final = {cls.__name__: plain.read for cls, plain in _PLAIN.items()}
+    The dict stays equal, so nodes without a codec need not know of this.
+    """
+
+    def __init__(self, claims: Callable[[Table], bool], default: Callable[[Any], Any]) -> None:
+        self._claims = claims
+        self._default = default
+
+    def default(self, value: Any) -> Any:
+        plain = self._default(value)
+        return self._in_values(plain) if isinstance(plain, dict) else self.escape(plain)
+
+    def _in_values(self, table: Table) -> Table:
+        return {key: self.escape(value) for key, value in table.items()}
+
+    def escape(self, data: Any) -> Any:
+        if isinstance(data, list | tuple):
+            return [*map(self.escape, data)]
+        if not isinstance(data, dict):
+            return data
+        table = self._in_values(data)
+        if self._claims(table):
+            if len(table) == 1:
+                raise PayloadError(f"cannot pack {table}: it would arrive as a {table[TYPE]}")
+            table[TYPE] = table.pop(TYPE)
+        return table
 
 
 class _Standard:
@@ -122,49 +150,177 @@ class _Standard:
 
     def default(self, value: Any) -> Any:
         """Convert `value` to plain data."""
-        for cls, plain in _PLAIN.items():
+        for cls, form in _FORMS.items():
             if isinstance(value, cls):
-                return {TYPE: cls.__name__, "value": plain.write(value)}
+                table = {TYPE: cls.__name__, **form.write(value)}
+                if type(value) is not cls and not _is_equal(self.object_hook(table), value):
+                    raise TypeError(f"{short_repr(value)} would change as a {cls.__name__}")
+                return table
+        if not isinstance(value, Enum) and (isinstance(value, type) or not is_dataclass(value)):
+            return _write_numpy(value)
+        name = _name(type(value))
+        if self._types.get(name, type(value)) is not type(value):
+            raise TypeError(f"the codec has another class of the name {name}")
         if isinstance(value, Enum):
-            return {TYPE: _name(type(value)), "value": value.value}
-        if is_dataclass(value) and not isinstance(value, type):
-            names = [field.name for field in fields(value) if field.init]
-            return {TYPE: _name(type(value)), **{name: getattr(value, name) for name in names}}
-        return _write_numpy(value)
+            by_name = {} if _is_literal(value.value) else {"name": value.name}
+            return {TYPE: name, "value": value.value, **by_name}
+        return {TYPE: name, **self._write_dataclass(value, is_known=name in self._types)}
 
-    def object_hook(self, table: dict[Any, Any]) -> Any:
-        """Decode a tagged map; return the map unchanged if its type is unknown."""
+    def claims(self, table: Table) -> bool:
+        """Return whether `table` has the form of a value that this codec decodes."""
         name = table.get(TYPE)
-        if not isinstance(name, str):
-            return table
-        if (read := _READERS.get(name)) is not None:
-            return read(table["value"])
-        if name == _ARRAY:
-            return _read_array(table)
-        if (cls := self._types.get(name)) is None:
-            return table
-        if issubclass(cls, Enum):
-            return cls(_as_tuple(table["value"]))
-        # A newer release of the program may have more fields, or fewer.
-        known = [field.name for field in fields(cls) if field.init]  # type: ignore[arg-type]
-        return cls(**{name: table[name] for name in known if name in table})
+        if not isinstance(name, str) or next(iter(table)) != TYPE:
+            return False
+        if name in _BY_NAME:
+            keys = _BY_NAME[name].keys
+        elif issubclass(self._types.get(name, object), Enum):
+            keys = frozenset({"value", "name"})
+        else:
+            return name in self._types
+        return len(table) > 1 and keys.issuperset([*table][1:])
 
+    def object_hook(self, table: Table) -> Any:
+        """Decode a dict that stands for another type; return any other dict unchanged."""
+        if TYPE not in table or not self.claims(table):
+            return table
+        if (cls := self._types.get(table[TYPE])) is None:
+            with suppress(TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
+                return _BY_NAME[table[TYPE]].read(table)
+            return table  # plain data from a node without a codec
+        if not issubclass(cls, Enum):
+            return _read_dataclass(cls, table)
+        if "name" in table:
+            return cls[table["name"]]
+        return cls(_as_tuple(table["value"]))
 
-def _as_tuple(value: Any) -> Any:
-    """Turn lists back into tuples, which can be enum values."""
-    return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
+    def _write_dataclass(self, value: Any, *, is_known: bool) -> Table:
+        table = {x.name: getattr(value, x.name) for x in fields(value) if x.init}
+        cls, derived = type(value), [x for x in fields(value) if not x.init]
+        rebuilt = _rebuild(cls, table) if is_known and _has_init_code(cls) else value
+        for field in derived:
+            if (item := getattr(value, field.name, MISSING)) is MISSING:
+                continue
+            is_rebuilt = not field.compare or _is_equal(getattr(rebuilt, field.name, MISSING), item)
+            if not is_rebuilt or self._can_pack(item):  # a lock or a cache stays behind
+                table[field.name] = item
+        paths = [*_tuple_paths(table, [])]
+        return {**table, _TUPLES: paths} if paths else table
+
+    def _can_pack(self, value: Any) -> bool:
+        if value is None or isinstance(value, int | float | str | bytes):
+            return True
+        if isinstance(value, dict):
+            return all(map(_is_literal, value)) and all(map(self._can_pack, value.values()))
+        try:
+            if isinstance(value, list | tuple):
+                return all(map(self._can_pack, value))
+            return self._can_pack(self.default(value))
+        except (TypeError, RecursionError):
+            return False
 
 
 def _name(cls: type) -> str:
     """Return the `$type` tag of a class."""
     name = cls.__qualname__.rpartition("<locals>.")[2]
-    if name in _READERS or name == _ARRAY:
+    if name in _BY_NAME:
         raise ConfigError(f"a type must have a name that is not taken, got {name!r}")
     return name
 
 
+def _is_equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other)
+    except (ValueError, ArithmeticError):  # arrays, a signalling NaN
+        return repr(one) == repr(other)
+
+
+def _is_literal(value: Any) -> bool:
+    """Return whether `_as_tuple` restores `value` from its plain data."""
+    if isinstance(value, tuple):
+        return all(map(_is_literal, value))
+    return value is None or (isinstance(value, int | float | str | bytes) and value == value)  # noqa: PLR0124  (NaN)
+
+
+def _as_tuple(value: Any) -> Any:
+    return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
+
+
+# ---------------------------------------------------------------- dataclasses
+
+
+def _has_init_code(cls: Any) -> bool:
+    """Return whether the constructor may do more than store its arguments in the fields."""
+    code = getattr(cls.__init__, "__code__", None)
+    if code is None or code.co_filename != "<string>" or hasattr(cls, "__post_init__"):
+        return True
+    return {*code.co_varnames[1:]} != {x.name for x in fields(cls)}  # `InitVar`, or `init=False`
+
+
+def _rebuild(cls: type, arguments: Table) -> Any:
+    """Call the constructor as a reader will; raise `TypeError` if it changes an argument."""
+    rebuilt = cls(**deepcopy(arguments))
+    for name, item in arguments.items():
+        other = getattr(rebuilt, name)
+        if not _is_equal(other, item) and repr(other) != repr(item):
+            raise TypeError(f"the constructor of {cls.__name__} would change its field {name!r}")
+    return rebuilt
+
+
+def _tuple_paths(container: Any, path: list[Any]) -> Iterator[list[Any]]:
+    """Yield the keys and indexes that lead to each tuple, the innermost first."""
+    items = container.items() if isinstance(container, dict) else enumerate(container)
+    for key, item in items:
+        if isinstance(item, dict | list | tuple):
+            yield from _tuple_paths(item, [*path, key])
+    if isinstance(container, tuple):
+        yield path
+
+
+def _read_dataclass(cls: Any, table: Table) -> Any:
+    for path in table.get(_TUPLES, ()):
+        *outer, key = map(_as_tuple, path)
+        container = reduce(getitem, outer, table)
+        container[key] = tuple(container[key])
+    known = [x for x in fields(cls) if x.name in table]  # another release may have more, or fewer
+    value = cls(**{x.name: table[x.name] for x in known if x.init})
+    for field in known:
+        item = table[field.name]
+        if not field.init and not _is_equal(getattr(value, field.name, MISSING), item):
+            object.__setattr__(value, field.name, item)  # also if frozen
+    return value
+
+
+# ---------------------------------------------------------------- times
+
+
+def _write_time(value: datetime | time) -> Table:
+    is_datetime = isinstance(value, datetime)
+    table: Table = {"value": (datetime if is_datetime else time).isoformat(value)}  # type: ignore[arg-type]
+    zoneinfo = sys.modules.get("zoneinfo")  # already imported if `value` has such a zone
+    if zoneinfo and isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
+        table["zone"] = value.tzinfo.key
+    elif value.tzinfo is not None and value.utcoffset() is None:
+        raise TypeError(f"the time zone of {short_repr(value)} has no UTC offset, and no ZoneInfo")
+    if value.fold:
+        table["fold"] = 1
+    return table
+
+
+def _read_time(table: Table) -> datetime | time:
+    cls = datetime if table[TYPE] == "datetime" else time
+    value = cls.fromisoformat(table["value"]).replace(fold=table.get("fold", 0))
+    if "zone" not in table:
+        return value
+    with suppress(LookupError, OSError):  # this host lacks the zone: keep the offset
+        zoned = value.replace(tzinfo=import_module("zoneinfo").ZoneInfo(table["zone"]))
+        if zoned.utcoffset() == value.utcoffset():  # its rules may differ between hosts
+            return zoned
+    return value
+
+
 # ---------------------------------------------------------------- numpy, if it is there
 
+_ARRAY: Final = "ndarray"
 _KINDS: Final = "biufcSUmM"
 """The kinds of numpy's types whose bytes say everything: numbers, texts and times."""
 
@@ -172,6 +328,13 @@ _KINDS: Final = "biufcSUmM"
 def _write_numpy(value: Any) -> Any:
     numpy: Any = sys.modules.get("numpy")  # already imported if `value` is a numpy object
     if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in _KINDS:
+        if hasattr(value, "mask"):
+            has_more = value.mask.any()
+        else:  # a unit, for example
+            is_numpys = isinstance(value, numpy.memmap | numpy.matrix)
+            has_more = not is_numpys and getattr(value, "__dict__", None)
+        if has_more:
+            raise TypeError(f"a {type(value).__name__} would lose its mask or its attributes")
         shape, data = list(value.shape), value.tobytes()
         return {TYPE: _ARRAY, "dtype": value.dtype.str, "shape": shape, "data": data}
     if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf":
@@ -179,10 +342,39 @@ def _write_numpy(value: Any) -> Any:
     return _refuse(value)
 
 
-def _read_array(table: dict[Any, Any]) -> Any:
+def _read_array(table: Table) -> Any:
     try:
         numpy = import_module("numpy")
     except ImportError:
         return table
     array = numpy.frombuffer(table["data"], numpy.dtype(table["dtype"]))
     return array.reshape(table["shape"])
+
+
+# ---------------------------------------------------------------- the built-in types
+
+
+class _Form(NamedTuple):
+    """How values of a type are written as a dict, and read."""
+
+    write: Callable[[Any], Table]
+    read: Callable[[Table], Any]
+    keys: frozenset[str] = frozenset({"value"})
+
+
+def _single(write: Callable[[Any], Any], read: Callable[[Any], Any]) -> _Form:
+    return _Form(lambda value: {"value": write(value)}, lambda table: read(table["value"]))
+
+
+_TIMES: Final = _Form(_write_time, _read_time, frozenset({"value", "zone", "fold"}))
+_FORMS: Final[Mapping[type, _Form]] = {
+    datetime: _TIMES,  # first: it is a date, too
+    date: _single(date.isoformat, date.fromisoformat),
+    time: _TIMES,
+    timedelta: _single(lambda x: [x.days, x.seconds, x.microseconds], lambda x: timedelta(*x)),
+    Decimal: _single(Decimal.__str__, Decimal),
+    UUID: _single(UUID.__str__, UUID),
+}
+_BY_NAME: Final = {cls.__name__: form for cls, form in _FORMS.items()} | {
+    _ARRAY: _Form(_write_numpy, _read_array, frozenset({"dtype", "shape", "data"}))
+}

@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
+from crdtpubsub.codec import TYPE, Codec, escaper_of
 from crdtpubsub.errors import ConfigError, PayloadError, PayloadTooLargeError, short_repr
 from crdtpubsub.wire.limits import HEADER_TEXT_BYTES_MAX, HEADERS_MAX, PAYLOAD_BYTES_MAX
 
@@ -35,6 +36,7 @@ _WITHOUT_EXTENSIONS: Final = bytes(
     0 if byte in b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8" else byte for byte in range(256)
 )
 """For `translate`: changes the bytes with which an extension type begins, and no other."""
+_PACKED_TYPE: Final = msgpack.packb(TYPE)
 _SHORT_LIST_ITEMS: Final = 32
 _LISTS: Final = (list, tuple)
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
@@ -154,18 +156,18 @@ def pack(
     data: object,
     limit_bytes: int = PAYLOAD_BYTES_MAX,
     what: str = "payload",
-    default: Default | None = None,
+    codec: Codec | None = None,
 ) -> bytes:
     """Pack None, bool, int, float, str, bytes, list and dict; a tuple becomes a list.
 
-    `default` converts other types to plain data. It is user code and may itself publish, so a
-    call with it uses a new packer.
+    `codec` converts other types to plain data. It is user code and may itself publish, so a call
+    with it uses a new packer.
 
     Raises:
         PayloadError: `unpack` could not read `data`, because of its types or its depth.
         PayloadTooLargeError: the result exceeds `limit_bytes`. `what` names it in the message.
     """
-    if default is None:
+    if codec is None:
         try:
             packer = _idle_packers.pop()
         except IndexError:
@@ -173,14 +175,18 @@ def pack(
         packed = packer.pack(data, limit_bytes, what)
         _idle_packers.append(packer)
         return packed
-    replaced = False
+    replaced = tags = 0
 
-    def tracking_default(value: Any) -> Any:
-        nonlocal replaced
-        replaced = True
-        return default(value)
+    def default(value: Any) -> Any:
+        nonlocal replaced, tags
+        plain = codec.default(value)
+        replaced += 1
+        tags += isinstance(plain, dict) and TYPE in plain
+        return plain
 
-    packed = PayloadPacker(tracking_default).pack(data, limit_bytes, what)
+    packed = PayloadPacker(default).pack(data, limit_bytes, what)
+    if packed.count(_PACKED_TYPE) > tags and (escaper := escaper_of(codec)) is not None:
+        packed = PayloadPacker(escaper.default).pack(escaper.escape(data), limit_bytes, what)
     if replaced:  # the values that `default` returned have not been checked
         try:
             unpack(packed)
