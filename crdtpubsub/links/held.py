@@ -47,7 +47,7 @@ class Held:
         self.bytes = self.publications = 0
         return entries
 
-    def shrink(self, bytes_max: int, now: float) -> None:
+    def shrink(self, bytes_max: int, now: float, *, harmless: bool = False) -> None:
         """Drop the oldest entries until the rest fits `bytes_max`. Expired ones are no loss."""
         stream, lost = self.stream, 0
         while self.entries and self.bytes > bytes_max:
@@ -65,7 +65,7 @@ class Held:
             else:
                 lost += kind
         if lost:
-            self._sent.skip(stream, lost)
+            self._sent.skip(stream, lost, harmless=harmless)
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""

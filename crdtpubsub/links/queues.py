@@ -175,9 +175,7 @@ class Queues:
         if (link := self._link_of(node_id)) is not None:
             self._unbind(link)
         if (held := self.held.pop(node_id, None)) is not None:
-            held.stream.harmless = harmless
-            held.shrink(0, self.clock())
-            held.stream.harmless = False
+            held.shrink(0, self.clock(), harmless=harmless)
         stream = self.sent.stream(node_id)
         # The stream of a peer must not be evicted, or its gap would be forgotten.
         stream.in_use, stream.gap_due = node_id in self._engine.cluster.peers, True

@@ -36,7 +36,6 @@ class Stream:
     flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
     gaps: int = 0
     gap_due: bool = False  # flag a gap on the next link
-    harmless: bool = False  # what is given up now is counted, but not reported
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
 
     def set_resumes(self, resumes: bool) -> None:
@@ -79,22 +78,22 @@ class SendCounters:
                 del streams[unused]
         return stream
 
-    def lose(self, stream: Stream, *, unsent: int, unknown: int) -> None:
-        """Count and report publications that are given up."""
+    def lose(self, stream: Stream, *, unsent: int, unknown: int, harmless: bool = False) -> None:
+        """Count publications that are given up, and report them unless that is `harmless`."""
         if not unsent and not unknown:
             return
         self.unsent += unsent
         self.dropped_publications += unsent
         self.unknown += unknown
         stream.settled += unsent + unknown
-        if stream.harmless:
+        if harmless:
             return
         self._on_loss(stream.node_id, unsent + unknown)
         for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
             if count:
                 self.report(Report(kind, stream.node_id, count))
 
-    def skip(self, stream: Stream, publications: int) -> None:
+    def skip(self, stream: Stream, publications: int, *, harmless: bool = False) -> None:
         """Give up the next publications of a stream. Its receiver can count them in any frame."""
         unknown = min(publications, max(stream.sent_max - stream.published, 0))
         if stream.flags:  # an earlier release counts only what was sent
@@ -102,4 +101,4 @@ class SendCounters:
             stream.sent_max = max(stream.sent_max, stream.published)
         else:
             stream.gap_due = True
-        self.lose(stream, unsent=publications - unknown, unknown=unknown)
+        self.lose(stream, unsent=publications - unknown, unknown=unknown, harmless=harmless)
