@@ -1,4 +1,7 @@
-"""Processes that find each other, know who is in which channel, and publish, with no broker."""
+"""Processes that find each other, know who is in which channel, and publish, with no broker.
+
+PYTEST_DONT_REWRITE: the package ships with a pytest plugin, and has no tests to rewrite.
+"""
 
 from importlib import import_module
 from types import ModuleType

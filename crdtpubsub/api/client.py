@@ -9,6 +9,7 @@ from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
+from crdtpubsub.api.iterators import AsyncSteps
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.validation import check_handler, check_many, check_timeout
 from crdtpubsub.concurrency import threads as blocking
@@ -75,7 +76,7 @@ class Client:
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """The channels of which the client is a member, and its pattern, sorted."""
+        """The channels of which the client is a member, and its patterns, sorted."""
         return self._runtime.clients.channels_of(self._mailbox)
 
     @property
@@ -275,9 +276,9 @@ class Client:
 
         await _handle(self.get_many, handler, mailbox, dispatch)
 
-    def __aiter__(self) -> Self:
-        """Return this client: an iterator over its messages and exits, until it is closed."""
-        return self
+    def __aiter__(self) -> AsyncSteps[Message | Exit]:
+        """Return an iterator over the messages and exits, until the client is closed."""
+        return AsyncSteps(self.__anext__)
 
     async def __anext__(self) -> Message | Exit:
         """Return the next message or exit. Stop when the client is closed and its queue is empty.
@@ -299,14 +300,20 @@ class Client:
         trace: TracebackType | None,
     ) -> None:
         # `sys.exit` in a forked child leaves the parent's blocks. An error would replace its code.
-        if not self._runtime.status.forked:
+        if self._runtime.status.forked:
+            return
+        try:
             await self.close()
+        finally:
+            if error is not None:
+                self._runtime.replies.on_reader_failed(self._mailbox)
 
     async def close(self) -> None:
         """Leave all channels, without an `Exit`, and receive no more messages. Idempotent.
 
         `async with node.client() as client:` does it at the end of the block, except in the child
-        of a fork: the client belongs to the parent.
+        of a fork: the client belongs to the parent. If an exception ends the block, unread requests
+        go to other members.
 
         Messages in the queue can still be read; after them `get` raises `ClosedError`. If the
         client leaves thousands of channels, other tasks run in between.
@@ -414,7 +421,7 @@ class Subscription:
         meta: object,
         queue: str | None,
         *,
-        pattern: str | None = None,
+        patterns: tuple[str, ...] = (),
         visible: bool = True,
     ) -> None:
         """Use `Node.subscribe` instead."""
@@ -425,13 +432,13 @@ class Subscription:
         self._channels = channels
         self._meta = meta
         self._queue = queue
-        self._pattern = pattern
+        self._patterns = patterns
         self._visible = visible
         self._joined = False
         self._exits_noted = 0
 
     def __repr__(self) -> str:
-        names = self._channels if self._pattern is None else (*self._channels, self._pattern)
+        names = (*self._channels, *self._patterns)
         return f"Subscription({', '.join(map(repr, names))} by {self.client!r})"
 
     async def _join(self) -> Self:
@@ -445,8 +452,8 @@ class Subscription:
                     await self.client.join(
                         channel, meta=self._meta, queue=self._queue, visible=self._visible
                     )
-                if self._pattern is not None:
-                    self.client._scope._join_pattern(self._pattern, self.client)  # noqa: SLF001
+                for pattern in self._patterns:
+                    self.client._scope._join_pattern(pattern, self.client)  # noqa: SLF001
             except BaseException:  # such as invalid metadata: leave all and free the id
                 await self.close()
                 raise
@@ -588,9 +595,9 @@ class Subscription:
         self._exits_noted += 1  # last, with the append: an interrupted call is repeated
         self.exits.append(item)
 
-    def __aiter__(self) -> Self:
-        """Return this subscription: an iterator over its messages, until it is closed."""
-        return self
+    def __aiter__(self) -> AsyncSteps[Message]:
+        """Return an iterator over the messages, until the subscription is closed."""
+        return AsyncSteps(self.__anext__)
 
     async def __anext__(self) -> Message:
         """Return the next message.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar
 
 from crdtpubsub.api.client import Client, Subscription
 from crdtpubsub.api.environment import make_from_environment
+from crdtpubsub.api.iterators import Steps
 from crdtpubsub.api.node import Node
 from crdtpubsub.api.notebook import forget_earlier_run
 from crdtpubsub.api.scope import Scope
@@ -173,9 +174,9 @@ class SyncClient:
         """Blocking version of `Client.handle`."""
         run(self._client.handle(handler))
 
-    def __iter__(self) -> Self:
-        """Return this client: an iterator over its messages and exits, until it is closed."""
-        return self
+    def __iter__(self) -> Steps[Message | Exit]:
+        """Return an iterator over the messages and exits, until the client is closed."""
+        return Steps(self.__next__)
 
     def __next__(self) -> Message | Exit:
         """Return the next message or exit. Stop when the client is closed and its queue is empty.
@@ -255,9 +256,9 @@ class SyncSubscription:
         """Blocking version of `Subscription.handle`."""
         run(self._subscription.handle(handler))
 
-    def __iter__(self) -> Self:
-        """Return this subscription: an iterator over its messages, until it is closed."""
-        return self
+    def __iter__(self) -> Steps[Message]:
+        """Return an iterator over the messages, until the subscription is closed."""
+        return Steps(self.__next__)
 
     def __next__(self) -> Message:
         """Return the next message.
@@ -457,7 +458,7 @@ class SyncScopeBase:
         id: str | None = None,
         meta: object = None,
         queue: str | None = None,
-        pattern: str | None = None,
+        pattern: str | Collection[str] | None = None,
         visible: bool = True,
         max_pending: int | None = None,
         max_pending_bytes: int = MAX_PENDING_BYTES,
@@ -746,6 +747,11 @@ class SyncNode(SyncScopeBase):
         process.
         """
         return self._node.healthy
+
+    @property
+    def draining(self) -> bool:
+        """Whether `drain` or `close` has begun, so that a readiness probe should fail."""
+        return self._node.draining
 
     def flush(self, *, timeout: float = 10.0) -> None:
         """Blocking version of `Node.flush`."""

@@ -82,7 +82,10 @@ async def wait_for_room(runtime: Runtime, queues: list[str]) -> None:
 
 
 async def wait_for_members(
-    runtime: Runtime, scope: str, timeout_s: float | None, enough: Callable[[], object] = bool
+    runtime: Runtime,
+    scope: str,
+    timeout_s: float | None,
+    enough: Callable[[], object] | None = None,
 ) -> list[str]:
     """Wait for the members that existed before this node or `scope` started, or for `enough`.
 
@@ -93,7 +96,7 @@ async def wait_for_members(
     with contextlib.suppress(TimeoutError):
         await wait_until(
             runtime.bell,
-            lambda: bool(enough()) or not runtime.awaited(scope),
+            lambda: bool(enough and enough()) or not runtime.awaited(scope),
             timeout_s=timeout_s,
             again_s=_POLL_S,
         )
@@ -114,7 +117,7 @@ async def wait_until_closed(runtime: Runtime) -> None:
 
 
 async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
-    """Leave every channel, and wait until the peers have acknowledged every publication.
+    """Leave every channel; wait for the replies to open requests, and for acknowledgements.
 
     Raises:
         DrainError: acknowledgements are missing; the caller closes the node.

@@ -6,8 +6,10 @@ The API waits only through these functions, so that `threads.run` can make them 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
@@ -48,6 +50,25 @@ async def next_signal(
 def loop_here() -> asyncio.AbstractEventLoop | None:
     """Return the running event loop, or None in a blocking call."""
     return None if blocking.in_blocking_call() else loop_of_task()
+
+
+@dataclass(frozen=True, slots=True)
+class _IfFailed:
+    function: Callable[[object], object]
+
+    def __call__(self, task: asyncio.Task[object]) -> None:
+        if task.get_stack(limit=1):  # `exception()` would suppress the "never retrieved" log
+            self.function(task)
+
+
+def watch_task(on_failure: Callable[[object], object]) -> object:
+    """Return the current task, if any. If it ends with an exception, pass it to `on_failure`."""
+    with contextlib.suppress(RuntimeError):  # no event loop runs
+        if not blocking.in_blocking_call() and (task := asyncio.current_task()) is not None:
+            task.remove_done_callback(_IfFailed(on_failure))  # once for each task
+            task.add_done_callback(_IfFailed(on_failure))
+            return task
+    return None
 
 
 async def pause() -> None:

@@ -11,6 +11,7 @@ from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.wire.messages import Discard
 
 _PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
 """If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
@@ -117,6 +118,7 @@ class PendingRequest(Answer):
         self.id = 0  # 0: only an outcome is expected, no reply
         self.outcome: Outcome | None = None  # of the delivery
         self.reply: Message | None = None
+        self.discard: Discard | None = None  # the recipient's node will send no reply
         self.gone = False  # the recipient's node is down, or has left
         self.ended = False  # this node has closed
 

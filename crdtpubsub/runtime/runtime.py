@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Final
 
 from crdtpubsub.codec import Codec
-from crdtpubsub.concurrency.native import Thread, get_ident, thread
+from crdtpubsub.concurrency.native import Thread, get_ident, refuse_eventlet, thread
 from crdtpubsub.config import Config
 from crdtpubsub.errors import ClosedError
 from crdtpubsub.names import NodeId
@@ -81,6 +81,7 @@ class Runtime:
         self.publisher = Publisher(core)
         self.confirmations = Confirmations(core)
         self.requests = self._driver.requests
+        self.replies = self.requests.replies
         self.consistency = Consistency(core)
         self.queries = Queries(core)
         self.bell = core.bell
@@ -107,6 +108,7 @@ class Runtime:
         if status.pid != os.getpid():  # a fork that bypassed Python's fork hooks
             self.after_fork()
         try:
+            refuse_eventlet()
             self._thread = thread(self._run, f"crdtpubsub-{status.name}")
             register_started(self)
             if status.closing:
@@ -230,8 +232,14 @@ class Runtime:
                 yield
 
     def drained(self) -> bool:
-        """Return whether no publication awaits acknowledgement. Raise if the node is closed."""
+        """Return whether all requests are answered and all publications acknowledged.
+
+        Raises:
+            ClosedError: the node is closed.
+        """
         self.status.check()
+        if self.replies.owed():  # first, because a reply needs an acknowledgement too
+            return False
         with self.core.lock:
             core = self.core
             return not (core.sender.has_publications or core.tickets() or undiscovered(core))
@@ -239,6 +247,9 @@ class Runtime:
     def end_drain(self) -> Missing:
         """Return the publications that are unacknowledged, or were lost during the drain."""
         core = self.core
+        if unanswered := self.replies.owed():
+            text = "%s: the timeout of drain has passed, and %d received requests are unanswered"
+            log.warning(text, self.status.name, unanswered)
         with core.lock:
             counts = Counter(
                 {x: n for x, n in owed(core).items() if x not in self._hidden_at_drain}
@@ -309,7 +320,7 @@ class Runtime:
             seeds, cluster = addresses.seeds.poll(monotonic()), core.engine.cluster
             cluster.clock.monotonic = monotonic()
             cluster.start(status.name, endpoint, seeds, resolving=addresses.seeds.resolving)
-            loop = IOThread(core, self._driver.dialer, addresses)
+            loop = IOThread(core, self._driver, addresses)
         except BaseException:
             transport.close()
             raise

@@ -67,6 +67,14 @@ class Reply:
 
 
 @fast_dataclass
+class Discard(Reply):
+    """Replaces a `Reply` that will never come. Sent only to peers with `KNOWS_DISCARD`."""
+
+    payload: bytes = b""  # not on the wire, like `headers`
+    read: bool = False  # if not, the request was not carried out, and another member may be asked
+
+
+@fast_dataclass
 class Invite:
     """Asks the receiver to join one of its clients to a channel, as if the client called `join`.
 
@@ -123,7 +131,7 @@ class Answers:
     ranges: tuple[tuple[int, int, int], ...]
 
 
-Counted = Addressed | Request | Reply | Invite
+Counted = Addressed | Request | Reply | Discard | Invite
 """The messages that carry a counter."""
 
 
@@ -132,9 +140,12 @@ KNOWS_AGE: Final = 1
 
 KNOWS_RESUME: Final = 2
 """A bit of `Hello.capabilities`: the sender understands `Header.flags`, `Header.sent_cs`, `Resend`,
-`Summary`, `Silent` and `Abandoned`."""
+`Summary`, `Silent`, `Abandoned` and `Rival`."""
 
-CAPABILITIES: Final = KNOWS_AGE | KNOWS_RESUME
+KNOWS_DISCARD: Final = 4
+"""A bit of `Hello.capabilities`: the sender understands `Discard`."""
+
+CAPABILITIES: Final = KNOWS_AGE | KNOWS_RESUME | KNOWS_DISCARD
 """The capabilities of this release."""
 
 RESUMES: Final = 1
@@ -420,6 +431,15 @@ class Seen:
     seen: bool
 
 
+@fast_dataclass
+class Rival:
+    """Both nodes have a member with this client id; the sender's client has been open this long."""
+
+    scope: str
+    client: str
+    age_ms: int
+
+
 # ---------------------------------------------------------------- sharded scopes
 
 
@@ -534,6 +554,7 @@ Message = (
     | Live
     | Ask
     | Seen
+    | Rival
     | Marks
     | Follow
     | Members
@@ -544,6 +565,7 @@ Message = (
     | Addressed
     | Request
     | Reply
+    | Discard
     | Invite
     | Terms
     | Answers
@@ -600,3 +622,5 @@ class Kind(IntEnum):
     SILENT = 38
     ABANDONED = 39
     SUMMARY = 40
+    DISCARD = 41
+    RIVAL = 42

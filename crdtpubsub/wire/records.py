@@ -163,6 +163,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         writes=_list(fields.read_writes, fields.write_writes),
     ),
     Kind.SEEN: Layout(msg.Seen, scope=SCOPE, id=U32, seen=FLAG),
+    Kind.RIVAL: Layout(msg.Rival, scope=SCOPE, client=CLIENT, age_ms=U64),
     Kind.MARKS: Layout(
         msg.Marks,
         (
@@ -233,6 +234,7 @@ LAYOUTS: Final[Mapping[int, Layout]] = {
         headers=HEADERS,
     ),
     Kind.REPLY: Layout(msg.Reply, id=POSITIVE, counter=POSITIVE, payload=PAYLOAD, headers=HEADERS),
+    Kind.DISCARD: Layout(msg.Discard, id=POSITIVE, counter=POSITIVE, read=FLAG),
     Kind.INVITE: Layout(
         msg.Invite,
         counter=POSITIVE,

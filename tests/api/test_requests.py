@@ -159,7 +159,7 @@ async def test_request_fails_when_its_peer_leaves() -> None:
         await ann.join("work")
         await here.wait_for("work", 1, timeout=WAIT_S)
         asking = asyncio.create_task(here.request("work", 1, timeout=600))
-        await message(ann)
+        _unanswered = await message(ann)
         await there.close()
         with pytest.raises(
             UnreachableError, match=r"'ann' on node .* went away before it answered"

@@ -17,10 +17,12 @@ from crdtpubsub import ConfigError, Message, Outcome, UnreachableError
 from crdtpubsub.api import requests
 from crdtpubsub.engine.effects import PeerChanged
 from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.io import driver
 from crdtpubsub.runtime.operations.delivery import offer
-from crdtpubsub.runtime.operations.requests import OpenRequest, RequestMessage, Requests
+from crdtpubsub.runtime.operations.replies import Replies
+from crdtpubsub.runtime.operations.requests import Requests
 from crdtpubsub.runtime.receipts import PendingRequest
 from crdtpubsub.wire.messages import Reply
 from tests.support.coroutines import async_test
@@ -70,15 +72,15 @@ def leak_pending_requests(patch: pytest.MonkeyPatch) -> None:
 
 
 def allow_a_second_reply(patch: pytest.MonkeyPatch) -> None:
-    plain = Requests._reply
+    plain = Replies._reply
 
     def reply(
-        self: Requests, request: OpenRequest, payload: bytes, headers: dict[str, str]
+        self: Replies, request: OpenRequest, payload: bytes, headers: dict[str, str]
     ) -> bool | None:
         request.replied = False
         return plain(self, request, payload, headers)
 
-    patch.setattr(Requests, "_reply", reply)
+    patch.setattr(Replies, "_reply", reply)
 
 
 def retry_refusing_members(patch: pytest.MonkeyPatch) -> None:
@@ -135,7 +137,7 @@ async def request_fails_when_its_peer_leaves() -> None:
         await ann.join("work")
         await here.wait_for("work", 1, timeout=WAIT_S)
         asking = asyncio.create_task(here.request("work", 1, timeout=600))
-        await message(ann)
+        _unanswered = await message(ann)
         # It is known that the peer received the request.
         await until(lambda: not core_of(here).pending)
         await there.close()
@@ -158,6 +160,7 @@ async def delivered_request_is_not_retried() -> None:
         asking = asyncio.create_task(here.request("work", 1, timeout=WAIT_S))
         await until(lambda: any(client.pending for client in clients))
         first, second = sorted(clients, key=lambda client: -client.pending)
+        _unanswered = await message(first)
         await first.node.close()
         await until(lambda: asking.done() or second.pending)
         asking.cancel()

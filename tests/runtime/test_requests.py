@@ -23,6 +23,7 @@ from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade
 from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.operations import requests
 from crdtpubsub.runtime.receipts import PendingRequest
 from crdtpubsub.wire.messages import Counted
@@ -246,8 +247,8 @@ async def test_reply_of_another_node_is_ignored() -> None:
         question = await message(ann)
         lying = asyncio.create_task(here.request(bob.address, 1, timeout=WAIT_S))
         theirs = await message(bob)
-        assert isinstance(theirs, requests.RequestMessage)
-        assert isinstance(question, requests.RequestMessage)
+        assert isinstance(theirs, RequestMessage)
+        assert isinstance(question, RequestMessage)
         mine, theirs.request.id = theirs.request.id, question.request.id
         theirs.reply("a lie")
         await until(lambda: here.stats().counters.get("replies_late") == 1)

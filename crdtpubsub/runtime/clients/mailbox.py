@@ -20,6 +20,7 @@ from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.message import Exit, Message, Run, is_fresh
+from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage, mark_read
 
 TUPLE_CHANNELS_MAX: Final = 8
 """Up to this many channel names are kept in a tuple, because a set takes 160 bytes more."""
@@ -85,11 +86,13 @@ class Inbox:
             gone = {*channels}
             self.channels = tuple([channel for channel in self.channels if channel not in gone])
 
-    def exit(self, channel: str, reason: Literal["removed", "closed"]) -> None:
+    def exit(
+        self, channel: str, reason: Literal["removed", "closed"], *, replaced: bool = False
+    ) -> None:
         """Queue an `Exit` and forget the channel. After an interrupt, both or neither are done."""
         before = self.exits_total
         try:
-            self.put_exit(Exit(channel, reason))
+            self.put_exit(Exit(channel, reason, replaced=replaced))
             self.leave((channel,))
         except BaseException:
             if self.exits_total > before:
@@ -413,6 +416,7 @@ class Mailbox(Inbox):
             try:
                 if is_fresh(taken, self.max_age_s):
                     return taken
+                mark_read([taken], read=False)
                 self.expired += 1
                 self._fan_out.expired += 1
             except BaseException:
@@ -452,6 +456,8 @@ class Mailbox(Inbox):
                     del items[0]  # atomic from here to the end of the `with` block
                     self._exits -= 1
                 else:
+                    if isinstance(item, RequestMessage):
+                        item.request.read = True
                     size_bytes = item.size_bytes
                     del items[0]  # atomic from here to the end of the `with` block
                     self._removed += 1
@@ -474,7 +480,8 @@ class Mailbox(Inbox):
                 return taken
             try:
                 fresh = [item for item in taken if is_fresh(item, self.max_age_s)]
-                lost = len(taken) - len(fresh)
+                if lost := len(taken) - len(fresh):
+                    mark_read(set(taken).difference(fresh), read=False)
                 self.expired += lost
                 self._fan_out.expired += lost
             except BaseException:
@@ -585,6 +592,27 @@ class Mailbox(Inbox):
         del items[0]
         put_back(newest_first)  # atomic with the previous line
 
+    def remove_requests(self, is_due: Callable[[RequestMessage], bool]) -> list[OpenRequest]:
+        """Remove and return the queued requests that are due. Requires the node's lock."""
+        due: set[RequestMessage] = set()
+
+        def remove(_size_bytes: int) -> bool:
+            items = self._items
+            due.update([x for x in items if isinstance(x, RequestMessage) and is_due(x)])
+            mark_read(due, read=False)  # an interrupted reader may have given one back
+            kept = [item for item in items if item not in due]
+            count, size_bytes = len(due), sum([message.size_bytes for message in due])
+            items *= 0  # atomic from here to the end
+            items += kept
+            self._removed += count
+            self._removed_bytes += size_bytes
+            self._fan_out.queued_bytes -= size_bytes
+            return True
+
+        if self._items:
+            self._with_reader_locked(remove, 0)
+        return [message.request for message in due]
+
     def _evict(self, count: int, size_bytes: int) -> bool:
         """Make room for `count` messages; return False if the reader is stalled."""
 
@@ -689,6 +717,8 @@ def _flatten(items: list[Message | Run | Exit]) -> list[Message | Exit]:
         if isinstance(item, Run):
             flat += item.messages()
         else:
+            if item.__class__ is RequestMessage:
+                item.request.read = True
             flat.append(item)
     return flat
 

@@ -6,7 +6,6 @@ from functools import partial
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.links.dispatcher import Outgoing
-from crdtpubsub.runtime.clients.message import Message
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.io.dialer import Dialer
 from crdtpubsub.runtime.operations.delivery import (
@@ -45,9 +44,10 @@ class NodeDriver:
         record, sender, clients = effect.publication, effect.sender, effect.clients
         if isinstance(record, Request):
             core.counters["requests_received"] += 1
-            message: Message = self.requests.message_for(record, sender)
-        else:
-            message = core.make_message(record.channel, record.payload, sender, record.headers)
+            took, full = self.requests.replies.accept(record, sender, clients, effect.age)
+            core.engine.answered(sender, record.counter, took=took, full=full)
+            return
+        message = core.make_message(record.channel, record.payload, sender, record.headers)
         if effect.age is not None:
             set_age(core, message, effect.age)
         elif isinstance(record, Addressed) and record.max_age_ms:
@@ -100,7 +100,9 @@ class NodeDriver:
         mailbox = self._core.mailboxes.get(effect.client)
         if mailbox is not None:
             closed = effect.cause is ef.Cause.SCOPE_CLOSED
-            mailbox.exit(effect.channel, "closed" if closed else "removed")
+            mailbox.exit(
+                effect.channel, "closed" if closed else "removed", replaced=effect.replaced
+            )
             self._core.to_wake.add(mailbox.bell)
 
     def on_changed(self, effect: ef.Changed) -> None:

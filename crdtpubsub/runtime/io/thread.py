@@ -13,7 +13,7 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.io.addresses import Addresses
-from crdtpubsub.runtime.io.dialer import Dialer
+from crdtpubsub.runtime.io.driver import NodeDriver
 from crdtpubsub.runtime.io.failures import PAUSE_S, Failures
 from crdtpubsub.runtime.io.loop_receiver import LoopReceiver
 from crdtpubsub.runtime.operations.delivery import deliver_run
@@ -56,10 +56,11 @@ POLLS_FAILED_MAX = 10
 class IOThread:
     """The loop body and the shutdown sequence of a node's I/O thread."""
 
-    def __init__(self, core: Core, dialer: Dialer, addresses: Addresses) -> None:
+    def __init__(self, core: Core, driver: NodeDriver, addresses: Addresses) -> None:
         self.core = core
         self.addresses = addresses
-        self.dialer = dialer
+        self.dialer = driver.dialer
+        self._replies = driver.requests.replies
         self.decoder = Decoder(core.cluster_tag)
         self.assemblies = Assemblies(
             core.engine.me,
@@ -161,6 +162,7 @@ class IOThread:
         attempt("assemblies", self.assemblies.sweep, core.engine.cluster.is_expected)
         attempt("seeds", self.addresses.refresh, core)
         attempt("names", self.dialer.poll)
+        attempt("requests", self._replies.withdraw_expired)
 
     # ---------------------------------------------------------------- out
 
@@ -302,6 +304,7 @@ class IOThread:
         Every step runs even if an earlier one fails, so that peers still receive the goodbye.
         """
         attempt, flush = self.failures.attempt, FinalFlush(self.core, monotonic())
+        attempt("close", self._replies.withdraw_all)
         attempt("close", self.core.close_clients)
         attempt("close", request_acks, self.core)
         attempt("close", self._wait_for_peers, flush)

@@ -1,106 +1,42 @@
-"""Requests and replies, and invitations that make a client of another node join a channel."""
+"""Outgoing requests, and invitations that make a client of another node join a channel."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container
 from dataclasses import replace
 from time import monotonic
-from typing import Final, Self
+from typing import Final
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
-from crdtpubsub.errors import ConfigError, QueueFullError
+from crdtpubsub.errors import QueueFullError
 from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.names import NodeId
-from crdtpubsub.runtime.clients.message import CodedMessage, Replied
+from crdtpubsub.runtime.clients import request as received
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.operations.delivery import offer
+from crdtpubsub.runtime.operations.replies import Replies
 from crdtpubsub.runtime.receipts import PendingRequest, Ticket
 from crdtpubsub.wire.limits import U32_MAX
-from crdtpubsub.wire.messages import Invite, Reply, Request
-from crdtpubsub.wire.payload import ObjectHook, check_headers, pack
+from crdtpubsub.wire.messages import Discard, Invite, Reply, Request
 
 REQUESTS_MAX: Final = 16_384
 """The maximum number of outgoing requests that are open at a time."""
 
-REPLY_RETRY_MIN_S: Final = 1.0
-"""A reply is retried for at least this long, even if its request is about to expire."""
-
-
-class OpenRequest:
-    """A received request. Copies of its message share this object, so only one can reply.
-
-    A pickled copy cannot reply, because it may be in another process.
-    """
-
-    __slots__ = ("_requests", "id", "replied", "scope", "sender", "until")
-
-    def __init__(
-        self, id: int, scope: str, sender: NodeId, until: float, requests: Requests | None
-    ) -> None:
-        """Create a request whose sender waits until `until`, on this host's monotonic clock."""
-        self.id = id
-        self.scope = scope
-        self.sender = sender
-        self.until = until
-        self.replied = False
-        self._requests = requests
-
-    def __deepcopy__(self, _memo: object) -> Self:
-        return self
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
-
-    def reply(self, data: object, headers: Mapping[str, str] | None) -> Replied:
-        if self._requests is None:
-            raise ConfigError("another process received this request; reply there")
-        return self._requests.reply(self, data, headers)
-
-
-class RequestMessage(CodedMessage):
-    """The message that delivers a request to a client."""
-
-    __slots__ = ("request",)
-
-    def __init__(
-        self,
-        object_hook: ObjectHook | None,
-        channel: str,
-        payload: bytes,
-        sender: NodeId,
-        headers: Mapping[str, str],
-        request: OpenRequest,
-    ) -> None:
-        super().__init__(object_hook, channel, payload, sender, headers)
-        self.request = request
-
-    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
-        _, arguments = super().__reduce__()
-        return RequestMessage, (*arguments, self.request)
-
-    @property
-    def wants_reply(self) -> bool:
-        return not self.request.replied and monotonic() < self.request.until
-
-    def reply(self, data: object, *, headers: Mapping[str, str] | None = None) -> Replied:
-        return self.request.reply(data, headers)
-
-
-Question = RequestMessage  # its name in pickles of earlier releases
+Question, OpenRequest = received.RequestMessage, received.OpenRequest  # named by released pickles
 
 
 class Requests:
-    """Tracks outgoing requests, and handles incoming requests and replies.
+    """Tracks outgoing requests until their replies arrive.
 
-    `reply` and the methods under "outgoing requests" take the lock. The others run under it.
+    The methods under "outgoing requests" take the lock. The others run under it.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._last_id = 0
+        self.replies = Replies(core, self.take_reply)
 
     # ---------------------------------------------------------------- outgoing requests
 
@@ -178,8 +114,8 @@ class Requests:
         content = message.scope, message.channel, message.client, message.payload, message.headers
         record = Request(0, *content, id=request_id, within_ms=within_ms)
         if pending.owner == core.engine.me:
-            local = self.message_for(record, pending.owner)
-            pending.outcome = outcome_of(*offer(core, local, core.dispatcher.local_client(message)))
+            clients = core.dispatcher.local_client(message)
+            pending.outcome = outcome_of(*self.replies.accept(record, pending.owner, clients))
         else:
             self._send(pending, record, timeout_s)
         pending.id = request_id
@@ -254,53 +190,10 @@ class Requests:
         if pending is None or pending.owner != sender or pending.reply is not None:
             core.counters["replies_late"] += 1
             return False
-        pending.reply = core.make_message(pending.channel, reply.payload, sender, reply.headers)
-        core.counters["replies"] += 1
+        if isinstance(reply, Discard):
+            pending.discard = reply
+        else:
+            pending.reply = core.make_message(pending.channel, reply.payload, sender, reply.headers)
+            core.counters["replies"] += 1
         core.wake_waiter(pending)
-        return True
-
-    # ---------------------------------------------------------------- incoming requests
-
-    def message_for(self, record: Request, sender: NodeId) -> RequestMessage:
-        until = monotonic() + record.within_ms / 1000
-        request = OpenRequest(record.id, record.scope, sender, until, self)
-        hook = None if self._core.codec is None else self._core.codec.object_hook
-        return RequestMessage(hook, record.channel, record.payload, sender, record.headers, request)
-
-    def reply(
-        self, request: OpenRequest, data: object, headers: Mapping[str, str] | None
-    ) -> Replied:
-        core = self._core
-        default = None if core.codec is None else core.codec.default
-        payload = pack(data, core.config.payload_bytes_max, default=default)
-        checked_headers = check_headers(headers) if headers else {}
-        sent = core.submit(
-            lambda: self._reply(request, payload, checked_headers),
-            lambda: None if request.replied else monotonic() < request.until,
-            while_draining=True,
-        )
-        if sent is None:
-            raise ConfigError("this request is already answered; nothing was sent")
-        return Replied(sent)
-
-    def _reply(self, request: OpenRequest, payload: bytes, headers: dict[str, str]) -> bool | None:
-        core, owner, now = self._core, request.sender, monotonic()
-        if request.replied:
-            return None
-        if now >= request.until or not core.engine.is_visible(owner):
-            core.counters["replies_for_nobody"] += 1
-            return False
-        reply = Reply(0, request.id, payload, headers)
-        if owner == core.engine.me:
-            request.replied = True
-            return self.take_reply(owner, reply)
-        if request.scope in core.engine.scopes():
-            core.dispatcher.push_pending_changes(request.scope)
-        until = max(request.until, now + REPLY_RETRY_MIN_S)
-        counter = core.engine.ask(reply, (owner,), until, now)
-        ticket = core.pending[counter] = Ticket()
-        ticket.ask((owner,), counter)
-        request.replied = True
-        core.perform()
-        core.counters["replies_sent"] += 1
         return True

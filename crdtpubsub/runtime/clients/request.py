@@ -1,0 +1,105 @@
+"""A received request, and the message that delivers it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from time import monotonic
+from typing import Protocol, Self
+from weakref import ref
+
+from crdtpubsub.errors import ConfigError
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.message import CodedMessage, Replied
+from crdtpubsub.wire.payload import ObjectHook
+
+
+class Replier(Protocol):
+    def reply(
+        self, request: OpenRequest, data: object, headers: Mapping[str, str] | None
+    ) -> Replied: ...
+
+
+class OpenRequest:
+    """A received request. Copies of its message share this object, so only one can reply.
+
+    A pickled copy cannot reply, because it may be in another process.
+    """
+
+    __slots__ = (
+        "_replier",
+        "client",
+        "id",
+        "message",
+        "read",
+        "replied",
+        "scope",
+        "sender",
+        "task",
+        "until",
+    )
+
+    def __init__(
+        self, id: int, scope: str, sender: NodeId, until: float, replier: Replier | None
+    ) -> None:
+        """Create a request whose sender waits until `until`, on this host's monotonic clock."""
+        self.id = id
+        self.scope = scope
+        self.sender = sender
+        self.until = until
+        self.client = ""
+        self.read = False  # a reader may have it, so no other member may be asked
+        self.replied = False
+        self.message: ref[RequestMessage] | None = None  # while a reply is owed
+        self.task: object = None  # if this task fails, no reply will come
+        self._replier = replier
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        return self
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
+
+    @property
+    def wants_reply(self) -> bool:
+        return not self.replied and monotonic() < self.until
+
+    def reply(self, data: object, headers: Mapping[str, str] | None) -> Replied:
+        if self._replier is None:
+            raise ConfigError("another process received this request; reply there")
+        return self._replier.reply(self, data, headers)
+
+
+class RequestMessage(CodedMessage):
+    """The message that delivers a request. Once it is garbage-collected, no reply can come."""
+
+    __slots__ = ("__weakref__", "_original", "request")
+
+    def __init__(
+        self,
+        object_hook: ObjectHook | None,
+        channel: str,
+        payload: bytes,
+        sender: NodeId,
+        headers: Mapping[str, str],
+        request: OpenRequest,
+    ) -> None:
+        super().__init__(object_hook, channel, payload, sender, headers)
+        self.request = request
+        self._original = request.message and request.message()  # a copy keeps it alive
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        _, arguments = super().__reduce__()
+        return RequestMessage, (*arguments, self.request)
+
+    @property
+    def wants_reply(self) -> bool:
+        return self.request.wants_reply
+
+    def reply(self, data: object, *, headers: Mapping[str, str] | None = None) -> Replied:
+        return self.request.reply(data, headers)
+
+
+def mark_read(items: Iterable[object], *, read: bool) -> None:
+    for item in items:
+        if isinstance(item, RequestMessage):
+            item.request.read = read

@@ -1,0 +1,258 @@
+"""A request that a node has accepted is answered, or its caller is notified at once."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import gc
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+
+from crdtpubsub import Client, Message, Node, SyncNode, UnreachableError
+from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_RESUME
+from tests.support.coroutines import async_test
+from tests.support.internals import engine_of
+from tests.support.nodes import WAIT_S, joined, message, nodes, until
+
+pytestmark = pytest.mark.net
+
+FOR_EVER_S = 3600.0
+"""The timeout of requests, which no test may wait for."""
+
+both_places = pytest.mark.parametrize("count", [1, 2], ids=["same node", "other node"])
+
+
+@asynccontextmanager
+async def cluster(count: int) -> AsyncIterator[tuple[Node, Node]]:
+    async with nodes(count) as started, asyncio.timeout(3 * WAIT_S):
+        yield started[0], started[-1]
+
+
+def received(worker: Client) -> int:
+    return worker.pending + worker.dropped
+
+
+async def ask(caller: Node, worker: Client, data: object = 1) -> asyncio.Task[Message]:
+    """Send a request to the only member of "work", and wait until it is in that member's queue."""
+    await caller.wait_for("work", timeout=WAIT_S)
+    before = received(worker)
+    asking = asyncio.create_task(caller.request("work", data, timeout=FOR_EVER_S))
+    await until(lambda: received(worker) > before)
+    return asking
+
+
+async def expire_while_nobody_reads(worker: Client) -> None:
+    await until(lambda: worker.dropped)
+
+
+async def expire_at_get(worker: Client) -> None:
+    await asyncio.sleep(0.31)
+    with pytest.raises(TimeoutError):
+        await worker.get(timeout=0)
+
+
+async def expire_at_get_many(worker: Client) -> None:
+    await asyncio.sleep(0.31)
+    with pytest.raises(TimeoutError):
+        await worker.get_many(timeout=0)
+
+
+async def push_out(worker: Client) -> None:
+    for _ in range(2):
+        await worker.node.send(worker.address, "news")
+
+
+async def fail_in_block(worker: Client) -> None:
+    with pytest.raises(LookupError):
+        async with worker:
+            raise LookupError
+    assert worker.pending == 0
+
+
+async def close_and_forget(worker: Client) -> None:
+    await worker.close()
+
+
+WAYS = [
+    expire_while_nobody_reads,
+    expire_at_get,
+    expire_at_get_many,
+    push_out,
+    fail_in_block,
+    close_and_forget,
+]
+
+
+@both_places
+@pytest.mark.parametrize("discard", WAYS)
+@async_test
+async def test_request_that_is_discarded_unread_goes_to_the_next_member(count, discard) -> None:
+    async with cluster(count) as (caller, node):
+        max_age_s = 0.3 if discard.__name__.startswith("expire") else None
+        spare = caller.client()
+        worker = node.client(max_pending=2, max_age_s=max_age_s)
+        await worker.join("work", wait="all", timeout=WAIT_S)
+        asking = asyncio.create_task(caller.request("work", 21, timeout=FOR_EVER_S))
+        await asyncio.sleep(0)  # the task picks the only member
+        await spare.join("work")
+        await until(partial(received, worker))
+        await discard(worker)
+        del worker
+        gc.collect()
+        request = await message(spare)
+        request.reply(request.data * 2)
+        assert (await asking).data == 42
+
+
+@both_places
+@async_test
+async def test_discarded_request_without_another_member_fails(count: int) -> None:
+    async with cluster(count) as (caller, node):
+        worker = node.client("ann", max_pending=2)
+        await worker.join("work")
+        asking = await ask(caller, worker)
+        await push_out(worker)
+        with pytest.raises(UnreachableError, match=r"'ann' on .*: discarded unread") as raised:
+            await asking
+        assert isinstance(raised.value, TimeoutError)
+        assert node.stats().counters["requests_discarded"] == 1
+
+
+@both_places
+@pytest.mark.parametrize("read", ["get", "get_many"])
+@async_test
+async def test_request_that_was_read_and_dropped_is_not_handled_twice(
+    count: int, read: str
+) -> None:
+    async with cluster(count) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        asking = await ask(caller, worker)
+        spare = await joined(caller, "bob", "work")
+        await getattr(worker, read)()
+        with pytest.raises(UnreachableError, match=r"read the request.*may have been carried out"):
+            await asking
+        assert spare.pending == 0
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+@async_test
+async def test_copy_of_a_request_keeps_it_open(duplicate) -> None:
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        asking = await ask(caller, worker)
+        kept = duplicate(await message(worker))
+        gc.collect()
+        await node.synced(timeout=WAIT_S)  # the I/O thread has run
+        assert kept.reply("done")
+        assert (await asking).data == "done"
+
+
+@async_test
+async def test_failed_task_fails_the_request_that_it_was_handling() -> None:
+    async def work(node: Node) -> None:
+        async with node.subscribe("work") as requests:
+            async for request in requests:
+                request.reply(1 / request.data)
+
+    async with cluster(2) as (caller, node):
+        working = asyncio.create_task(work(node))  # its traceback keeps the request alive
+        await caller.wait_for("work", timeout=WAIT_S)
+        with pytest.raises(UnreachableError, match="may have been carried out"):
+            await caller.request("work", 0, timeout=FOR_EVER_S)
+        assert isinstance(working.exception(), ZeroDivisionError)
+
+
+@async_test
+async def test_requests_can_be_answered_after_their_client_has_closed() -> None:
+    async def read_and_fail(worker: Client) -> Message:
+        with pytest.raises(LookupError):  # noqa: PT012
+            async with worker:
+                request = await message(worker)
+                raise LookupError
+        return request
+
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        asking = await ask(caller, worker)
+        request = await asyncio.create_task(read_and_fail(worker))
+        await node.synced(timeout=WAIT_S)
+        assert request.reply("sorry")
+        assert (await asking).data == "sorry"
+
+        worker = await joined(node, "bob", "work")
+        asking = await ask(caller, worker)
+        await worker.close()
+        assert (await message(worker)).reply("late")
+        assert (await asking).data == "late"
+
+
+@async_test
+async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
+    async with cluster(2) as (caller, node):
+        engine_of(node).handshake.own_capabilities = KNOWS_AGE | KNOWS_RESUME
+        worker = await joined(node, "ann", "work")
+        asking = await ask(caller, worker)
+        with pytest.raises(LookupError):
+            async with worker:
+                raise LookupError
+        assert (await message(worker)).reply("still mine")
+        assert (await asking).data == "still mine"
+
+
+# ---------------------------------------------------------------- drain
+
+
+@async_test
+async def test_drain_waits_for_the_replies_to_accepted_requests() -> None:
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        calls = [await ask(caller, worker, n) for n in range(6)]
+        assert not node.draining
+        draining = asyncio.create_task(node.drain(timeout=FOR_EVER_S))
+        await until(lambda: not caller.count("work"))
+        for _ in calls:
+            await asyncio.wait([draining], timeout=0.03)
+            assert (node.draining, node.healthy, draining.done()) == (True, True, False)
+            request = await message(worker)
+            assert request.reply(request.data * 2)
+        await draining
+        assert [(await call).data for call in calls] == [0, 2, 4, 6, 8, 10]
+
+
+@async_test
+async def test_drain_does_not_wait_for_a_caller_that_has_given_up() -> None:
+    async with cluster(2) as (caller, node):
+        await joined(node, "ann", "work")
+        with pytest.raises(TimeoutError):
+            await caller.request("work", 1, timeout=0.1)
+        await node.drain(timeout=FOR_EVER_S)
+
+
+@pytest.mark.parametrize("end", ["drain", "close"])
+@async_test
+async def test_closing_node_returns_unread_requests(end: str, caplog) -> None:
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        first, second = await ask(caller, worker, 1), await ask(caller, worker, 2)
+        unanswered = await message(worker)
+        spare = await joined(caller, "bob", "work")
+        with caplog.at_level(logging.WARNING):
+            await (node.drain(timeout=0.5) if end == "drain" else node.close())
+        assert ("2 received requests are unanswered" in caplog.text) == (end == "drain")
+        with pytest.raises(UnreachableError, match="may have been carried out"):
+            await first
+        returned = await message(spare)
+        assert (unanswered.data, returned.data, worker.pending, spare.pending) == (1, 2, 0, 0)
+        returned.reply("done")
+        assert (await second).data == "done"
+
+
+def test_blocking_node_shows_that_it_drains() -> None:
+    with SyncNode() as node:
+        assert not node.draining
+        node.drain()
+        assert node.draining
