@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, settings
 from crdtpubsub.support import speedups
 from tests.support import tools
 from tests.support.fixtures import no_log_thread  # noqa: F401 (a fixture for all tests)
+from tests.support.network import isolate, machine_network, private_network  # noqa: F401
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
@@ -74,6 +75,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="fail where a test would be skipped because a program or a package is not installed",
     )
+
+
+def pytest_configure() -> None:
+    """Keep all tests off the machine's network, before any of them opens a socket."""
+    isolate()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -121,6 +121,7 @@ def test_cli_reads_the_environment_like_a_node_and_options_win(world: str) -> No
 
 
 @net
+@pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("options", [(), ("--bind", "tcp://0.0.0.0:*"), ("--bind", TCP)])
 def test_cli_beside_a_service_does_not_take_its_address(
     world: str, options: tuple[str, ...]

@@ -8,6 +8,7 @@ import json
 import random
 import resource
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -28,7 +29,7 @@ from tests.support.nodes import message, nodes, serving, until
 from tests.support.ports import free_port
 from tests.transport.test_zmq import STRANGE
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("private_network")]
 
 GOLDEN = Path(__file__).parent.parent / "wire" / "golden.json"
 STRANGER = NodeId("5" * 32)
@@ -211,6 +212,13 @@ async def test_oversized_and_multipart_messages_do_not_disturb_peers() -> None:
                 dealer.send_multipart([b"part"] * 1000)
 
     await _under(attack)
+
+
+def test_an_invented_address_leads_nowhere() -> None:
+    """This holds for the processes that a test starts, too."""
+    assert [name for _, name in socket.if_nameindex()] == ["lo"]
+    routes = subprocess.run(["cat", "/proc/net/route"], capture_output=True, check=True).stdout
+    assert len(routes.splitlines()) <= 1  # the heading
 
 
 async def _corrupting(

@@ -29,7 +29,7 @@ from tests.support.internals import runtime_of
 from tests.support.nodes import nodes, serving, until
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(60)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(60), pytest.mark.usefixtures("private_network")]
 
 QUICK: Final = Config(discovery_interval_s=0.1)
 LOOPBACK: Final = "tcp://127.0.0.1:*"

@@ -1,0 +1,60 @@
+"""A network namespace for the tests, with only loopback.
+
+A node dials every address that it learns, also one with a flipped bit. So a process that has the
+right runs all its tests in a namespace of its own. Without the right, the tests that corrupt or
+invent addresses, or listen on all interfaces, are skipped: they use `private_network`.
+
+A namespace belongs to a thread, and to the threads and processes that it starts afterwards.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from functools import cache
+from typing import Final
+
+import pytest
+
+CLONE_NEWNET: Final = 0x4000_0000  # `os.unshare` and `os.setns` need Python 3.12
+SIOCSIFFLAGS: Final = 0x8914
+IFF_UP: Final = 1
+NAMESPACE: Final = "/proc/thread-self/ns/net"
+
+
+@cache
+def isolate() -> int | None:
+    """Enter a new namespace. Return a descriptor of the machine's, or None without the right."""
+    if sys.platform != "linux":
+        return None
+    machine = os.open(NAMESPACE, os.O_RDONLY)
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+        os.close(machine)
+        return None
+    with socket.socket() as control:
+        fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
+    return machine
+
+
+@pytest.fixture
+def private_network() -> None:
+    """Skip the test unless nothing but loopback can be reached, and nothing can reach it."""
+    if isolate() is None and [name for _, name in socket.if_nameindex()] != ["lo"]:
+        pytest.skip("a network of one's own needs root, or `unshare -rn` with loopback up")
+
+
+@pytest.fixture
+def machine_network() -> Iterator[None]:
+    """Run the test in the machine's network, for a test that downloads a package."""
+    if (machine := isolate()) is None:
+        yield
+        return
+    with open(NAMESPACE, "rb") as private:  # noqa: PTH123
+        assert ctypes.CDLL(None).setns(machine, CLONE_NEWNET) == 0
+        yield
+        assert ctypes.CDLL(None).setns(private.fileno(), CLONE_NEWNET) == 0
