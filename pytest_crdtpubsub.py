@@ -5,11 +5,36 @@ A module beside the package: each run of pytest on a machine loads it, and shoul
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
 
 import pytest
 
 __all__ = ["crdtpubsub_cluster"]
+
+
+class _PlainImports:
+    """Finds the modules of the package ahead of pytest's import hook.
+
+    That hook rewrites the asserts of all packages that ship with a plugin, which takes seconds.
+    """
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return the ordinary spec for a module of the package, and None for others."""
+        is_ours = name.partition(".")[0] == "crdtpubsub"
+        return PathFinder.find_spec(name, path, target) if is_ours else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Install `_PlainImports` before a `conftest.py` or another plugin imports the program."""
+    finder = _PlainImports()
+    sys.meta_path.insert(0, finder)
+    early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import textwrap
+from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Final
 
@@ -72,6 +73,38 @@ def test_the_fixture_keeps_tests_apart(test: str, tmp_path: Path) -> None:
         text=True,
         timeout=110,
     )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+IMPORTS: Final = """
+import sys
+
+def test_imports():
+    import crdtpubsub.testing
+
+    modules = [module for name, module in sys.modules.items() if name.startswith("crdtpubsub")]
+    assert len(modules) > 1
+    assert {type(module.__loader__).__name__ for module in modules} == {"SourceFileLoader"}
+"""
+
+
+@pytest.mark.parametrize("before", ["pass", "import crdtpubsub"])
+def test_pytest_neither_rewrites_the_package_nor_warns(before: str, tmp_path: Path) -> None:
+    """pytest rewrites the packages that an installed wheel lists beside its plugin."""
+    wheel = tmp_path / "crdtpubsub-0.dist-info"
+    wheel.mkdir()
+    (wheel / "METADATA").write_text("Name: crdtpubsub\nVersion: 0\n")
+    (wheel / "RECORD").write_text("crdtpubsub/__init__.py,,\npytest_crdtpubsub.py,,\n")
+    (wheel / "entry_points.txt").write_text("[pytest11]\ncrdtpubsub = pytest_crdtpubsub\n")
+    for name in ("crdtpubsub", "pytest_crdtpubsub.py"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    (tmp_path / "test_it.py").write_text(IMPORTS)
+    slow = [f"-pno:{x.name}" for x in entry_points(group="pytest11") if x.name != "crdtpubsub"]
+    program = f"{before}; import pytest; raise SystemExit(pytest.main())"
+    ran = subprocess.run(
+        [sys.executable, "-c", program, "-q", "-Werror", *slow, "test_it.py"],
+        cwd=tmp_path, capture_output=True, text=True, timeout=110, check=False,
+    )  # fmt: skip
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
