@@ -6,6 +6,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from difflib import get_close_matches
 from typing import Any, Final, TypeVar
 
@@ -13,6 +14,7 @@ from crdtpubsub.api.secret_reader import Secrets, is_file, read_secret_file, rea
 from crdtpubsub.api.validation import read_advertise, read_bind, read_seeds, split_seeds
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.names import check_label, is_name
+from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.support.text import trim, unquote
 
 T = TypeVar("T")
@@ -37,6 +39,30 @@ _SERVICE_LINK: Final = re.compile(
     r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)=.*|PORT_[0-9]+_(TCP|UDP|SCTP)(_.+)?=.*|PORT=[a-z]+://.*)"
 )
 """Variables that Kubernetes injects for a service whose name begins with `crdtpubsub`."""
+
+
+_was_read: Final = ContextVar("was_read", default=False)
+"""Whether the node that is being created has its arguments from `make_from_environment`."""
+
+
+def warn_of_ignored(*, name: str | None, cluster: str, has_secret: bool) -> None:
+    """Log the variables that a node without an address ignores, though it was given no value."""
+    if _was_read.get():
+        return
+    unset = ["BIND", "SEEDS", "ADVERTISE"]
+    if name is None:
+        unset.append("NAME")
+    if cluster == "default" != os.environ.get(f"{PREFIX}CLUSTER"):
+        unset.append("CLUSTER")
+    if not has_secret:
+        unset += ["SECRET", "SECRET_FILE"]
+    if ignored := [PREFIX + each for each in unset if os.environ.get(PREFIX + each)]:
+        log.warning(
+            "Node() and SyncNode() do not read environment variables: this node ignores %s, and "
+            "finds only nodes on this host that have no address either; create it with "
+            "Node.from_env() or SyncNode.from_env()",
+            ", ".join(ignored),
+        )
 
 
 def read_environment(environ: Mapping[str, str], warn: Warn) -> dict[str, Any]:
@@ -147,6 +173,7 @@ def make_from_environment(
             else:
                 warn(problem)
     _share_ports(given)
+    reading = _was_read.set(True)
     try:
         return make(**{**given, **overrides})
     except ConfigError as error:
@@ -154,6 +181,8 @@ def make_from_environment(
             raise
         read = ", ".join(f"{PREFIX}{name.upper()}" for name in given)
         raise ConfigError(f"{error} (read from the environment: {read})") from None
+    finally:
+        _was_read.reset(reading)
 
 
 def _share_ports(given: dict[str, Any]) -> None:

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Self, cast
 from weakref import WeakValueDictionary
 
-from crdtpubsub.api.environment import make_from_environment
+from crdtpubsub.api.environment import make_from_environment, warn_of_ignored
 from crdtpubsub.api.notebook import forget_earlier_run, warn_of_earlier_runs
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.scope_base import ScopeBase
@@ -73,6 +73,9 @@ class Node(ScopeBase):
     ) -> None:
         """Configure a node; `start` or `async with` starts it.
 
+        The constructor reads no environment variables; `from_env` does. Without `bind`, `seeds` and
+        `advertise`, it logs a warning that names the `CRDTPUBSUB_*` settings which it ignores.
+
         Args:
             bind: the endpoint to listen on, `tcp://host:port` or `ipc://path`. With a range such as
                 `tcp://host:7400-7431` the node takes the first free port, and with `tcp://host:*`
@@ -131,6 +134,8 @@ class Node(ScopeBase):
         )
         self._views_of = WeakValueDictionary[tuple[str, bool], Views[Member]]()
         self._started = self._shared = False
+        if bind is None:
+            warn_of_ignored(name=name, cluster=cluster, has_secret=secret is not None)
 
     @classmethod
     async def shared(cls, **options: Any) -> Self:
@@ -255,6 +260,11 @@ class Node(ScopeBase):
         """
         return self._runtime.healthy
 
+    @property
+    def draining(self) -> bool:
+        """Whether `drain` or `close` has begun, so that a readiness probe should fail."""
+        return self._runtime.status.refusing
+
     async def flush(self, *, timeout: float = 10.0) -> None:
         """Wait until the other nodes have received all messages published before this call.
 
@@ -315,15 +325,17 @@ class Node(ScopeBase):
            `ClosedError` in every thread. Its clients leave all channels, without an `Exit`, so that
            no more messages are sent to them. Those that are on their way are still received, and
            can be read, also afterwards.
-        2. It waits until each peer has acknowledged all messages whose `Receipt` says `QUEUED`:
-           they are then in the queues of the peer's clients.
-        3. It closes the node, also after an error.
+        2. It waits until its clients have answered the requests that they received, and each peer
+           has acknowledged all messages whose `Receipt` says `QUEUED`: they are then in the queues
+           of the peer's clients.
+        3. It closes the node, also after an error. Requests that are still unread go to other
+           members, and unanswered ones are logged.
 
         `close` waits for the same acknowledgements, but only for some seconds, and raises no error
         if they are missing.
 
         Args:
-            timeout: seconds to wait for the peers; None is not allowed.
+            timeout: seconds to wait for replies and peers; None is not allowed.
 
         Raises:
             ConfigError: `timeout` is not a number. The node keeps running.

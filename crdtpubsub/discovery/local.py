@@ -3,7 +3,8 @@
     $XDG_RUNTIME_DIR/crdtpubsub  or  /tmp/crdtpubsub-<uid>      0700, owned by this user
         <hash of the cluster's name>/                           0700, owned by this user
             <random>.sock                                       where a node listens
-            <random>.sock.lock                                  held (flock) while the node runs
+            <random>.sock.lock                                  held (flock) while the node runs;
+                                                                its second line names the cluster
 
 A node listens before it scans the directory. Of two nodes that start together, at least one
 therefore sees the other and sends HELLO. A lock that can be acquired belongs to a dead process, and
@@ -17,6 +18,9 @@ WSL2. The node then uses /tmp, like processes without the variable.
 
 Login sessions set the variable; system services and cron jobs do not. A node in either default
 location therefore scans the other one too, so that a shell command can reach a service.
+
+systemd deletes a `RuntimeDirectory` when its unit stops. Running nodes restore their files as soon
+as they can, and a node that starts in between finds their sockets in /proc and waits for them.
 """
 
 from __future__ import annotations
@@ -50,7 +54,13 @@ KEPT_SUFFIX: Final = ".kept"
 ORPHAN_AFTER_S: Final = 60.0
 """A lock file without a socket is removed at this age. Before, its node may be about to listen."""
 
+RESTORE_WAIT_S: Final = 5.0
+"""How long a starting node expects running ones to restore their deleted sockets."""
+
 _NAME: Final = "crdtpubsub"
+
+_UNIX_SOCKETS: Final = Path("/proc/net/unix")
+_LISTENING: Final = b"00010000"  # `__SO_ACCEPTCON`, in the column of flags
 
 _SHARED_TMP: Final = "/tmp"  # noqa: S108 - not TMPDIR, which may differ from shell to shell
 
@@ -67,14 +77,16 @@ class Rendezvous:
         Raises:
             ConfigError: the path would be too long for a unix socket.
         """
+        self.cluster = cluster
         self.base = _base(os.environ)
-        self._directory = self.base / blake2b(cluster.encode(), digest_size=8).hexdigest()
+        self._directory = self.base / _directory_name(cluster)
+        self._expect_until = 0.0  # see `expects_more`
         self._other_base = _other_base(os.environ, self.base)
         self._path = self._directory / f"{os.urandom(6).hex()}.sock"
         if len(os.fsencode(self._path)) > PATH_BYTES_MAX:
             raise ConfigError(
                 f"Node() without bind listens on {self._path}, which is longer than the "
-                f"{PATH_BYTES_MAX} bytes that a unix socket allows; set XDG_RUNTIME_DIR to a "
+                f"{PATH_BYTES_MAX} bytes that a unix socket allows; set {_variable()} to a "
                 "directory of yours with a shorter path, the same for all nodes, or pass "
                 "bind='tcp://127.0.0.1:*'"
             )
@@ -93,8 +105,31 @@ class Rendezvous:
         _ensure_private(self.base)
         _ensure_private(self._directory)
 
+    def record_name(self) -> None:
+        """Append the cluster's name to this node's new lock file, for `other_clusters`."""
+        with contextlib.suppress(OSError), Path(f"{self._path}{LOCK_SUFFIX}").open("r+b") as lock:
+            lock.readline()
+            lock.write(f"{self.cluster}\n".encode())
+
+    def expect_restored(self) -> None:
+        """At the start: if the directory may just have been deleted, expect the nodes it had.
+
+        Not in /tmp: with `PrivateTmp`, /proc shows the same path for another directory.
+        """
+        with contextlib.suppress(OSError):
+            is_new = time.time() - self.base.stat().st_mtime < RESTORE_WAIT_S
+            if is_new and self.base != _tmp_base():
+                self._expect_until = time.monotonic() + RESTORE_WAIT_S
+
+    @property
+    def expects_more(self) -> bool:
+        """Whether the last `others` may have missed a running node whose socket was deleted."""
+        return self._expect_until > 0
+
     def others(self) -> tuple[str, ...]:
         """Return the endpoints of the other running nodes, and remove the files of dead ones."""
+        if time.monotonic() >= self._expect_until or not _has_deleted_socket(self._directory):
+            self._expect_until = 0.0
         found = _live_sockets(self._directory, exclude=self._path)
         if self._other_base is not None and _is_private(self._other_base):
             found += _live_sockets(self._other_base / self._directory.name)
@@ -112,6 +147,47 @@ class Rendezvous:
         """Remove the cluster's directory if this node was the last one in it."""
         with contextlib.suppress(OSError):
             self._directory.rmdir()
+
+
+def other_clusters(cluster: str) -> list[str]:
+    """Return the names of the other clusters that have a running node where this process searches.
+
+    Nodes of earlier releases record no name: for them it is that of their cluster's directory.
+    """
+    base = _base(os.environ)
+    found = set()
+    for searched in filter(_is_private, filter(None, [base, _other_base(os.environ, base)])):
+        with contextlib.suppress(OSError):
+            for directory in searched.iterdir():
+                if directory.name != _directory_name(cluster) and (
+                    live := _live_sockets(directory)
+                ):
+                    found.add(_cluster_in(directory, live))
+    return sorted(found)
+
+
+def _directory_name(cluster: str) -> str:
+    return blake2b(cluster.encode(), digest_size=8).hexdigest()
+
+
+def _cluster_in(directory: Path, sockets: list[Path]) -> str:
+    names = ["default"]
+    for path in sockets:
+        with contextlib.suppress(OSError, UnicodeError):
+            names += Path(f"{path}{LOCK_SUFFIX}").read_bytes().decode().split("\n")
+    return next((x for x in names if _directory_name(x) == directory.name), directory.name)
+
+
+def _has_deleted_socket(directory: Path) -> bool:
+    """Return whether a process listens at a path in `directory` that does not exist. Linux only."""
+    try:
+        table = _UNIX_SOCKETS.read_bytes()
+    except OSError:
+        return False
+    prefix = os.fsencode(f"{directory}/")
+    rows = [line.split(None, 7) for line in table.splitlines() if prefix in line]
+    paths = [row[-1] for row in rows if row[3:4] == [_LISTENING]]
+    return any(path.startswith(prefix) and not os.path.lexists(path) for path in paths)
 
 
 def _base(environ: Mapping[str, str]) -> Path:
@@ -204,9 +280,14 @@ def _ensure_private(directory: Path) -> None:
 def _error_text(path: Path, why: str) -> str:
     return (
         f"Node() without bind finds the other nodes of this user through {path}, which cannot be "
-        f"used: {why}; set XDG_RUNTIME_DIR to a directory that only you may write to, the same for "
+        f"used: {why}; set {_variable()} to a directory that only you may write to, the same for "
         "all nodes, or pass bind='tcp://127.0.0.1:*' and seeds"
     )
+
+
+def _variable() -> str:
+    """Return the name of the environment variable that chooses the directory."""
+    return RUNTIME_DIR if os.environ.get(RUNTIME_DIR) else "XDG_RUNTIME_DIR"
 
 
 def _live_sockets(directory: Path, exclude: Path | None = None) -> list[Path]:

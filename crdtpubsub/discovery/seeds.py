@@ -30,6 +30,7 @@ class Seeds:
         self._named = {seed: host_and_port for seed in given if (host_and_port := _named(seed))}
         self.local: Rendezvous | None = None
         self.names: Names | None = None
+        self.siblings: tuple[str, ...] = ()  # in this node's range of ports, while it starts
         self.current: tuple[str, ...] = ()
 
     def resolve(self, interval_s: float, wake: Callable[[], None]) -> None:
@@ -51,12 +52,14 @@ class Seeds:
                 found += [f"tcp://{a}:{port}" for a in self.names.addresses.get(host, ())]
         if self.local is not None:
             found += self.local.others()
-        self.current = tuple(dict.fromkeys(found))
+        self.current = tuple(dict.fromkeys([*found, *self.siblings]))
         return self.current
 
     @property
     def resolving(self) -> bool:
-        """Whether a lookup is running for a name that has no address yet."""
+        """Whether seeds are still to come: from a name's first lookup, or from restored sockets."""
+        if self.local is not None:
+            return self.local.expects_more
         return self.names is not None and self.names.busy
 
     def unresolved(self) -> dict[str, str]:

@@ -25,7 +25,7 @@ import zmq
 
 from crdtpubsub.concurrency.native import socket
 from crdtpubsub.transport import fork as inherited
-from crdtpubsub.transport.base import HandshakeFailed, TransportEvent
+from crdtpubsub.transport.base import IPC_PATH_BYTES_MAX, HandshakeFailed, TransportEvent
 from crdtpubsub.transport.link import (
     DISCONNECTED,
     FAILED,
@@ -101,6 +101,30 @@ class Acceptor:
         else:
             self._addresses.append(rest)
             self._listeners.append(SocketFile(rest))
+
+    def listen_again(self, path: str) -> None:
+        """Create the deleted socket file at `path`, and close its old listeners that are unused.
+
+        Closing a listener breaks the connections that it accepted, and ZeroMQ closes all listeners
+        with the same name together. So each one spells the path with another number of slashes.
+
+        Raises:
+            zmq.ZMQError: the file cannot be created.
+        """
+        self._on_monitor([])
+        head, slash, name = path.rpartition("/")
+        room = IPC_PATH_BYTES_MAX - len(os.fsencode(path))
+        spellings = [f"{head}{slash * (1 + more)}{name}" for more in range(room + 1)]
+        in_use = set(map(_local_name, self._open))
+        unused = [spelling for spelling in spellings if spelling not in in_use]
+        for spelling in unused:
+            if spelling in self._addresses:
+                self._addresses.remove(spelling)
+                self._inbound.unbind(f"ipc://{spelling}")
+        spelling = unused[0] if unused else path
+        self._inbound.bind(f"ipc://{spelling}")
+        if spelling not in self._addresses:
+            self._addresses.append(spelling)
 
     @property
     def poll_at(self) -> float:
@@ -182,6 +206,20 @@ class Acceptor:
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             return name[1] in self._addresses and connection.type == socket.SOCK_STREAM
         return name in self._addresses
+
+
+def _local_name(fd: int) -> object:
+    """Return the address of the listener that accepted a connection, or None if it is closed."""
+    try:
+        connection = socket.socket(fileno=fd)
+    except OSError:
+        return None
+    try:
+        return connection.getsockname()
+    except OSError:
+        return None
+    finally:
+        connection.detach()
 
 
 def _open_reserve() -> int | None:

@@ -48,6 +48,7 @@ class PathLock:
 
     def __init__(self, endpoint: str, path: str) -> None:
         self.endpoint = endpoint
+        self._given_path = path
         self._socket_path = Path(path)
         self._path = Path(path + ".lock")
         while True:
@@ -74,11 +75,10 @@ class PathLock:
                 return
             os.close(self._fd)  # the previous holder removed the file between open and flock
 
-    def restore(self, bind: Callable[[], object]) -> PathLock | None:
+    def restore(self, bind: Callable[[str], object]) -> PathLock | None:
         """Recreate deleted files. Return the lock to hold now, or None if nothing was missing.
 
-        `bind` creates the socket file. The old listener stays open without a path, because
-        unbinding it would break the connections that it accepted.
+        `bind` creates the socket file at the path that it is given.
 
         Raises:
             BindError: the files cannot be created. This lock is unchanged.
@@ -88,10 +88,10 @@ class PathLock:
             with contextlib.suppress(OSError):
                 os.utime(self._fd)  # cleaners of /tmp delete by age
             return None
-        lock = self if current else PathLock(self.endpoint, str(self._socket_path))
+        lock = self if current else PathLock(self.endpoint, self._given_path)
         try:
             if not self._socket_path.exists():
-                bind()
+                bind(self._given_path)
         except zmq.ZMQError as error:
             if lock is not self:
                 lock.release(bound=False)

@@ -16,7 +16,7 @@ from typing import Final
 
 import zmq
 
-from crdtpubsub.transport.options import OUTBOUND_OPTIONS, needs_ipv6
+from crdtpubsub.transport.options import HANDSHAKE_S, OUTBOUND_OPTIONS, needs_ipv6
 from crdtpubsub.transport.refusal import Address, address_of
 from crdtpubsub.transport.security import Security
 
@@ -39,6 +39,11 @@ RETRY_MAX_S: Final = 5.0
 
 SILENT_ROUNDS: Final = 2
 """Silent rounds before a wrong secret is reported: a peer that hangs up once may be exiting."""
+
+NO_GREETING: Final = (
+    "it closes every connection without a greeting, like a proxy or a forwarded port whose node is "
+    "not running"
+)
 
 REMEMBERED_MAX: Final = 4096
 """The most endpoints for which a working key other than the first is remembered."""
@@ -66,10 +71,12 @@ class Link:
         "checked",
         "connected",
         "dialled",
+        "dialled_at",
         "eager_until_s",
         "endpoint",
         "monitor",
         "refused_a_frame",
+        "rejections",
         "socket",
         "watched",
     )
@@ -85,6 +92,8 @@ class Link:
         self.go_to(at)
         self.eager_until_s = monotonic() + EAGER_S
         self.dialled = False  # `socket` and `monitor` are open
+        self.dialled_at = 0.0
+        self.rejections = 0  # handshakes in a row that failed before they could time out
         self.connected = False
         self.checked = False  # a refusal check was started
         self.announced = False  # ZeroMQ reported a failed handshake; DISCONNECTED follows
@@ -103,6 +112,7 @@ class Link:
             zmq.ZMQError: nothing was left behind.
         """
         events = ACCEPTED | HANDSHAKE_SUCCEEDED | DISCONNECTED | FAILED | SILENT | REFUSED
+        self.dialled_at = monotonic()
         with contextlib.ExitStack() as undo:
             self.socket = context.socket(zmq.DEALER)
             undo.callback(self.socket.close, linger=0)
@@ -116,6 +126,14 @@ class Link:
             undo.pop_all()
         self.dialled = True
         self.announced = self.checked = False
+
+    def count_failure(self, event: int, value: int, now_s: float) -> None:
+        """Count a failed handshake as a rejection, unless one side may have been too busy for it.
+
+        The timeout of this side is EAGAIN. That of the other side looks like any closed connection.
+        """
+        late = value == errno.EAGAIN or now_s - self.dialled_at >= HANDSHAKE_S
+        self.rejections = 0 if event == SILENT and late else self.rejections + 1
 
     def dial_again(self) -> None:
         """Redial an unconnected link now, without waiting for ZeroMQ's timer."""
@@ -245,9 +263,9 @@ class _Failing:
 
 
 def why_outbound(event: int, value: int, rounds: int, *, secret: bool) -> str | None:
-    """Explain a failed outgoing handshake, or return None if it is too early to tell."""
-    if not rounds or (event == SILENT and (value == errno.EAGAIN or rounds < SILENT_ROUNDS)):
-        return None  # EAGAIN is a timeout: the peer may be stopped or busy
+    """Explain `rounds` of rejections with all keys, or return None if it is too early to tell."""
+    if rounds < (SILENT_ROUNDS if event == SILENT else 1):
+        return None
     if event == NOT_ZMTP:
         return "the program that listens there is not a node"
     if not secret:

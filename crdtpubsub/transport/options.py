@@ -42,13 +42,14 @@ THREADS_TO_START: Final = 2
 """The threads of a ZeroMQ context."""
 FDS_STRANGERS: Final = 64
 """Incoming connections allowed beyond one per possible link, before the newest are shut down."""
-RESTORES_MAX: Final = 64
-"""The most rebinds of a deleted ipc path. Each leaves a listener open."""
 SOCKETS_MAX: Final = 65535  # ZeroMQ's ceiling; the default is 1023
+
+HANDSHAKE_S: Final = 5.0
+"""Either side closes a connection whose handshake takes longer, such as a half-open one."""
 
 _OPTIONS: Final = (
     (zmq.LINGER, 0),  # -1, the default, makes term() hang on one undeliverable message
-    (zmq.HANDSHAKE_IVL, 5000),  # ms; half-open connections are dropped
+    (zmq.HANDSHAKE_IVL, round(1000 * HANDSHAKE_S)),
     # No ZeroMQ heartbeats: they would break the connections of a stopped or backlogged process.
     (zmq.TCP_KEEPALIVE, 1),
     (zmq.TCP_KEEPALIVE_IDLE, 30),  # s

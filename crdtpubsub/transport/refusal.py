@@ -3,6 +3,8 @@
 ZeroMQ redials with back-off and does not say why a dial failed. A plain `connect()` of our own
 does: ECONNREFUSED is the kernel of a live machine telling us that the process is gone, within
 a round trip, where suspicion would take seconds.
+
+The same check tells a node that rejects a handshake from a proxy with no node behind it.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import errno
 import selectors
 from collections.abc import Callable
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from crdtpubsub.concurrency.native import socket
 from crdtpubsub.transport.base import Refused, TransportEvent
@@ -30,6 +32,13 @@ TRIES_MAX: Final = 4
 
 Address = tuple[socket.AddressFamily, tuple[str | int | bytes, ...] | str]
 """The arguments for `socket.socket` and `connect`."""
+
+
+class Verdicts(NamedTuple):
+    """The events of a check that explains a failed handshake. It reports no `Refused`."""
+
+    closed: TransportEvent  # every connection was closed without a greeting
+    otherwise: TransportEvent
 
 
 def address_of(endpoint: str) -> Address | None:
@@ -64,13 +73,19 @@ class RefusalChecks:
         self._stats = stats
         self.running: dict[str, _Check] = {}
 
-    def start(self, endpoint: str, address: Address, out: list[TransportEvent]) -> None:
-        """Start a check of `endpoint`. `Refused` may be appended to `out` at once."""
+    def start(
+        self,
+        endpoint: str,
+        address: Address,
+        out: list[TransportEvent],
+        verdicts: Verdicts | None = None,
+    ) -> None:
+        """Start a check of `endpoint`. Its result may be appended to `out` at once."""
         self.cancel(endpoint)
         if len(self.running) >= CHECKS_MAX:
             self._stats["checks_skipped"] += 1
             return
-        check = _Check(endpoint, address, deadline_s=monotonic() + CHECK_TIMEOUT_S)
+        check = _Check(endpoint, address, verdicts, deadline_s=monotonic() + CHECK_TIMEOUT_S)
         self.running[endpoint] = check
         self._dial(check, out)
 
@@ -97,15 +112,20 @@ class RefusalChecks:
         left_s = max(0.0, first.deadline_s - monotonic())
         return left_s if limit_s is None else min(limit_s, left_s)
 
-    def expire(self) -> None:
-        """Silently cancel the checks that have timed out."""
+    def expire(self, out: list[TransportEvent]) -> None:
+        """End the checks that have timed out."""
         if not self.running:
             return
         now_s = monotonic()
         for check in list(self.running.values()):
             if check.deadline_s > now_s:
                 return
-            self.cancel(check.endpoint)
+            self._end(check, out)
+
+    def _end(self, check: _Check, out: list[TransportEvent]) -> None:
+        self.cancel(check.endpoint)
+        if (verdicts := check.verdicts) is not None:
+            out.append(verdicts.closed if check.tries >= TRIES_MAX else verdicts.otherwise)
 
     def _dial(self, check: _Check, out: list[TransportEvent]) -> None:
         family, address = check.address
@@ -142,7 +162,8 @@ class RefusalChecks:
             self._retry(check, out)
             return
         self.cancel(check.endpoint)
-        if code in (errno.ECONNREFUSED, errno.ENOENT):  # ENOENT: the path of an ipc endpoint
+        # ENOENT: the path of an ipc endpoint
+        if code in (errno.ECONNREFUSED, errno.ENOENT) and check.verdicts is None:
             self._stats["refused"] += 1
             out.append(Refused(check.endpoint))
 
@@ -155,7 +176,7 @@ class RefusalChecks:
         except OSError:
             alive = False
         if alive:
-            self.cancel(check.endpoint)
+            self._end(check, out)
         else:
             self._retry(check, out)
 
@@ -163,7 +184,7 @@ class RefusalChecks:
         """Redial after a reset, to tell a dying peer from one that rejects this connection."""
         check.tries += 1
         if check.tries >= TRIES_MAX:
-            self.cancel(check.endpoint)
+            self._end(check, out)
             return
         self._hang_up(check)
         self._dial(check, out)
@@ -200,11 +221,14 @@ class RefusalChecks:
 class _Check:
     """One pending check."""
 
-    __slots__ = ("address", "deadline_s", "endpoint", "socket", "tries")
+    __slots__ = ("address", "deadline_s", "endpoint", "socket", "tries", "verdicts")
 
-    def __init__(self, endpoint: str, address: Address, *, deadline_s: float) -> None:
+    def __init__(
+        self, endpoint: str, address: Address, verdicts: Verdicts | None, *, deadline_s: float
+    ) -> None:
         self.endpoint = endpoint
         self.address = address
+        self.verdicts = verdicts
         self.deadline_s = deadline_s
         self.socket: socket.socket | None = None
         self.tries = 0

@@ -47,6 +47,7 @@ from crdtpubsub.transport.link import (
     ACCEPTED,
     DISCONNECTED,
     HANDSHAKE_SUCCEEDED,
+    NO_GREETING,
     NOT_ZMTP,
     REFUSED,
     SILENT,
@@ -64,7 +65,6 @@ from crdtpubsub.transport.options import (
     FDS_SPARED,
     FDS_STRANGERS,
     INBOUND_OPTIONS,
-    RESTORES_MAX,
     SOCKETS_MAX,
     THREADS_TO_START,
     check_room_to_start,
@@ -72,7 +72,7 @@ from crdtpubsub.transport.options import (
     needs_ipv6,
     raise_fd_limit,
 )
-from crdtpubsub.transport.refusal import RefusalChecks
+from crdtpubsub.transport.refusal import RefusalChecks, Verdicts
 from crdtpubsub.transport.security import NullSecurity, Security, ZapHandler
 
 
@@ -180,9 +180,9 @@ class ZmqTransport:
     def restore(self, endpoint: str) -> bool:
         self._check_usable()
         index = next((n for n, lock in enumerate(self._locks) if lock.endpoint == endpoint), None)
-        if index is None or self._acceptor.paused or self.stats["paths_restored"] >= RESTORES_MAX:
+        if index is None or self._acceptor.paused:
             return False
-        lock = self._locks[index].restore(lambda: self._inbound.socket.bind(endpoint))
+        lock = self._locks[index].restore(self._acceptor.listen_again)
         if lock is None:
             return False
         self._inbound.force_read()
@@ -365,7 +365,7 @@ class ZmqTransport:
         if had_more:
             self._inbound.take(out)
         if self._failed or self._checks.running or self._retries.due_at or self._eager.due_at:
-            self._checks.expire()
+            self._checks.expire(out)
             self._eager.dial(monotonic())
             self._retry(out)
 
@@ -386,10 +386,9 @@ class ZmqTransport:
             if self._links.get(link.endpoint) is not link or link.connected or not link.dialled:
                 continue
             self._hang_up(link, linger_ms=0)
-            rounds = self._retries.failed(link.endpoint, monotonic())
-            why = why_outbound(event, value, rounds, secret=self._security.keys > 0)
-            if why is not None:
-                out.append(HandshakeFailed(link.endpoint, why))
+            link.count_failure(event, value, monotonic())
+            if self._retries.failed(link.endpoint, monotonic()):
+                self._explain(link, event, value, out)
         for endpoint in self._retries.due(monotonic()):
             if (waiting := self._links.get(endpoint)) is None or waiting.dialled:
                 continue
@@ -397,6 +396,19 @@ class ZmqTransport:
                 self._dial(waiting)
             except (zmq.ZMQError, OSError):  # no files left, for instance: as if it had failed
                 self._retries.failed(endpoint, monotonic())
+
+    def _explain(self, link: Link, event: int, value: int, out: list[TransportEvent]) -> None:
+        """Report why a round of handshakes failed. Only a greeting tells a node from a proxy."""
+        keys = self._security.keys
+        why = why_outbound(event, value, link.rejections // max(keys, 1), secret=keys > 0)
+        if why is None:
+            return
+        failed = HandshakeFailed(link.endpoint, why)
+        if event == SILENT and link.address is not None:
+            verdicts = Verdicts(HandshakeFailed(link.endpoint, NO_GREETING), otherwise=failed)
+            self._checks.start(link.endpoint, link.address, out, verdicts)
+        else:
+            out.append(failed)
 
     def take_accepted(self) -> list[str]:
         accepted, self._accepted = self._accepted, set()
@@ -445,7 +457,7 @@ class ZmqTransport:
         self._checks.cancel(link.endpoint)
         if link.connected:
             return
-        link.connected = True
+        link.connected, link.rejections = True, 0
         self._retries.worked(link.endpoint)
         out.append(Connected(link.endpoint))
         if link.refused_a_frame:

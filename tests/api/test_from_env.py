@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from typing import Any
 
 import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
+from crdtpubsub.runtime.io.port_range import FREE_RUN_MAX, siblings
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
@@ -56,6 +58,7 @@ def test_warning_names_the_line_that_reads_the_environment(
 
 
 @pytest.mark.net
+@pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("bind", ["tcp://*:{first}-{last}", "tcp://0.0.0.0:*"])
 def test_workers_with_the_same_variables_share_a_host(
     bind: str, monkeypatch: pytest.MonkeyPatch
@@ -87,6 +90,7 @@ def test_workers_with_the_same_variables_share_a_host(
 
 
 @pytest.mark.net
+@pytest.mark.usefixtures("private_network")
 def test_pod_may_have_an_ipv6_address_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """Kubernetes puts it into `tcp://$(POD_IP):*` without brackets."""
     try:
@@ -130,7 +134,7 @@ def test_variable_overridden_by_an_argument_is_not_read(monkeypatch: pytest.Monk
 @pytest.mark.net
 @async_test
 async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
-    first = free_port(count=4)
+    first = free_port(count=32)
     bind, config = f"tcp://127.0.0.1:{first}-{first + 31}", Config(discovery_interval_s=0.1)
     seeds = [f"tcp://127.0.0.1:{first}"]
     async with Node(bind) as old, Node(bind, seeds=seeds, config=config) as new:
@@ -139,3 +143,90 @@ async def test_seed_port_leads_to_the_new_workers_after_a_reload() -> None:
         async with Node(seeds=seeds) as visitor:
             (member,) = await visitor.wait_for("room", timeout=WAIT_S)
             assert member.node == new.id
+
+
+@pytest.mark.net
+@pytest.mark.usefixtures("private_network")
+@pytest.mark.parametrize(
+    "bind", ["127.0.0.1:{first}-{last}", "*:{first}-{last}", "*:{first}-65535"]
+)
+@async_test
+async def test_successor_on_the_seed_port_reaches_the_other_workers(bind: str) -> None:
+    """It is its own seed, and the others do not dial a node that has left."""
+    first = free_port(count=4)
+
+    def worker() -> Node:
+        return Node(
+            bind.format(first=first, last=first + 3),
+            advertise="tcp://127.0.0.1:*",
+            seeds=[f"tcp://127.0.0.1:{first}"],
+            insecure=True,
+            config=Config(discovery_interval_s=1000),
+        )
+
+    async with worker() as old, worker() as server, server.subscribe("news") as news:
+        await old.wait_for("news", timeout=WAIT_S)
+        await old.close()
+        async with worker() as new:
+            assert new.endpoint == f"tcp://127.0.0.1:{first}"
+            await new.publish("news", "first")
+            assert (await news.get(timeout=WAIT_S)).data == "first"
+
+
+@pytest.mark.net
+@pytest.mark.usefixtures("private_network")
+def test_only_the_first_worker_searches_a_range_without_an_end() -> None:
+    first = free_port(count=FREE_RUN_MAX + 5)
+    near, far = first + 2, first + 3 + FREE_RUN_MAX
+    with socket.create_server(("127.0.0.1", near)), socket.create_server(("127.0.0.1", far)):
+        found = (f"tcp://127.0.0.1:{near}",)
+        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first}") == found
+        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first + 1}") == ()
+        assert siblings(range(first, first + 4), f"tcp://127.0.0.1:{first + 1}") == found
+
+
+@pytest.mark.parametrize("kind", [Node, SyncNode])
+@pytest.mark.parametrize(
+    ("variable", "text", "argument"),
+    [
+        ("BIND", "tcp://127.0.0.1:*", {"bind": "tcp://127.0.0.1:*"}),
+        ("SEEDS", "tcp://127.0.0.1:1", {"seeds": ["tcp://127.0.0.1:1"]}),
+        ("ADVERTISE", "tcp://127.0.0.1:*", {"advertise": "tcp://127.0.0.1:*"}),
+        ("NAME", "web", {"name": "other"}),
+        ("CLUSTER", "shop", {"cluster": "other"}),
+        ("SECRET", SECRET, {"secret": SECRET}),
+    ],
+)
+def test_constructor_warns_once_of_a_variable_that_it_ignores(
+    kind: type[Node | SyncNode],
+    variable: str,
+    text: str,
+    argument: dict[str, Any],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setenv(f"CRDTPUBSUB_{variable}", text)
+    kind(**argument)
+    kind.from_env()
+    kind.from_env(bind=None, seeds=(), advertise=None, name=None, cluster="default", secret=None)
+    assert caplog.messages == []
+    kind()
+    (record,) = caplog.records
+    assert (record.name, record.levelname) == ("crdtpubsub", "WARNING")
+    assert f"ignores CRDTPUBSUB_{variable}, and " in record.message
+    assert "from_env()" in record.message
+    assert text not in record.message
+
+
+def test_constructor_is_quiet_about_variables_that_change_nothing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, text in {"BIND": "", "CLUSTER": "default", "RUNTIME_DIR": "/run/shop"}.items():
+        monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
+    Node()
+    assert caplog.messages == []
+    monkeypatch.setenv("CRDTPUBSUB_SECRET_FILE", "key")
+    monkeypatch.setenv("CRDTPUBSUB_SEEDS", "tcp://127.0.0.1:1")
+    Node()
+    (message,) = caplog.messages
+    assert "ignores CRDTPUBSUB_SEEDS, CRDTPUBSUB_SECRET_FILE, and " in message

@@ -20,12 +20,13 @@ from typing import Final, Self
 import pytest
 
 from crdtpubsub import Config, ConfigError, Node
-from crdtpubsub.discovery import local
+from crdtpubsub.discovery import RUNTIME_DIR, local, other_clusters
 from crdtpubsub.discovery.local import PATH_BYTES_MAX, Rendezvous
 from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
 from tests.cluster.cluster import ROOT, STRICT, WAIT_S, until
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
@@ -202,6 +203,49 @@ async def test_deleted_directory_is_recreated() -> None:
             gone.unlink()
             await until(back)
     assert not path.exists()
+
+
+@async_test
+async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """systemd deletes the directory of a unit that stops, and creates it when the unit starts."""
+    unit = Path(os.environ["XDG_RUNTIME_DIR"], "shop")
+    unit.mkdir(0o755)
+    monkeypatch.setenv(RUNTIME_DIR, str(unit))
+    monkeypatch.setattr(local, "RESTORE_WAIT_S", WAIT_S)
+    config = Config(discovery_interval_s=1000)
+    async with Node(config=config) as worker, worker.subscribe("jobs") as jobs:
+        shutil.rmtree(unit)
+        with pytest.raises(ConfigError, match=f"; set {RUNTIME_DIR} to"):
+            await Node().start()
+        with core_of(worker).lock:  # it restores nothing until the message is published
+            unit.mkdir(0o755)
+            web = await Node(config=config).start()
+            await web.publish("jobs", "first")
+        try:
+            assert (await jobs.get(timeout=WAIT_S)).data == "first"
+            assert [peer.node for peer in await web.met(timeout=WAIT_S)] == [worker.id]
+            assert other_clusters("another") == ["default"]
+        finally:
+            await web.close()
+
+
+@async_test
+async def test_other_running_clusters_are_named() -> None:
+    assert other_clusters("default") == []
+    async with Node(cluster="shop"), Node(cluster="größe") as node, Node():
+        assert other_clusters("shop") == ["default", "größe"]
+        lock = Path(node.endpoint.removeprefix("ipc://") + ".lock")
+        lock.write_text("held\n")  # as earlier releases do
+        assert other_clusters("default") == [lock.parent.name, "shop"]
+        shutil.rmtree(lock.parent)
+
+        async def named() -> bool:
+            return other_clusters("default") == ["größe", "shop"]
+
+        await until(named)
+    assert other_clusters("default") == []
 
 
 @async_test

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from typing import Final
 
 import zmq
@@ -17,6 +18,7 @@ from crdtpubsub.transport.link import (
     Retries,
     why_outbound,
 )
+from crdtpubsub.transport.options import HANDSHAKE_S
 
 HERE: Final = "tcp://127.0.0.1:1"
 CUT_SHORT: Final = 32  # EPIPE
@@ -77,13 +79,27 @@ def test_forgotten_endpoint_is_not_dialled() -> None:
     assert retries.timeout_s(7.0, 100.0) == 7.0
 
 
-def test_single_disconnect_or_slow_peer_is_no_wrong_secret() -> None:
+def test_single_disconnect_is_no_wrong_secret() -> None:
     assert why_outbound(SILENT, CUT_SHORT, 0, secret=True) is None
     assert why_outbound(SILENT, CUT_SHORT, 1, secret=True) is None
     assert "the secret differs" in str(why_outbound(SILENT, CUT_SHORT, 2, secret=True))
-    assert why_outbound(SILENT, 11, 99, secret=True) is None
     auth = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
     assert "the secret differs" in str(why_outbound(auth, 400, 1, secret=True))
+
+
+def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None:
+    link, auth, counts = Link(HERE, HERE), int(zmq.EVENT_HANDSHAKE_FAILED_AUTH), []
+    for event, value, after_s in [
+        (SILENT, CUT_SHORT, 0.1),
+        (SILENT, errno.EAGAIN, HANDSHAKE_S - 0.001),
+        (SILENT, CUT_SHORT, 0.1),
+        (SILENT, CUT_SHORT, HANDSHAKE_S),
+        (SILENT, CUT_SHORT, 0.1),
+        (auth, 400, HANDSHAKE_S),
+    ]:
+        link.count_failure(event, value, link.dialled_at + after_s)
+        counts.append(link.rejections)
+    assert counts == [1, 0, 1, 0, 1, 2]
 
 
 # ---------------------------------------------------------------- nobody listens yet

@@ -25,9 +25,16 @@ from crdtpubsub.transport import (
     TransportEvent,
     ZmqTransport,
 )
-from crdtpubsub.transport.link import HANDSHAKE_SUCCEEDED, RETRY_MAX_S, monitor_events, open_monitor
+from crdtpubsub.transport.link import (
+    HANDSHAKE_SUCCEEDED,
+    NO_GREETING,
+    RETRY_MAX_S,
+    monitor_events,
+    open_monitor,
+)
 from crdtpubsub.transport.security import ZapRequest
 from tests.conftest import scaled
+from tests.support.nodes import wait_until
 from tests.support.ports import free_port
 from tests.transport.test_zmq import ANY, STRANGE, WAIT_S, port_of, pump, quiet, until
 
@@ -310,6 +317,23 @@ def test_secret_mismatch_is_reported_with_its_reason(
     assert a.stats["handshakes_failed"] >= 3 * max(1, len(dials))
     assert b.stats["strangers_refused"] + b.stats["strangers_broke_off"] >= 3
     assert b.stats["frames_in"] == 0
+
+
+def test_proxy_without_a_node_behind_it_is_no_wrong_secret(make: Make) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        proxy.setblocking(False)
+        a, there = make(OLD, NEW), f"tcp://127.0.0.1:{proxy.getsockname()[1]}"
+        a.connect(there)
+        seen: list[TransportEvent] = []
+
+        def reported() -> bool:
+            with contextlib.suppress(BlockingIOError):
+                proxy.accept()[0].close()
+            seen.extend(a.poll(0))
+            return len(seen) >= 2
+
+        wait_until(reported)
+    assert seen == [HandshakeFailed(there, NO_GREETING)] * 2
 
 
 def test_refused_link_comes_up_when_the_peer_gets_the_secret(make: Make) -> None:
@@ -633,6 +657,7 @@ def test_failed_handshakes_leave_nothing_behind() -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("private_network")
 def test_three_hundred_dead_or_foreign_endpoints_are_cheap(make: Make) -> None:
     """Unreachable ones with two secrets to try, and beside them those that hold another secret."""
     a = make(OLD, NEW)

@@ -42,7 +42,7 @@ from crdtpubsub.transport import (
 from crdtpubsub.transport.options import OUTBOUND_OPTIONS
 from tests.cluster.cluster import assert_fast
 from tests.conftest import scaled
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -921,6 +921,7 @@ def test_transport_raises_in_a_forked_child() -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("private_network")
 def test_three_hundred_unreachable_endpoints_are_cheap(make: Make) -> None:
     a = make()
     port = free_port()
@@ -932,3 +933,29 @@ def test_three_hundred_unreachable_endpoints_are_cheap(make: Make) -> None:
     percent = 100 * (time.process_time() - cpu_s) / (time.monotonic() - start_s)
     print(f"300 unreachable endpoints: {percent:.2f} % CPU")
     assert percent < 2.0
+
+
+def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path) -> None:
+    """Connections outlive the file, and only the listeners that have one stay open."""
+    path = tmp_path / "s"
+    there, here = f"ipc://{path}", make()
+    here.bind(there)
+    peers = []
+    for number in range(200):
+        if number % 80 == 0:
+            peers.append(make())
+            peers[-1].connect(there)
+            until(peers[-1], Connected(there))
+        path.unlink()
+        assert here.restore(there)
+        assert path.is_socket()
+    for peer in peers:
+        assert peer.try_send(there, b"still connected")
+        until(here, FrameIn(b"still connected"))
+        assert peer.poll(0) == []
+
+    def listeners() -> int:
+        rows = Path("/proc/net/unix").read_text().splitlines()
+        return sum(" 00010000 " in row and f" {tmp_path}/" in row for row in rows)
+
+    wait_until(lambda: listeners() == len(peers) + 1)

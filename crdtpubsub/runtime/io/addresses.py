@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from crdtpubsub.concurrency.native import socket, thread
+from crdtpubsub.concurrency.native import thread
 from crdtpubsub.config import Config
 from crdtpubsub.discovery import Rendezvous, Seeds, resolve
 from crdtpubsub.engine.events import EndpointChanged, SeedsChanged
@@ -16,6 +16,7 @@ from crdtpubsub.engine.membership.discovery import RESOLVING
 from crdtpubsub.errors import BindError, ClosedError, ConfigError
 from crdtpubsub.names import is_name
 from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.io.port_range import cover_first_port, siblings
 from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
 from crdtpubsub.transport import CurveSecurity, Security
 from crdtpubsub.transport.base import Transport
@@ -39,6 +40,9 @@ from crdtpubsub.transport.refusal import address_of
 
 BIND_ATTEMPTS = 5
 """Attempts to bind in the rendezvous directory, which another process may be deleting."""
+
+SOCKET_CHECK_S = 0.2
+"""The shortest interval between two checks that the socket file exists. A tick makes them."""
 
 CLOSE_POLL_S = 0.05
 """The interval at which the wait for the resolver checks whether the node is closing."""
@@ -64,7 +68,7 @@ class Addresses:
         self._interval_s = config.discovery_interval_s
         self._seeds = [_absolute(seed) for seed in seeds]
         self.seeds = Seeds(self._seeds)
-        self._next_poll_at = 0.0
+        self._next_poll_at = self._next_check_at = 0.0
         self._restore_failures = 0
         self._hung_lookups = 0
         self._reported_unresolved: set[str] = set()
@@ -100,6 +104,8 @@ class Addresses:
             self.warning = only_this_host(self._bind, self._bound, self._advertise)
             if self.warning:
                 log.warning("%s", self.warning)
+            if ports := self._seeded_ports():
+                self.seeds.siblings = siblings(ports, self._bound)
         advertised = self._advertise or self._bound
         self._own = OwnAddress(self._bind or "", self._bound, advertised)
         return advertised
@@ -130,6 +136,8 @@ class Addresses:
                 if attempt == BIND_ATTEMPTS - 1:
                     raise
             else:
+                local.record_name()
+                local.expect_restored()
                 local.clean_up()
                 return bound
         raise AssertionError("not reached")
@@ -137,12 +145,14 @@ class Addresses:
     def refresh(self, core: Core) -> None:
         """Pass changed seeds and a changed endpoint to the engine.
 
-        Once per discovery interval, also restore a deleted socket file, and check the address of
-        the machine and the first port of a range.
+        Once per discovery interval, and as soon as the socket file is missing, also restore deleted
+        files, and check the address of the machine and the first port of a range.
         """
         now = monotonic()
-        if now >= self._next_poll_at:
+        if now >= self._next_poll_at or self._directory_changed(now):
             self._next_poll_at = now + self._interval_s
+            if not core.engine.cluster.discovering:
+                self.seeds.siblings = ()
             self._restore(core)
             self._follow_address(core)
             self._cover_first_port(core)
@@ -158,6 +168,14 @@ class Addresses:
             core.handle(SeedsChanged(seeds, self.seeds.resolving))
         if self.endpoint != core.engine.info.endpoint:
             core.handle(EndpointChanged(self.endpoint))
+
+    def _directory_changed(self, now: float) -> bool:
+        """Return whether this node's socket file is missing, or those of others may be back."""
+        if now < self._next_check_at or (path := path_of(self._bound)) is None:
+            return False
+        self._next_check_at = now + SOCKET_CHECK_S
+        local = self.seeds.local
+        return (local is not None and local.expects_more) or not os.path.lexists(path)
 
     def _report_unresolved(self, core: Core) -> None:
         unresolved = self.seeds.unresolved()
@@ -188,10 +206,17 @@ class Addresses:
                 before,
             )
 
-    def _cover_first_port(self, core: Core) -> None:
+    def _seeded_ports(self) -> range:
+        """Return this node's range of ports if a seed names the first, and else no ports.
+
+        A port that no seed names may belong to another service with the same range.
+        """
         ports = port_range(self._bind or "")
-        # A port that no seed names may belong to another service with the same range.
-        if ports and any(seed.endswith(f":{ports[0]}") for seed in self._seeds):
+        seeded = ports and any(seed.endswith(f":{ports[0]}") for seed in self._seeds)
+        return ports if seeded else range(0)
+
+    def _cover_first_port(self, core: Core) -> None:
+        if ports := self._seeded_ports():
             with core.lock:
                 peers = [peer.endpoint for peer in core.engine.peers() if peer.up]
             cover_first_port(
@@ -199,15 +224,21 @@ class Addresses:
             )
 
     def _restore(self, core: Core) -> None:
+        local = self.seeds.local
         try:
-            if self.seeds.local is not None:
-                self.seeds.local.prepare()
-            if core.transport.restore(self._bound):
-                log.warning("%s: %s was deleted, and is restored", core.status.name, self._bound)
+            if local is not None:
+                local.prepare()
+            restored = core.transport.restore(self._bound)
         except (BindError, ConfigError) as error:
             self._restore_failures += 1
             if self._restore_failures in LOG_AT_COUNTS:
                 log.warning("%s: new nodes may not find this node: %s", core.status.name, error)
+            return
+        self._restore_failures = 0
+        if restored and local is not None:
+            local.record_name()
+        if restored and core.transport.stats["paths_restored"] in LOG_AT_COUNTS:
+            log.warning("%s: %s was deleted, and is restored", core.status.name, self._bound)
 
     def close(self) -> None:
         """Leave the rendezvous directory, if this node uses one."""
@@ -266,47 +297,6 @@ def _resolve_bind_host(bind: str, closing: Callable[[], bool]) -> None:
         resolver.join(CLOSE_POLL_S)
     if errors:
         raise BindError(endpoint=bind, reason=errors[0])
-
-
-# Keeps the first port of a range open, because seeds name that port.
-#
-# In a graceful reload, new workers start while the old ones still have the first ports. Once those
-# have ended, one of the new workers listens on the first port as well as on its own.
-
-
-def cover_first_port(
-    transport: Transport, ports: range, *, bound: str, advertised: str, peers: Iterable[str]
-) -> None:
-    """Listen on the first of `ports` if it is free, and the next reload would not need it.
-
-    Args:
-        transport: listens at `bound`.
-        ports: the range that the workers of this host share.
-        bound: the numeric endpoint of this node.
-        advertised: the endpoint that peers dial.
-        peers: the endpoints of the peers that are alive.
-    """
-    host = advertised.rpartition(":")[0]
-    workers = 1 + sum(peer.rpartition(":")[0] == host for peer in peers)
-    endpoint = f"{bound.rpartition(':')[0]}:{ports[0]}"
-    if 2 * workers < len(ports) and _is_free(endpoint):
-        with suppress(BindError):  # another worker was faster
-            transport.bind(endpoint)
-            log.info("the node at %s now also listens on %s, which seeds name", bound, endpoint)
-
-
-def _is_free(endpoint: str) -> bool:
-    """Try a plain socket, so that the usual failure does not disturb the one that receives."""
-    if (found := address_of(endpoint)) is None:
-        return False
-    family, address = found
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as trial:
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            trial.bind(address)
-    except OSError:
-        return False
-    return True
 
 
 class OwnAddress:
