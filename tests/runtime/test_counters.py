@@ -96,6 +96,12 @@ async def test_counters_of_events_that_never_happened_are_0() -> None:
     async with Node() as node:
         counters = node.stats().counters
         assert [limit for limit in LIMITS if counters[limit]] == []
+        await node.publish("room", "for nobody", confirm=WAIT_S)
+        async with Node() as other, other.subscribe("room"):
+            await node.wait_for("room", timeout=WAIT_S)
+            await node.publish("room", "for one", confirm=WAIT_S)
+        assert node.stats().counters.keys() == counters.keys()
+        assert counters["publications_nobody"] == 0
         metrics = pytest.importorskip("crdtpubsub.metrics", exc_type=ImportError)
         assert counters.keys() >= {*metrics.COUNTERS, *metrics.GAUGES}
 

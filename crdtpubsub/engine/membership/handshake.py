@@ -14,7 +14,7 @@ Nothing else is sent on a link before it is up. All times are those of `LocalClo
 from __future__ import annotations
 
 from heapq import nsmallest
-from math import log
+from math import inf, log
 
 from crdtpubsub.engine.effects import Bind, Redial
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -59,6 +59,10 @@ HELLO_BACKOFF_LINKS_MIN = 8
 """Beyond this many links, the wait doubles with each unanswered HELLO, up to this much for each
 further link. All nodes greet a slow peer, and together they must not flood it."""
 UNANSWERED_WARNING_S = 3.0
+CURED_S = 3.0
+STALLS_APART_S = 60.0
+"""A silent connection is a fault of the path if a new one works within the first time. Once, that
+is a firewall that forgot it. Twice within the second time, the path loses part of the packets."""
 TRIAL_S = 3.0
 DOWN_LINK_SHARE = 20
 """A down peer keeps its link for `forget_after_s / DOWN_LINK_SHARE`, one minute by default. Most
@@ -348,6 +352,8 @@ class Handshake:
     def _bind_verified(self, link: Link, info: NodeInfo, now: float) -> None:
         cluster = self._cluster
         cluster.proved_by = info.node
+        if link.node_id == info.node and now - link.stalled_at < CURED_S:
+            self._count_stall(link, now)
         link.until, link.spare = None, False
         link.patience_s = PATIENCE_MIN_S
         for other in cluster.at(link.endpoint):
@@ -372,6 +378,17 @@ class Handshake:
                 cluster.send([peer.node], ack)
             if not new:
                 cluster.relay_goodbyes(peer)
+
+    def _count_stall(self, link: Link, now: float) -> None:
+        if now - link.cured_at < STALLS_APART_S:
+            self._cluster.report(
+                "link_stalls",
+                f"connections to {link.endpoint} work at first and then stall, again and again, "
+                "which delays all messages to that node: the network probably drops large packets; "
+                "check its MTU, and that no firewall blocks ICMP",
+                subject=link.endpoint,
+            )
+        link.stalled_at, link.cured_at = -inf, now
 
     def _found_under_alias(self, link: Link, info: NodeInfo, now: float) -> None:
         """Switch from the dialled address to the endpoint that the node advertises."""
@@ -474,6 +491,8 @@ class Handshake:
         return now - link.silent_since >= link.patience_s
 
     def _redial(self, link: Link, now: float) -> None:
+        if link.handshaken and link.patience_s == PATIENCE_MIN_S:  # the first since it worked
+            link.stalled_at = now
         link.silent_since = now
         link.patience_s = min(2 * link.patience_s, PATIENCE_MAX_S)
         self._cluster.counters["redialled"] += 1
@@ -499,16 +518,28 @@ class Handshake:
                 if greeted_down > DOWN_GREETINGS_PER_S * cluster.config.hello_interval_s / 2 + 1:
                     continue  # a later round greets it: the others are not due for a second
             self._hello(link, now)
-            if (
-                now - link.greeted_since >= UNANSWERED_WARNING_S
-                and not link.warned
-                and peer is None
-            ):
-                link.warned = True
-                cluster.report(
-                    "unanswered",
-                    f"{link.endpoint} accepts connections but never answers: it is overloaded, it "
-                    f"is not a node of this cluster, or it cannot connect to "
-                    f"{cluster.me.endpoint}, which this node advertises",
-                    subject=link.endpoint,
-                )
+            if peer is None and not link.warned:
+                self._warn_if_unanswered(link, now)
+
+    def _warn_if_unanswered(self, link: Link, now: float) -> None:
+        """Report a silent connection; only a second one, if the node is more likely to be busy.
+
+        Nodes that start together are. The settings are right if that node has greeted this one, or
+        another has answered.
+        """
+        cluster = self._cluster
+        if now - link.greeted_since < UNANSWERED_WARNING_S:
+            return
+        if (cluster.met or link.guest) and link.patience_s == PATIENCE_MIN_S:
+            return
+        link.warned = True
+        dial = cluster.discovery.pending.get(link.endpoint)
+        named = link.endpoint not in cluster.seeds or (dial is not None and dial.node_id)
+        is_ours = named or link.guest
+        cluster.report(
+            "unanswered",
+            f"{link.endpoint} accepts connections but does not answer: it is busy or paused, "
+            f"{'' if is_ours else 'it has another cluster name, '}or it cannot connect to "
+            f"{cluster.me.endpoint}, which this node advertises",
+            subject=link.endpoint,
+        )

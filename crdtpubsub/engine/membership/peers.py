@@ -180,6 +180,8 @@ class Link:
     refusers: tuple[NodeId | None, ...] = ()  # nodes that had greeted from here by that time
     silent_since: float | None = None  # time of the last dial, handshake or peer failure
     patience_s: float = PATIENCE_MIN_S  # the silence that triggers a redial
+    stalled_at: float = float("-inf")  # when a connection that had worked was redialled
+    cured_at: float = float("-inf")  # when such a redial last helped at once
     welcomed_at: float = float("-inf")
     welcomed: int = 0  # WELCOMEs since `welcomed_at`, to any node id
 

@@ -64,24 +64,6 @@ LIMITS: Final[Mapping[str, str]] = {
 `Stats.counters` has a counter of the same name: how often this has happened since the node started.
 """
 
-COUNTED: Final = (
-    *LIMITS,
-    "confirmed",
-    "delivered",
-    "expired",
-    "frames",
-    "internal_errors",
-    "mailbox_dropped",
-    "publications_lost",
-    "gaps_signalled",
-    "publications_received",
-    "publications_refused",
-    "records_unknown",
-    "watch_resyncs",
-)
-"""Counters that exist from the start. An alarm on the growth of a counter misses the first event if
-the counter appears with it."""
-
 TRANSPORT_LIMITS: Final = tuple(limit for limit in LIMITS if limit.startswith("transport_"))
 """The limits that the transport counts."""
 
@@ -196,11 +178,12 @@ class NameShared:
 
 @dataclass(frozen=True, slots=True)
 class Unanswered:
-    """An endpoint accepts connections but never answers, or its host name cannot be resolved.
+    """An endpoint accepts connections but does not answer, or its host name cannot be resolved.
 
-    Usually the other node cannot connect to the endpoint that this node advertises, or it belongs
-    to another cluster, or the secrets differ. The notice is repeated while the problem lasts; for
-    different secrets every few seconds. This notice also reports that this machine has lost the
+    The other node is busy or paused, cannot connect to the endpoint that this node advertises, or
+    has another cluster name or secret; or a proxy has no node behind it. The notice is repeated
+    while the problem lasts; for different secrets every few seconds. It also reports connections
+    that keep stalling, as on a path that drops large packets, and that this machine has lost the
     address that the node advertises.
 
     Attributes:
@@ -455,6 +438,7 @@ kinds that share a factory are counted together."""
 IMMEDIATE: Final[Mapping[str, Callable[[Any, str], Notice]]] = {
     "address_lost": Unanswered,
     "handshake_failed": Unanswered,
+    "link_stalls": Unanswered,
     "same_name": NameShared,
     "unanswered": Unanswered,
     "unresolved": Unanswered,

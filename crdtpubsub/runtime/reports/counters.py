@@ -1,0 +1,58 @@
+"""The names of the counters that are incremented by name, so that each exists from the start.
+
+An alarm on the growth of a counter misses the first event if the counter appears with it.
+tests/project/test_counter_names.py reads the source, and fails if a name is missing here or unused.
+The transport, the send queues and the fan-out report all of their own counters in every snapshot.
+"""
+
+from __future__ import annotations
+
+from typing import Final, get_args
+
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.runtime.reports.notices import LIMITS
+from crdtpubsub.wire.errors import Reason
+
+_EVENTS: Final = (
+    "after_goodbye", "answers_forgotten", "answers_of_others", "asked_too_early", "births_met",
+    "births_skipped", "chunk_alone", "chunks_orphaned", "claimed", "confirmed", "confirmed_done",
+    "confirmed_repeated", "confirmed_said_again", "confirmed_without_terms", "delivered",
+    "endpoints_refused", "expired", "fact_refused", "fact_undone", "foreign_claim", "frames",
+    "from_stranger", "gap_link", "gaps_signalled", "goodbye_relayed", "indirect", "internal_errors",
+    "invites_accepted", "invites_nobody", "lagging_repaired", "late_frame", "link_stalls",
+    "links_freed", "lookups_hung", "loopback_refused", "marks_misfit", "marks_of_others",
+    "misdirected", "picked_again", "publications", "publications_late", "publications_lost",
+    "publications_nobody", "publications_received", "publications_refused", "purged",
+    "records_unknown", "recovered", "redialled", "refutation_heard", "refuted", "relay_admitted",
+    "relayed_on", "replies", "replies_for_nobody", "replies_late", "replies_sent", "requests",
+    "requests_discarded", "requests_received", "restored", "returned", "same_name",
+    "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "terms_of_no_table",
+    "unanswered", "watch_resyncs", "welcomes_refused",
+)  # fmt: skip
+
+_STEPS: Final = (
+    "answers", "assemblies", "close", "dial", "end", "fan_out", "frame", "lead", "link", "names",
+    "notes", "notices", "overflowed", "poll", "requests", "seeds", "send", "taken", "tick",
+    "transport", "wake",
+)  # fmt: skip
+"""The labels of the I/O thread's work, by which `Failures` counts errors."""
+
+_LOGGED: Final = (
+    "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "link_stalls",
+    "owner_full", "peers_full", "postponed_call_failed", "same_name", "scope_large",
+    "stranger_refused", "unanswered", "unresolved",
+)  # fmt: skip
+"""The kinds of reports that have a text for the log."""
+
+LISTED: Final = (
+    *_EVENTS,
+    *[f"internal_errors_{step}" for step in _STEPS],
+    *[f"noted_{kind}" for kind in _LOGGED],
+)
+
+COUNTED: Final = (
+    *LISTED,
+    *LIMITS,
+    *[f"confirmed_{outcome.partition(':')[0]}" for outcome in Outcome],
+    *[f"frames_malformed_{reason}" for reason in get_args(Reason)],
+)
