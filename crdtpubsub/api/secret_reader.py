@@ -110,7 +110,7 @@ def _decode(data: bytes, encoding: str) -> tuple[str, int]:
     try:
         return data.decode(encoding), 0
     except UnicodeDecodeError as error:
-        return "", data.count(b"\n", 0, error.start) + 1
+        return "", len(data[: error.start + 1].splitlines())
 
 
 class _ParsedSecrets:

@@ -8,7 +8,7 @@ from collections import Counter
 from time import monotonic
 from typing import Final
 
-from crdtpubsub import Events, Node, Peer, Unanswered
+from crdtpubsub import Address, Events, Node, Outcome, Peer, Unanswered
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, printable
 from crdtpubsub.cli.probe import Seen, probe
@@ -20,12 +20,15 @@ from crdtpubsub.cli.session import (
     secret_of,
     seeds_of,
 )
+from crdtpubsub.discovery import Rendezvous, other_clusters
 from crdtpubsub.transport.endpoints import is_for_this_host
 
 POLL_S: Final = 0.05
 PROBE_S: Final = 2.0
 SETTLE_S: Final = 1.0
 """All nodes are met if no new one appears for this time. Another cluster is tried as long."""
+LARGE_BYTES: Final = 12_000
+"""A message that fills a packet on any network, also with jumbo frames."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
@@ -85,12 +88,15 @@ async def _run(args: argparse.Namespace) -> int:
         await _wait_for_peers(node, candidates, patience_s(args))
         reader.cancel()
         await _check_peers(findings, node)
+        linked = [peer for peer in node.peers() if peer.linked]
+        await asyncio.gather(*(_check_path(findings, node, p, patience_s(args)) for p in linked))
         _check_incoming(findings, node)
-        met = any(peer.linked for peer in node.peers())
-        silent = [] if met else candidates
+        silent = [] if linked else candidates
         for endpoint in silent:
             await _diagnose_silent(findings, args, node, endpoint, unanswered.get(endpoint, ""))
-    if not met and not findings.wrong:
+        if not linked and not endpoints and args.bind is None:
+            _check_directory(findings, cluster_of(args))
+    if not linked and not findings.wrong:
         findings.report(
             "cluster", "nobody",
             f"no other node of cluster {cluster_of(args)!r} was met within {patience_s(args):g} s. "
@@ -187,21 +193,49 @@ async def _check_peers(findings: _Findings, node: Node) -> None:
             )  # fmt: skip
 
 
+async def _check_path(findings: _Findings, node: Node, peer: Peer, within_s: float) -> None:
+    """Report a node that answers a small message, but not a large one. No client receives them."""
+
+    async def answers(size_bytes: int) -> bool:
+        nobody = Address(peer.node, f"doctor-{node.id}")
+        receipt = await node.send(nobody, bytes(size_bytes), confirm=within_s)
+        return receipt.owners[peer.node] is not Outcome.UNKNOWN
+
+    if await answers(1) and not await answers(LARGE_BYTES):
+        findings.report(
+            _label(peer), "large_packets",
+            f"this node answers a small message, but not one of {LARGE_BYTES:,} bytes: the network "
+            f"to {peer.endpoint} drops large packets. Lower the MTU of the interfaces to that of "
+            "the path, and let ICMP through the firewalls",
+        )  # fmt: skip
+
+
+def _check_directory(findings: _Findings, cluster: str) -> None:
+    """Report the other clusters on this host, in one of which the missing nodes may be."""
+    if others := other_clusters(cluster):
+        findings.report(
+            "cluster", "cluster",
+            f"no other node of cluster {cluster!r} runs in {Rendezvous(cluster).base}, but there "
+            f"are nodes of {', '.join(map(repr, others))}: give all the same cluster=, "
+            "CRDTPUBSUB_CLUSTER or --cluster",
+        )  # fmt: skip
+
+
 def _check_incoming(findings: _Findings, node: Node) -> None:
     """Report nodes that connect to this one with another version, cluster or secret."""
     counters = node.stats().counters
-    if counters.get("frames_malformed_version", 0):
+    if counters["frames_malformed_version"]:
         findings.report(
             "version", "version",
             "a node with another wire version sends to this one: install the same version of "
             "crdtpubsub on both",
         )  # fmt: skip
-    if counters.get("frames_malformed_cluster", 0):
+    if counters["frames_malformed_cluster"]:
         findings.report(
             "cluster", "cluster",
             "a node of another cluster sends to this one: its cluster= differs from --cluster",
         )  # fmt: skip
-    if counters.get("transport_strangers_refused", 0):
+    if counters["transport_strangers_refused"]:
         findings.report(
             "secret",
             "secret_of_others",
@@ -212,7 +246,7 @@ def _check_incoming(findings: _Findings, node: Node) -> None:
 async def _diagnose_silent(
     findings: _Findings, args: argparse.Namespace, node: Node, endpoint: str, about: str
 ) -> None:
-    """Report a node that accepts connections, with a secret like this one, but never answers."""
+    """Report a node that accepts connections, with a secret like this one, but does not answer."""
     if secret_of(args) is not None and "secret" in about:
         findings.report(endpoint, "secret", f"the secrets differ: {about}")
         return
@@ -225,9 +259,9 @@ async def _diagnose_silent(
         return
     findings.report(
         endpoint, "silent",
-        f"that node accepts connections, but does not answer: it is not in cluster {cluster!r}, "
-        f"has another version, or cannot connect to {node.endpoint}, which this node advertises. "
-        "To find out which, run `crdtpubsub node` here, and on the other host "
+        f"that node accepts connections, but does not answer: it is busy, is not in cluster "
+        f"{cluster!r}, has another version, or cannot connect to {node.endpoint}, which this node "
+        "advertises. To find out which, run `crdtpubsub node` here, and on the other host "
         f"`crdtpubsub doctor {node.endpoint}`",
     )  # fmt: skip
 

@@ -7,6 +7,8 @@ import contextlib
 from dataclasses import dataclass
 from typing import Final
 
+from crdtpubsub.transport.link import NO_GREETING
+
 GREETING_BYTES: Final = 64
 OPENING: Final = b"\xff" + bytes(8) + b"\x7f\x03"
 """ZMTP 3 (https://rfc.zeromq.org/spec/23/): the signature and the major version. The mechanism, 20
@@ -42,16 +44,16 @@ async def probe(endpoint: str, timeout_s: float) -> Seen:
         async with asyncio.timeout(timeout_s):
             writer.write(OPENING)
             greeting = await reader.readexactly(GREETING_BYTES)
-    except (TimeoutError, OSError, asyncio.IncompleteReadError):
-        return Seen(
-            "no_node",
-            "the program that listens there is not a node: it does not speak ZeroMQ, or hangs",
-        )
+    except TimeoutError:
+        return Seen("no_node", "the program that listens there is paused, or is not a node")
+    except (OSError, asyncio.IncompleteReadError) as error:
+        if not (greeting := getattr(error, "partial", b"")):
+            return Seen("no_node", NO_GREETING)
     finally:
         writer.close()
         with contextlib.suppress(OSError):
             await writer.wait_closed()
-    if greeting[:1] != b"\xff" or greeting[9:10] != b"\x7f":
+    if len(greeting) < GREETING_BYTES or greeting[:1] != b"\xff" or greeting[9:10] != b"\x7f":
         return Seen(
             "no_node", "the program that listens there is not a node: it does not speak ZeroMQ"
         )

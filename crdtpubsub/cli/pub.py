@@ -15,6 +15,7 @@ from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.session import add_verb, joined, patience_s, poll, wait_for_link, warn_of_silent
 from crdtpubsub.names import DEFAULT_SCOPE, check_channel
+from crdtpubsub.support.text import trim
 
 SHOW_EVERY: Final = 500
 
@@ -36,7 +37,8 @@ def add_parser(subparsers: Subparsers) -> None:
     parser.add_argument(
         "--lines", action="store_true",
         help="publish each line of stdin as a message, in order, and wait for the "
-        "acknowledgements at the end. Stop at the first line that cannot be published",
+        "acknowledgements at the end. With --parse, blank lines are skipped. Stop at the first "
+        "line that cannot be published",
     )  # fmt: skip
 
 
@@ -76,12 +78,15 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
 
     Stop at the first line that cannot be published.
     """
-    sent = refused = 0
+    sent = refused = blank = 0
     failure: ConfigError | PayloadError | PayloadTooLargeError | None = None
     stdin.invite("type messages, one a line; Ctrl-D ends the input")
     with Bar("published") as bar:
         try:
             async for line in stdin.lines():
+                if args.parse and not trim(line.decode(errors="replace")):
+                    blank += 1
+                    continue
                 data = payload(line, parse=args.parse)
                 receipt = await node.publish(args.channel, data, headers=dict(args.header))
                 sent += 1
@@ -92,7 +97,7 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
         except (ConfigError, PayloadError, PayloadTooLargeError) as error:
             failure = error
     if failure is not None:
-        notify(f"pub: line {sent + 1}: {failure}; only the lines before it were published")
+        notify(f"pub: line {sent + blank + 1}: {failure}; only the lines before it were published")
     await node.drain(timeout=patience_s(args))
     if args.json:
         print_json({"channel": args.channel, "published": sent, "refused": refused})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import os
+import re
 from collections.abc import AsyncIterator
 from threading import Thread
 from typing import Final
@@ -16,6 +17,7 @@ from crdtpubsub.support.text import encoding_of
 STDIN: Final = 0
 READ_BYTES: Final = 65_536
 BOM_PREFIXES: Final = (b"\xef", b"\xef\xbb", b"\xfe", b"\xff")
+LINE_END: Final = re.compile(rb"\r\n|\r|\n")
 
 
 def invite(text: str) -> None:
@@ -33,19 +35,24 @@ async def whole() -> bytes:
 
 
 async def lines() -> AsyncIterator[bytes]:
-    """Yield the lines one by one, without their line ends.
+    """Yield the lines one by one, without their line ends: LF, CR LF or a bare CR.
 
-    A byte-order mark is not part of the first line. UTF-16 becomes UTF-8.
+    A byte-order mark is not part of a line, also where files were joined. UTF-16 becomes UTF-8.
 
     Raises:
         ConfigError: the input ends in the middle of a UTF-16 character.
     """
-    rest = b""
+    rest, after_cr = b"", False
     async for part in _as_utf8():
-        *full, rest = (rest + part).split(b"\n")
-        for line in full:
-            yield line.removesuffix(b"\r")
-    if rest:
+        if not part:
+            continue
+        *full, last = LINE_END.split(part.removeprefix(b"\n") if after_cr else part)
+        after_cr = part.endswith(b"\r")  # the line is not held back to see whether LF follows
+        for end in full:
+            yield (rest + end).removeprefix(codecs.BOM_UTF8)
+            rest = b""
+        rest += last
+    if rest := rest.removeprefix(codecs.BOM_UTF8):
         yield rest
 
 
@@ -54,7 +61,7 @@ async def _as_utf8() -> AsyncIterator[bytes]:
     while part in BOM_PREFIXES and (more := await _read_chunk()):
         part += more
     if (encoding := encoding_of(part)) == "utf-8":
-        yield part.removeprefix(codecs.BOM_UTF8)
+        yield part
         while part := await _read_chunk():
             yield part
         return

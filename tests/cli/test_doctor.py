@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,6 +18,7 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import ROOT, running
+from tests.support.nodes import Handler, serving
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -78,6 +81,24 @@ def node(world: str, **options: Any) -> Iterator[str]:
         yield started.endpoint
 
 
+@contextmanager
+def proxy(handler: Handler) -> Iterator[str]:
+    """Serve connections in another thread: a command needs the main one."""
+    port, done = Future[int](), Future[None]()
+
+    async def serve() -> None:
+        async with serving(handler) as taken:
+            port.set_result(taken)
+            await asyncio.wrap_future(done)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(asyncio.run, serve())
+        try:
+            yield f"tcp://127.0.0.1:{port.result()}"
+        finally:
+            done.set_result(None)
+
+
 TCP = ("--bind", "tcp://127.0.0.1:*")
 BIND = "tcp://127.0.0.1:*"
 
@@ -97,6 +118,7 @@ def test_doctor_reports_a_refused_connection(findings_of: Any) -> None:
     assert said == {"nothing_listens": "nothing listens there"}
 
 
+@pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("scheme", ["tcp", "dns"])
 def test_a_name_that_does_not_resolve(findings_of: Any, scheme: str) -> None:
     said = findings_of(f"{scheme}://no-such-name.invalid:7400", "--timeout", "0.2")
@@ -123,6 +145,46 @@ def test_another_cluster(world: str, wait_for_finding: Any) -> None:
     bound = f"tcp://127.0.0.1:{free_port()}"
     with node(world, bind=BIND, cluster="blue", seeds=[bound]):  # both ways unknown names: heard
         assert "another cluster" in wait_for_finding("cluster", "--bind", bound)["cluster"]
+
+
+def test_doctor_names_the_other_clusters_on_this_host(world: str, findings_of: Any) -> None:
+    with node(world, cluster="shop"), node(world, cluster="staging"):
+        said = findings_of("--timeout", "0.2")
+    assert said.keys() == {"cluster"}
+    assert f"{world}/crdtpubsub, but there are nodes of 'shop', 'staging':" in said["cluster"]
+
+
+def test_doctor_recognises_a_proxy_without_a_node(findings_of: Any) -> None:
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    with proxy(close) as front:
+        said = findings_of(front, "--timeout", "0.2")
+    assert said.keys() == {"no_node"}
+    assert "proxy" in said["no_node"]
+
+
+def test_doctor_reports_a_path_that_drops_large_packets(world: str, wait_for_finding: Any) -> None:
+    target = free_port()
+
+    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while 0 < len(data := await reader.read(65536)) <= 1400:
+            writer.write(data)
+        while await reader.read(65536):  # TCP delivers nothing behind a lost packet
+            pass
+        writer.close()
+
+    async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        back, forth = await asyncio.open_connection("127.0.0.1", target)
+        try:
+            await asyncio.gather(pump(reader, forth), pump(back, writer), return_exceptions=True)
+        finally:
+            forth.transport.abort()
+
+    with proxy(carry) as front, node(world, bind=f"tcp://127.0.0.1:{target}", advertise=front):
+        said = wait_for_finding("large_packets", front)
+    assert said.keys() == {"met", "large_packets"}
+    assert "MTU" in said["large_packets"]
 
 
 def test_another_version(wait_for_finding: Any) -> None:

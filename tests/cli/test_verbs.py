@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -15,10 +16,11 @@ from typing import Any
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub.cli import output
+from crdtpubsub.cli import output, stdin
 from crdtpubsub.cli.__main__ import main
 from crdtpubsub.support.text import encoding_of
 from tests.cli.helpers import WITHIN_S, Running, records, run, run_process, running
+from tests.support.coroutines import async_test
 from tests.support.nodes import wait_until
 
 net = pytest.mark.net
@@ -188,6 +190,31 @@ def test_lines_from_a_windows_editor_are_text(world: str, encoding: str, mark: s
         assert [sub.record()["data"] for _ in range(3)] == text.split("\r\n")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"], ids=["LF", "CR LF", "CR"])
+@async_test
+async def test_lines_end_alike_wherever_the_input_is_cut(
+    end: str, encoding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = f"größe{end}{end}\ufeffjoined file{end}last{end}".encode(encoding)
+    for size in range(1, len(data) + 1):
+        parts = iter([data[at : at + size] for at in range(0, len(data), size)])
+        monkeypatch.setattr(stdin, "_read_chunk", lambda p=parts: asyncio.sleep(0, next(p, b"")))
+        lines = [line.decode() async for line in stdin.lines()]
+        assert lines == ["größe", "", "joined file", "last"], size
+
+
+@net
+def test_blank_lines_between_json_values_are_skipped(world: str) -> None:
+    with running(world, "sub", "room", "--json", "--count", "3") as sub:
+        ready(sub)
+        text = '\n{"a": 1}\r \t\r""\r\r\n3\n\u00a0\n\n'.encode()
+        done = run(world, "pub", "room", "--lines", "--parse", stdin=text)
+        assert (done.returncode, done.stderr) == (0, "")
+        assert done.stdout.startswith("published 3 messages")
+        assert [sub.record()["data"] for _ in range(3)] == [{"a": 1}, "", 3]
+
+
 @pytest.mark.parametrize(
     "start",
     [b"", b"a", b"a\0\n", b"1\x002\x003\n", b"abc\0\nde\0\n", b"a\0b\0 and more", bytes(64)],
@@ -200,7 +227,7 @@ def test_zero_bytes_alone_are_not_decoded_as_utf_16(start: bytes) -> None:
 @pytest.mark.parametrize(
     ("lines", "code", "why"),
     [
-        (b'{"a": 1}\n2\n{a}\n4\n', 2, "line 3: --parse needs JSON: Expecting property name"),
+        (b'{"a": 1}\n\n2\n{a}\n4\n', 2, "line 4: --parse needs JSON: Expecting property name"),
         (b"[1]\n2\n\xff\n", 2, "line 3: --parse needs JSON, got data that is not UTF-8"),
         (b"[1]\n2\n18446744073709551616\n", 1, "line 3: cannot pack int: "),
         (b"\xff\xfe[\x001\x00]\x00\n\x002\x00\n\x003", 2, "line 3: stdin ends in the"),
