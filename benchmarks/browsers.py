@@ -58,7 +58,7 @@ def ours() -> Channels:
     async def authorize(join: Join) -> Presence:
         return Presence(join.params["name"], {"name": join.params["name"]})
 
-    channels = Channels(authorize, relay=["all"], events_per_s=1e9)
+    channels = Channels(authorize, relay=["all"], events_per_s=1e9, bytes_per_s=1e12)
 
     @channels.on("echo")
     async def echo(push: Push) -> Any:

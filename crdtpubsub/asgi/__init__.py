@@ -1,6 +1,7 @@
 """Browsers join topics, exchange messages and see who is online, with the npm package `phoenix`."""
 
 from crdtpubsub.asgi.channels import Channels
-from crdtpubsub.asgi.types import Join, Presence, Push, PushError
+from crdtpubsub.asgi.testing import TestClient
+from crdtpubsub.asgi.types import Join, Leave, Presence, Push, PushError
 
-__all__ = ["Channels", "Join", "Presence", "Push", "PushError"]
+__all__ = ["Channels", "Join", "Leave", "Presence", "Push", "PushError", "TestClient"]

@@ -5,19 +5,21 @@ from __future__ import annotations
 import base64
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
-from crdtpubsub import ConfigError, Node, Scope, names
-from crdtpubsub.asgi import frames
+from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, names
+from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.connection import Connection, Receive
 from crdtpubsub.asgi.limits import Limits
 from crdtpubsub.asgi.origins import Origins
 from crdtpubsub.asgi.outbox import Send
+from crdtpubsub.asgi.payloads import check_payload
 from crdtpubsub.asgi.people import key_of, person_of
-from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.service import MET_S, Service
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.asgi.types import Authorize, Handler
+from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push
 from crdtpubsub.errors import short_repr
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
@@ -53,6 +55,8 @@ class Channels:
         authorize: Authorize,
         *,
         relay: Iterable[str] = (),
+        latest: Iterable[str] = (),
+        on_leave: OnLeave | None = None,
         origins: Iterable[str] | None = None,
         prefix: str = "web:",
         node: Node | Scope | None = None,
@@ -60,6 +64,7 @@ class Channels:
         topics_max: int = 100,
         idle_s: float = 90.0,
         events_per_s: float = 100.0,
+        bytes_per_s: float | None = None,
         max_pending_bytes: int = 4 * 1024 * 1024,
     ) -> None:
         """Configure the application. Nothing is started before the first connection or call.
@@ -70,6 +75,11 @@ class Channels:
                 None to refuse.
             relay: the events that browsers may send to everybody in a topic. A dict arrives with
                 the key of its sender as `from`, whatever the browser has written there.
+            latest: the events of which only the newest matters, such as cursors; each also needs
+                `relay` or a handler. A frame replaces the one of its event and topic that still
+                waits, and is not refused above the rate limits.
+            on_leave: an async function that is called with a `Leave` once for each successful join,
+                when it ends for any reason. A process that is killed cannot call it.
             origins: the origins of other sites whose pages may connect, such as
                 `["https://example.com"]`; `["*"]` allows all. Pages of the host that serves this
                 application always may, and so may programs that send no `Origin`.
@@ -81,8 +91,12 @@ class Channels:
             topics_max: how many topics a connection can join.
             idle_s: seconds without a frame after which a connection is closed with the code 1001.
                 The client sends a heartbeat every 30 seconds.
-            events_per_s: how many frames are read from a connection in a second. More are read
-                later; none is dropped.
+            events_per_s: how many frames of a connection are handled in a second. More wait for up
+                to half a second, or else get the error `too many events`. A connection that stays
+                above twice the rate is closed with the code 1008.
+            bytes_per_s: the same for the size of these frames; each JSON value counts 16 bytes
+                more. None: a sixteenth of `max_pending_bytes`, and at least four of the longest
+                frames.
             max_pending_bytes: how much can wait for a browser that reads too slowly. Above that it
                 leaves its topics at once, and is closed with the code 1013.
 
@@ -90,17 +104,20 @@ class Channels:
             ConfigError: an argument is not valid.
         """
         _check_async("authorize", authorize)
-        if isinstance(relay, str):
-            raise ConfigError(f"relay must be a list of events, got {short_repr(relay)}")
+        if on_leave is not None:
+            _check_async("on_leave", on_leave)
         if not names.is_name(prefix):
             raise ConfigError(
                 f"prefix must be the beginning of a channel name, got {short_repr(prefix)}"
             )
         if node is not None and not isinstance(node, Node | Scope):
             raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
-        headers = {event: _headers(_check_event(event)) for event in relay}
-        limits = Limits(frame_bytes_max, topics_max, idle_s, events_per_s, max_pending_bytes)
-        self._service = Service(authorize, prefix, headers, limits, node)
+        headers = {event: _headers(event) or None for event in _check_events("relay", relay)}
+        replaced = frozenset(_check_events("latest", latest))
+        limits = Limits(
+            frame_bytes_max, topics_max, idle_s, events_per_s, max_pending_bytes, bytes_per_s
+        )
+        self._service = Service(authorize, prefix, headers, replaced, on_leave, limits, node)
         self._origins = Origins(origins)
 
     def on(self, event: str) -> Callable[[H], H]:
@@ -129,7 +146,15 @@ class Channels:
 
         return register
 
-    async def publish(self, topic: str, payload: object, event: str = "message") -> None:
+    async def publish(
+        self,
+        topic: str,
+        payload: object,
+        event: str = "message",
+        *,
+        exclude: Push | None = None,
+        confirm: float | None = None,
+    ) -> None:
         """Send an event to all browsers in a topic, whatever process they are connected to.
 
         Args:
@@ -137,13 +162,28 @@ class Channels:
             payload: a dict, or bytes, which arrive as an `ArrayBuffer`. Other data arrives as
                 `{"data": ...}`.
             event: the name of the event, for `channel.on(event, ...)` in the browser.
+            exclude: the `Push` of a handler. The connection that pushed it does not get the event
+                in that topic; the other tabs of its user do.
+            confirm: seconds to wait until all processes with browsers in the topic have the event.
+                Use it in a job whose process may end with `os._exit`.
 
         Raises:
-            ConfigError: only the server itself may send `event`.
-            InvalidNameError, PayloadError, PayloadTooLargeError: nothing was sent.
+            ConfigError: only the server itself may send `event`, or an argument is not valid.
+            PayloadError: `payload` cannot be written as JSON; nothing was sent.
+            InvalidNameError, PayloadTooLargeError: nothing was sent.
+            UnreachableError: with `confirm`: some processes did not answer; the others have it.
         """
-        node = await self._service.started()
-        await node.publish(self._channel(topic), payload, headers=_headers(_check_event(event)))
+        headers = _headers(_check_event(event))
+        if exclude is not None:
+            if not isinstance(exclude, Push):
+                raise ConfigError(f"exclude must be a Push, got {short_repr(exclude)}")
+            headers["exclude"] = exclude._id  # noqa: SLF001
+        node, channel = await self._service.started(), self._channel(topic)
+        await check_payload(node, "payload", event, payload)
+        receipt = await node.publish(channel, payload, headers=headers or None, confirm=confirm)
+        if confirm is not None:
+            with suppress(NoMembersError):  # nobody is online
+                receipt.check()
 
     async def presences(self, topic: str) -> dict[str, list[dict[str, Any]]]:
         """Return who is online in a topic: key of the user -> metadata of each connection.
@@ -154,7 +194,7 @@ class Channels:
             topic: the topic, such as `room:1`.
         """
         found: dict[str, list[dict[str, Any]]] = {}
-        for member in (await self._service.node()).members(self._channel(topic)):
+        for member in await _members(await self._service.node(), self._channel(topic)):
             if (person := person_of(member)) is not None:
                 found.setdefault(person.key, []).append(person.meta)
         return found
@@ -162,15 +202,20 @@ class Channels:
     async def remove(self, topic: str, key: object) -> None:
         """Remove a user from a topic, with all connections, on all nodes.
 
-        The client does not join again by itself, but the user can: `authorize` decides.
+        The client does not join again by itself, but the user can: `authorize` decides. So store a
+        ban first. If the user is joining meanwhile, on any node, `authorize` runs again. A node
+        that does not confirm the removal within 2 seconds is named in the log.
 
         Args:
             topic: the topic, such as `room:1`.
             key: the key of the user, as in `Presence`.
         """
         node, channel, key = await self._service.node(), self._channel(topic), str(key)
-        members = [member for member in node.members(channel) if key_of(member) == key]
-        await node.leave_many([(channel, member) for member in members])
+        members = [member for member in await _members(node, channel) if key_of(member) == key]
+        try:
+            await removals.announce(node, channel, key)
+        finally:  # this also reaches the nodes of earlier releases
+            await node.leave_many([(channel, member) for member in members])
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves web sockets below `path`, and all else by `app`.
@@ -231,6 +276,13 @@ class Channels:
         await send({"type": "websocket.close", "code": 1008})
 
 
+async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:
+    try:
+        return node.members(channel)
+    except ConfigError:  # a sharded scope that does not follow the channel yet
+        return await node.wait_for(channel, 0, timeout=MET_S)
+
+
 def _is_websocket(scope: Mapping[str, Any]) -> bool:
     return str(scope["path"]).endswith("/websocket")
 
@@ -264,8 +316,15 @@ def _token(offered: Iterable[str]) -> str | None:
     return None
 
 
-def _headers(event: str) -> dict[str, str] | None:
-    return None if event == "message" else {"event": event}
+def _headers(event: str) -> dict[str, str]:
+    return {} if event == "message" else {"event": event}
+
+
+def _check_events(name: str, events: Iterable[str]) -> list[str]:
+    unchecked: object = events
+    if isinstance(unchecked, str) or not isinstance(unchecked, Iterable):
+        raise ConfigError(f"{name} must be a list of events, got {short_repr(events)}")
+    return [_check_event(event) for event in events]
 
 
 def _check_event(event: str) -> str:

@@ -4,60 +4,71 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import suppress
+from contextvars import copy_context
 from time import monotonic
 from typing import Any, Final
 
 from crdtpubsub import PayloadError, PayloadTooLargeError, names
 from crdtpubsub.asgi import frames
-from crdtpubsub.asgi.frames import Incoming
-from crdtpubsub.asgi.limits import Pace
-from crdtpubsub.asgi.outbox import Outbox, Send
-from crdtpubsub.asgi.rooms import Session
+from crdtpubsub.asgi.frames import HEARTBEATS, Incoming
+from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, Inbox
+from crdtpubsub.asgi.limits import Bucket
+from crdtpubsub.asgi.outbox import CLOSE_S, Outbox, Send
+from crdtpubsub.asgi.removals import REMOVALS, authorizing
 from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.session import Session
 from crdtpubsub.asgi.tasks import log
-from crdtpubsub.asgi.types import Join, Presence, Push, PushError
+from crdtpubsub.asgi.types import Join, Leave, OnLeave, Presence, Push, PushError
 
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 
-HEARTBEATS: Final = "phoenix"
-"""The topic of heartbeats, which nobody can join."""
-
-WAITING_MAX: Final = 32
-"""A connection stops reading while this many frames wait for slow handlers."""
-
-IDLE, MALFORMED, TOO_BIG, TOO_SLOW = 1001, 1007, 1009, 1013
+IDLE, MALFORMED, FLOOD, TOO_BIG, SEND_FAILED, TOO_SLOW = 1001, 1007, 1008, 1009, 1011, 1013
 """Codes of close frames."""
 
+EXCESS_S: Final = 10.0
+"""Frames that only get a reply have a rate limit of their own, with a burst of so many seconds.
+Above it the connection is closed: to read more slowly would only fill the server's buffer."""
 
-class _Worker:
-    """A task that handles the frames of one topic, and the frames that wait for the task."""
+SUPERSEDED_SHARE: Final = 0.1
+"""What a superseded frame counts towards that limit: a mouse may be faster than twice the rate."""
 
-    __slots__ = ("task", "waiting")
+READERS_FREE: Final = 100
+"""A relayed frame counts once for each so many browsers of this process in its topic."""
 
-    def __init__(self, task: asyncio.Task[None]) -> None:
-        self.task = task
-        self.waiting: list[Incoming] = []
+TURN_BYTES: Final = 4096
+FRAME_BYTES: Final = 256
+"""The reader yields after `TURN_BYTES`, and a frame counts at least `FRAME_BYTES`. With one short
+frame in each turn, Daphne would queue thousands for each that is read."""
+
+GRACE_S: Final = DELAY_S + 0.1
+"""The time to handle the last frames of a browser that has disconnected."""
+
+ATTEMPTS_MAX: Final = 3
+"""A join is refused if the user was removed during so many runs of `authorize` in a row."""
 
 
 class Connection:
     """The web socket of one browser, which can join many topics.
 
-    The frames of a topic are handled in their order. A slow handler holds up neither other topics
-    nor heartbeats, and runs to its end even if the browser disconnects.
+    The task that reads never waits for a frame to be handled: it queues the frame, answers it or
+    refuses it. A handler runs to its end even if the browser disconnects.
     """
 
     __slots__ = (
         "_close_code",
         "_closed",
+        "_context",
         "_deadline",
+        "_excess",
+        "_inbox",
+        "_leaving",
         "_outbox",
         "_query",
         "_scope",
         "_service",
         "_sessions",
         "_token",
-        "_waiting",
-        "_workers",
     )
 
     def __init__(
@@ -72,12 +83,19 @@ class Connection:
         self._scope = scope
         self._query = query
         self._token = token
-        self._outbox = Outbox(send, service.limits.max_pending_bytes, self._too_slow)
+        self._context = copy_context()  # middleware may keep something there
+        self._inbox = Inbox(service.latest, self._handle)
+        self._excess = Bucket(EXCESS_S)
+        self._outbox = Outbox(
+            send,
+            service.limits.max_pending_bytes,
+            full=lambda: self._close_after(0, TOO_SLOW),
+            failed=lambda: self._close_after(GRACE_S, SEND_FAILED),  # mostly a disconnect follows
+        )
         self._sessions: dict[str, Session] = {}
-        self._workers: dict[str, _Worker] = {}
-        self._waiting = 0  # frames that wait for a worker
+        self._leaving: list[asyncio.Task[None]] = []  # calls of `on_leave`
         self._deadline = asyncio.timeout(service.limits.idle_s)
-        self._close_code = IDLE  # if the deadline passes
+        self._close_code: int | None = IDLE  # if the deadline passes
         self._closed = False
 
     async def run(self, receive: Receive) -> None:
@@ -86,103 +104,107 @@ class Connection:
         try:
             async with self._deadline:
                 code = await self._read(receive)
+                if code is None and (tasks := self._inbox.tasks()):
+                    self._close_code = None
+                    self._deadline.reschedule(asyncio.get_running_loop().time() + GRACE_S)
+                    await asyncio.wait(tasks)
         except TimeoutError:
             code = self._close_code
         finally:
-            self._leave_all()
+            self._closed = True
             self._outbox.stop()
-            for worker in self._workers.values():
-                self._service.tasks.keep(worker.task)
+            self._inbox.clear()
+            for task in self._inbox.tasks():
+                self._service.tasks.keep(task)
+            for session in tuple(self._sessions.values()):
+                session.end()
         if code is not None:
             await self._outbox.close(code)
+            await _discard(receive)
+        if self._leaving:  # a server that shuts down waits only for this task
+            await asyncio.wait(self._leaving)
 
-    def _leave_all(self) -> None:
-        self._closed = True
-        for session in tuple(self._sessions.values()):
-            session.end()
-
-    def _too_slow(self) -> None:
-        """Leave all topics, and close the connection: too much waits to be sent."""
-        self._leave_all()
-        if not self._deadline.expired():
-            self._close_code = TOO_SLOW
-            self._deadline.reschedule(0)
+    def _close_after(self, delay_s: float, code: int) -> None:
+        if not self._closed and self._close_code == IDLE and not self._deadline.expired():
+            self._close_code = code
+            self._deadline.reschedule(asyncio.get_running_loop().time() + delay_s)
 
     async def _read(self, receive: Receive) -> int | None:
-        """Handle frames; return the code to close with, or None if the browser is gone."""
+        """Read frames; return the code to close with, or None if the browser is gone."""
         limits = self._service.limits
-        pace, size_max = Pace(limits.events_per_s), limits.frame_bytes_max
-        renewed_at = monotonic()
+        renewed_at, turn_bytes = monotonic(), 0
         while True:
             event = await receive()
             if event["type"] != "websocket.receive":
                 return None
             now = monotonic()
-            if now - renewed_at > limits.idle_s / 8:  # not for each frame: a timer costs 1 us
+            # Not for each frame: a timer costs 1 us.
+            if now - renewed_at > limits.idle_s / 8 and self._close_code == IDLE:
                 renewed_at = now
                 idle_at = asyncio.get_running_loop().time() + limits.idle_s * 9 / 8
                 self._deadline.reschedule(idle_at)
             data = event.get("text") or event.get("bytes") or ""
-            if len(data) > size_max or (
-                isinstance(data, str) and not data.isascii() and len(data.encode()) > size_max
-            ):
+            size_bytes = len(
+                data.encode() if isinstance(data, str) and not data.isascii() else data
+            )
+            if size_bytes > limits.frame_bytes_max:
                 return TOO_BIG
             try:
-                frame = frames.read(data)
+                frame = frames.peek(data)
             except frames.MalformedFrameError:
                 return MALFORMED
-            await self._take(frame)
-            if delay_s := pace.delay_s(now):
-                await asyncio.sleep(delay_s)
+            if share := self._take(frame, data, size_bytes, now):
+                if self._excess.debt_s(now) > 0:
+                    return FLOOD
+                self._excess.spend(now, share * limits.cost_s(size_bytes))
+            turn_bytes += max(size_bytes, FRAME_BYTES)
+            if turn_bytes >= TURN_BYTES:
+                turn_bytes = 0
+                await asyncio.sleep(0)
 
-    async def _take(self, frame: Incoming) -> None:
-        """Handle a frame at once if that is quick, or else in the task of its topic."""
-        topic = frame.topic
-        worker = self._workers.get(topic)
-        if worker is not None:
-            worker.waiting.append(frame)
-            self._waiting += 1
-            while self._waiting >= WAITING_MAX:
-                tasks = [one.task for one in self._workers.values()]
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        elif frame.event == frames.JOIN:
-            topics = self._sessions.keys() | self._workers.keys()
-            if topic not in topics and len(topics) >= self._service.limits.topics_max:
+    def _take(self, frame: Incoming, data: str | bytes, size_bytes: int, now: float) -> float:
+        """Queue a frame or answer it; return how much of it counts as excess, from 0 to 1."""
+        service, session = self._service, self._sessions.get(frame.topic)
+        if frame.topic not in self._inbox.queues:
+            if frame.event == frames.LEAVE or (session is None and frame.event != frames.JOIN):
+                self._answer(frame)
+                return 1
+            if session is None and self._count_topics() >= service.limits.topics_max:
                 self._fail(frame, "too many topics")
-            else:
-                self._work(frame)
-        elif frame.event in self._service.handlers and topic in self._sessions:
-            self._work(frame)
+                return 1
+        cost_s = service.limits.cost_s(size_bytes + frames.values_bytes(data))
+        if session is not None and frame.event in service.relay:
+            cost_s *= max(1, session.room.holders / READERS_FREE)
+        if (dropped := self._inbox.put(frame, cost_s, now)) is None:
+            return 0
+        self._fail(*dropped)
+        return SUPERSEDED_SHARE if dropped[1] == SUPERSEDED else 1
+
+    def _count_topics(self) -> int:
+        return len(self._sessions.keys() | self._inbox.queues.keys())
+
+    def _answer(self, frame: Incoming) -> None:
+        """Answer a leave, or a frame for a topic that the browser has not joined."""
+        if frame.event == frames.LEAVE:
+            self._leave(frame)
+        elif frame.event == "heartbeat" and frame.topic == HEARTBEATS:
+            self._outbox.put(frames.success(frame, {}))
         else:
-            await self._handle(frame)
-
-    def _work(self, frame: Incoming) -> None:
-        task = asyncio.create_task(self._work_off(frame))
-        self._workers[frame.topic] = _Worker(task)
-
-    async def _work_off(self, frame: Incoming) -> None:
-        worker = self._workers[frame.topic]
-        try:
-            await self._handle(frame)
-            while worker.waiting:
-                self._waiting -= 1
-                frame = worker.waiting.pop(0)
-                if not self._closed:
-                    await self._handle(frame)
-        finally:
-            del self._workers[frame.topic]
+            self._fail(frame, "unmatched topic")
 
     async def _handle(self, frame: Incoming) -> None:
         """Dispatch a frame by its event, and reply."""
+        try:
+            frame = frames.parsed(frame)
+        except frames.MalformedFrameError:
+            self._inbox.clear()
+            self._close_after(0, MALFORMED)
+            return
         event, service = frame.event, self._service
         if event == frames.JOIN:
             await self._join(frame)
-        elif event == frames.LEAVE:
-            self._leave(frame)
-        elif event == "heartbeat" and frame.topic == HEARTBEATS:
-            self._outbox.put(frames.success(frame, {}))
-        elif (session := self._sessions.get(frame.topic)) is None:
-            self._fail(frame, "unmatched topic")
+        elif event == frames.LEAVE or (session := self._sessions.get(frame.topic)) is None:
+            self._answer(frame)
         elif event not in service.relay and event not in service.handlers:
             self._fail(frame, "unknown event")
         elif not isinstance(frame.payload, dict | bytes):
@@ -224,21 +246,19 @@ class Connection:
 
     async def _call(self, frame: Incoming, session: Session) -> dict[str, Any] | bytes | None:
         handler = self._service.handlers[frame.event]
-        presence, update = session.presence, session.update
-        return await handler(Push(frame.topic, frame.event, frame.payload, presence, update))
+        presence, update, id = session.presence, session.update, session.member[1]
+        return await handler(Push(frame.topic, frame.event, frame.payload, presence, update, id))
 
     # ---------------------------------------------------------------- joining and leaving
 
     async def _join(self, frame: Incoming) -> None:
         """Join a topic if the application allows it. This replaces an earlier join."""
+        while len(self._leaving) >= self._service.limits.topics_max:  # `on_leave` is slow
+            await asyncio.wait(self._leaving, return_when=asyncio.FIRST_COMPLETED)
         previous = self._sessions.get(frame.topic)
         session: Session | None = None
         try:
-            presence = await self._authorize(frame)
-            rooms = await self._service.rooms()
-            room = await rooms.enter(frame.topic)
-            session = Session(rooms, room, presence, frame.join_ref, self._outbox, self._forget)
-            await session.join()
+            session = await self._admit(frame)
         except PushError as error:
             reply = frames.failure(frame, error.reason)
         except Exception:  # noqa: BLE001  (authorize can raise anything)
@@ -257,15 +277,36 @@ class Connection:
             self._sessions[frame.topic] = session
             session.listen()
 
-    async def _authorize(self, frame: Incoming) -> Presence:
-        service, params = self._service, frame.payload
-        topic = frame.topic
-        if topic in {"", HEARTBEATS} or not names.is_name(service.prefix + topic):
+    async def _admit(self, frame: Incoming) -> Session:
+        """Authorize the user and become a member; repeat it if the user was removed meanwhile."""
+        service, topic, params = self._service, frame.topic, frame.payload
+        channel = service.prefix + topic
+        if topic in {"", HEARTBEATS} or channel == REMOVALS or not names.is_name(channel):
             raise PushError("invalid topic")
         if not isinstance(params, dict):
             raise PushError("invalid payload")
-        join = Join(frame.topic, params, self._query, self._token, self._scope)
-        presence = await service.authorize(join)
+        join = Join(topic, params, self._query, self._token, self._scope)
+        for _ in range(ATTEMPTS_MAX):
+            rooms = await service.rooms()
+            with rooms.attempt(topic) as attempt:
+                await rooms.subscribed()
+                presence = await self._authorize(join, attempt.id)
+                room = await rooms.enter(topic)
+                session = Session(
+                    rooms, room, attempt.id, presence, frame.join_ref, self._outbox, self._forget
+                )
+                await session.join()
+                if not attempt.is_stale(presence.key):
+                    return session
+                session.end()
+        raise PushError("unauthorized")
+
+    async def _authorize(self, join: Join, attempt_id: str) -> Presence:
+        token = authorizing.set(attempt_id)
+        try:
+            presence = await self._service.authorize(join)
+        finally:
+            authorizing.reset(token)
         if presence is None:
             raise PushError("unauthorized")
         if not isinstance(presence, Presence):
@@ -279,5 +320,28 @@ class Connection:
             session.end(frames.CLOSE)  # the leave of an earlier join ends nothing
 
     def _forget(self, session: Session) -> None:
-        if self._sessions.get(session.room.topic) is session:
-            del self._sessions[session.room.topic]
+        topic, service = session.room.topic, self._service
+        if self._sessions.get(topic) is not session:
+            return  # its join did not succeed
+        del self._sessions[topic]
+        if service.on_leave is not None:
+            work = _report_leave(service.on_leave, session)
+            task = service.tasks.keep(asyncio.create_task(work, context=self._context.copy()))
+            self._leaving.append(task)
+            task.add_done_callback(self._leaving.remove)
+
+
+async def _report_leave(on_leave: OnLeave, session: Session) -> None:
+    await session.left()
+    try:
+        await on_leave(Leave(session.room.topic, session.presence))
+    except Exception:  # noqa: BLE001  (on_leave can raise anything)
+        log.exception("on_leave for topic %r failed", session.room.topic)
+
+
+async def _discard(receive: Receive) -> None:
+    """Read until the browser is gone. Daphne queues what arrives after the close frame, too."""
+    with suppress(Exception):  # each server has its own error for a closed web socket
+        async with asyncio.timeout(CLOSE_S):
+            while (await receive())["type"] == "websocket.receive":
+                pass

@@ -10,6 +10,7 @@ A text frame is `[join_ref, ref, topic, event, payload]` in JSON. Bytes travel i
 from __future__ import annotations
 
 import json
+import re
 from json.encoder import encode_basestring
 from math import isfinite
 from typing import Any, Final, NamedTuple, NoReturn
@@ -25,7 +26,19 @@ ERROR: Final = "phx_error"
 REF_LENGTH_MAX: Final = 255
 """As in binary frames. A browser's refs are kept and sent back, so they cannot be of any length."""
 
-_PUSH, _REPLY, _BROADCAST = range(3)
+HEARTBEATS: Final = "phoenix"
+"""The topic of heartbeats, which nobody can join."""
+
+VALUE_BYTES: Final = 16
+"""The weight of a JSON value: `1e15` grows to 18 characters, and each value takes time to parse."""
+
+_SHORT_CHARS: Final = 256
+_HEAD_CHARS_MAX: Final = 4096
+_HEAD: Final = re.compile(r'(?:(?:"(?:[^"\\]|\\.)*"|[^",])*,){4}')
+"""A text frame up to its payload: to the fourth comma that is not in a string."""
+
+PUSH, BINARY_REPLY, BROADCAST = range(3)
+"""The first byte of a binary frame."""
 
 Ref = str | int | None
 
@@ -42,6 +55,12 @@ class Incoming(NamedTuple):
     topic: str
     event: str
     payload: object
+
+
+class Unparsed(NamedTuple):
+    """The payload of a long frame until `parsed` reads it."""
+
+    frame_text: str
 
 
 class Outgoing(NamedTuple):
@@ -64,9 +83,32 @@ def read(data: str | bytes) -> Incoming:
     return _read_text(data) if isinstance(data, str) else _read_binary(data)
 
 
+def peek(data: str | bytes) -> Incoming:
+    """Like `read`, but leave the payload of a long text `Unparsed`: refusing it must be cheap."""
+    if isinstance(data, bytes) or len(data) <= _SHORT_CHARS:
+        return read(data)
+    if (head := _HEAD.match(data.lstrip(), 0, _HEAD_CHARS_MAX)) is None:
+        raise MalformedFrameError
+    join_ref, ref, topic, event, _ = _read_text(f"{head[0]}null]")
+    return Incoming(join_ref, ref, topic, event, Unparsed(data))
+
+
+def parsed(frame: Incoming) -> Incoming:
+    """Return a frame from `peek` with its payload, or raise `MalformedFrameError`."""
+    return _read_text(frame.payload.frame_text) if isinstance(frame.payload, Unparsed) else frame
+
+
+def values_bytes(data: str | bytes) -> int:
+    """Return what the values in a frame add to its size, without parsing it."""
+    if isinstance(data, bytes):
+        return 0
+    return VALUE_BYTES * (data.count(",") + data.count("[") + data.count("{"))
+
+
 def _read_text(text: str) -> Incoming:
+    text = text.strip(" \t\r\n")
     try:
-        parts, end = _scan(text, 0)  # without the search for white space in `JSONDecoder.decode`
+        parts, end = _scan(text, 0)  # `JSONDecoder.decode` searches twice for white space
     except (StopIteration, ValueError, RecursionError):
         raise MalformedFrameError from None
     if end != len(text) or parts.__class__ is not list or len(parts) != 5:
@@ -84,19 +126,24 @@ def _read_text(text: str) -> Incoming:
 
 
 def _read_binary(data: bytes) -> Incoming:
-    if len(data) < 5 or data[0] != _PUSH:
+    if not data or data[0] != PUSH:
         raise MalformedFrameError
-    begin, parts = 5, []
-    for length in data[1:5]:
-        parts.append(data[begin : begin + length])
+    (join_ref, ref, topic, event), payload = split_binary(data, 4)
+    return Incoming(join_ref or None, ref or None, topic, event, payload)
+
+
+def split_binary(frame: bytes, count: int) -> tuple[list[str], bytes]:
+    """Return the `count` texts of a binary frame and its data, or raise `MalformedFrameError`."""
+    begin, parts = 1 + count, []
+    for length in frame[1:begin]:
+        parts.append(frame[begin : begin + length])
         begin += length
-    if begin > len(data):
+    if begin > len(frame):
         raise MalformedFrameError
     try:
-        join_ref, ref, topic, event = [part.decode() for part in parts]
+        return [part.decode() for part in parts], frame[begin:]
     except UnicodeDecodeError:
         raise MalformedFrameError from None
-    return Incoming(join_ref or None, ref or None, topic, event, data[begin:])
 
 
 def _float(text: str) -> float:
@@ -163,9 +210,14 @@ def encode(text: str) -> Outgoing:
     return Outgoing({"type": "websocket.send", "text": text}, size_bytes)
 
 
-def _encode_binary(kind: int, parts: list[str], data: bytes) -> Outgoing:
+def binary(kind: int, parts: list[str], data: bytes) -> bytes:
+    """Return a binary frame, or raise `ValueError` if a part has more than 255 bytes."""
     encoded = [part.encode() for part in parts]
-    frame = b"".join([bytes([kind, *map(len, encoded)]), *encoded, data])
+    return b"".join([bytes([kind, *map(len, encoded)]), *encoded, data])
+
+
+def _encode_binary(kind: int, parts: list[str], data: bytes) -> Outgoing:
+    frame = binary(kind, parts, data)
     return Outgoing({"type": "websocket.send", "bytes": frame}, len(frame))
 
 
@@ -177,7 +229,7 @@ def broadcast(topic: str, event: str, payload: object) -> Outgoing:
             of the event has more than 255 bytes.
     """
     if isinstance(payload, bytes):
-        return _encode_binary(_BROADCAST, [topic, event], payload)
+        return _encode_binary(BROADCAST, [topic, event], payload)
     if not isinstance(payload, dict):
         payload = {"data": payload}
     return encode(f"[null,null,{json_of(topic)},{json_of(event)},{json_of(payload)}]")
@@ -187,7 +239,7 @@ def success(frame: Incoming, response: dict[str, Any] | bytes) -> Outgoing:
     """Return the reply to `frame`. Errors as for `json_of`."""
     if isinstance(response, bytes):
         refs = ["" if ref is None else str(ref) for ref in (frame.join_ref, frame.ref)]
-        return _encode_binary(_REPLY, [*refs, frame.topic, "ok"], response)
+        return _encode_binary(BINARY_REPLY, [*refs, frame.topic, "ok"], response)
     return _reply(frame, "ok", response)
 
 

@@ -8,7 +8,7 @@ from math import inf
 from crdtpubsub.errors import ConfigError, short_repr
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Limits:
     """The limits of one connection; `Channels` explains them."""
 
@@ -17,28 +17,39 @@ class Limits:
     idle_s: float
     events_per_s: float
     max_pending_bytes: int
+    bytes_per_s: float | None
 
     def __post_init__(self) -> None:
         for field in fields(self):
             limit: object = getattr(self, field.name)
+            if limit is None and field.name == "bytes_per_s":
+                continue
             whole = field.type == "int"
             kinds = int if whole else int | float
             if isinstance(limit, bool) or not isinstance(limit, kinds) or not 0 < limit < inf:
                 kind = "a whole number of at least 1" if whole else "a positive number"
                 raise ConfigError(f"{field.name} must be {kind}, got {short_repr(limit)}")
 
+    def cost_s(self, size_bytes: int) -> float:
+        """Return the time that a frame takes at the rate limits of a connection."""
+        # A burst of one sender is a small part of the queue of a reader.
+        bytes_per_s = self.bytes_per_s or max(self.max_pending_bytes / 16, self.frame_bytes_max * 4)
+        return max(1 / self.events_per_s, size_bytes / bytes_per_s)
 
-class Pace:
-    """The rate limiter of a connection. The events of one second may come at once."""
 
-    __slots__ = ("_due_at", "_gap_s")
+class Bucket:
+    """A token bucket whose tokens are seconds: it gains one a second, and holds `burst_s`."""
 
-    def __init__(self, events_per_s: float) -> None:
-        self._gap_s = 1 / events_per_s
-        self._due_at = 0.0  # when the next event would come if they were spread evenly
+    __slots__ = ("_burst_s", "_full_at")
 
-    def delay_s(self, now: float) -> float:
-        """Count an event; return how long to wait before the next one is read, or 0."""
-        self._due_at = max(self._due_at, now) + self._gap_s
-        early_s = self._due_at - now - max(1.0, self._gap_s)
-        return early_s if early_s > 0 else 0.0
+    def __init__(self, burst_s: float) -> None:
+        self._burst_s = burst_s
+        self._full_at = -inf
+
+    def debt_s(self, now: float) -> float:
+        """Return the time until the bucket has tokens again; it is negative while it has some."""
+        return self._full_at - self._burst_s - now
+
+    def spend(self, now: float, cost_s: float) -> None:
+        """Take tokens, even if there are not enough."""
+        self._full_at = max(self._full_at, now) + cost_s

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
-from contextvars import copy_context
-from functools import partial
-from types import coroutine
 from typing import Any, Final
 
 from crdtpubsub.asgi.frames import Outgoing
@@ -19,113 +16,97 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 CLOSE_S: Final = 5.0
 """The longest wait to send the close frame to a browser that does not read."""
 
+TURN_BYTES: Final = 2 * 1024 * 1024
+"""A writer yields to other tasks after this much: twice what the fan-out gives it in a turn."""
 
-_DONE: Final = object()
-"""The default for `next`, which avoids a `StopIteration` for each frame."""
+SEND_BYTES: Final = 4096
+"""A call of `send` costs as much time as this many bytes in its frame."""
 
 
 class Outbox:
-    """Frames for one browser, sent in their order and at once while the browser keeps up.
+    """Frames for one browser, which a task of that connection sends in their order.
 
-    A server that need not wait has written the frame when its `send` returns. Then no task is
-    made: in a room of 100 that would cost half as much again as the delivery itself.
+    No other task may call `send`, not even while it need not wait: a timeout or a cancel scope of
+    middleware belongs to the task that enters it.
     """
 
     __slots__ = (
-        "_busy",
-        "_context",
+        "_failed",
         "_full",
+        "_idle",
         "_limit_bytes",
-        "_run",
+        "_pending_bytes",
         "_send",
+        "_sending",
+        "_stopped",
         "_waiting",
         "_writer",
-        "pending_bytes",
     )
 
-    def __init__(self, send: Send, limit_bytes: int, full: Callable[[], object]) -> None:
-        """Create an outbox that calls `full` once, when more than `limit_bytes` wait."""
+    def __init__(
+        self, send: Send, limit_bytes: int, full: Callable[[], object], failed: Callable[[], object]
+    ) -> None:
+        """Start the writer. Call `full` above `limit_bytes`, or `failed` if `send` raises."""
         self._send = send
         self._limit_bytes = limit_bytes
         self._full = full
-        self._context = copy_context()  # of this connection: middleware may keep something there
-        self._run = self._context.run
-        self._writer: asyncio.Task[None] | None = None  # while the browser is slow
-        self._waiting: deque[Outgoing] | None = None
-        self._busy = False  # something waits, or the browser is gone
-        self.pending_bytes = 0
+        self._failed = failed
+        self._waiting: deque[Outgoing] = deque()
+        self._pending_bytes = 0
+        self._sending = self._stopped = False
+        self._idle: asyncio.Future[None] | None = None  # the writer waits for it
+        self._writer = asyncio.create_task(self._write())
 
     def put(self, frame: Outgoing) -> None:
         """Send a frame, after those that wait."""
-        if self._busy:
-            self._queue(frame)
+        if self._stopped:
             return
-        steps = self._send(frame.event).__await__()
-        try:
-            pause = self._run(next, steps, _DONE)
-        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
-            self.stop()
-            return
-        if pause is _DONE:
-            return  # nearly always
-        self._busy = True
-        self._waiting = deque()
-        self._writer = asyncio.create_task(self._write(steps, pause), context=self._context)
-
-    def _queue(self, frame: Outgoing) -> None:
-        if self._waiting is None:
-            return  # the outbox is stopped
         self._waiting.append(frame)
-        self.pending_bytes += frame.size_bytes
-        if self.pending_bytes > self._limit_bytes:
+        self._pending_bytes += frame.size_bytes
+        if (idle := self._idle) is not None:
+            self._idle = None
+            if not idle.done():  # else the event loop has cancelled the writer
+                idle.set_result(None)
+        elif self._sending and self._pending_bytes > self._limit_bytes:
             self.stop()
             self._full()
 
-    async def _write(self, steps: Generator[Any, None, None], pause: Any) -> None:
-        """Finish the frame that the server holds back, and then send those that wait."""
+    async def _write(self) -> None:
+        loop, waiting, send = asyncio.get_running_loop(), self._waiting, self._send
         try:
-            await _finish(steps, pause)
-            while self._waiting:
-                frame = self._waiting.popleft()
-                self.pending_bytes -= frame.size_bytes
-                await self._send(frame.event)
+            while True:
+                turn_bytes = 0
+                while waiting and turn_bytes < TURN_BYTES:
+                    event, size_bytes = waiting.popleft()
+                    self._pending_bytes -= size_bytes
+                    turn_bytes += SEND_BYTES + size_bytes
+                    self._sending = True
+                    await send(event)
+                    self._sending = False
+                    del event  # or an idle connection would keep its last frame
+                if self._stopped:
+                    return  # middleware has swallowed the cancellation
+                if waiting:
+                    await asyncio.sleep(0)
+                else:
+                    self._idle = loop.create_future()
+                    await self._idle
         except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
             self.stop()
-        else:
-            self._waiting = self._writer = None
-            self._busy = False
+            self._failed()
 
     def stop(self) -> None:
         """Drop the queued frames, and accept no more."""
-        self._busy = True
-        self._waiting = None
-        self.pending_bytes = 0
-        if self._writer is not None:
-            self._writer.cancel()
+        self._stopped = True
+        self._waiting.clear()
+        self._writer.cancel()
 
     async def close(self, code: int) -> None:
         """Drop the queued frames, and close the web socket with that code."""
         self.stop()
-        if self._writer is not None:
-            await asyncio.wait([self._writer])
+        await asyncio.wait([self._writer])
         for allowed in (code, code + 3000):  # Daphne refuses codes below 3000, except 1000
             with suppress(Exception):  # the web socket may be closed already
                 async with asyncio.timeout(CLOSE_S):
                     await self._send({"type": "websocket.close", "code": allowed})
                 return
-
-
-@coroutine
-def _finish(steps: Generator[Any, None, None], pause: Any) -> Generator[Any, None, None]:
-    """Run the rest of an awaitable that has paused in its first step, outside of a task."""
-    while True:
-        try:
-            yield pause
-        except BaseException as error:  # noqa: BLE001  (the task was cancelled)
-            resume = partial(steps.throw, error)
-        else:
-            resume = partial(next, steps)
-        try:
-            pause = resume()
-        except StopIteration:
-            return

@@ -1,16 +1,17 @@
-"""The topics that browsers of one event loop have joined, their sessions, and the fan-out."""
+"""The topics that browsers of one event loop have joined, and the fan-out."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, Protocol
 
 from crdtpubsub import Change, ClosedError, Exit, Message, Node, NotSeenError, Scope, Snapshot
-from crdtpubsub.asgi import frames
-from crdtpubsub.asgi.outbox import Outbox
+from crdtpubsub.asgi import frames, removals
+from crdtpubsub.asgi.outbox import SEND_BYTES, Outbox
 from crdtpubsub.asgi.people import MemberId, People
+from crdtpubsub.asgi.removals import REMOVALS, Attempt
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
 
@@ -21,10 +22,24 @@ KNOWN_S: Final = 1.0
 """The longest wait of the first browser of a topic for nodes that do not answer."""
 
 SENDS_MAX: Final = 256
-"""The fan-out yields to other tasks after this many deliveries, of some 20 us each."""
+"""The fan-out yields to other tasks after this many short deliveries, of some 20 us each."""
+
+ENCODED_BYTES: Final = 64
+"""Unpacking this much of a message and encoding it as JSON can take as long as a delivery."""
 
 QUEUE_BYTES: Final = 64 * 1024 * 1024
 """The limit of the backlog while the event loop is busy. Above the limit, browsers rejoin."""
+
+
+class Listener(Protocol):
+    """One browser in a room."""
+
+    member: MemberId
+    outbox: Outbox
+    presence: Presence
+
+    def end(self, event: str) -> None:
+        """Leave the room, and send `event` to the browser."""
 
 
 class Room:
@@ -38,16 +53,16 @@ class Room:
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task: asyncio.Task[None] | None = None
         self._people = People()
-        self._sessions: dict[Session, None] = {}
-        self._unlisted: dict[MemberId, Session] = {}
+        self._sessions: dict[Listener, None] = {}
+        self._unlisted: dict[MemberId, Listener] = {}
         """Sessions that get `presence_state` as soon as the watch reports their own join."""
 
-    def add(self, session: Session) -> None:
+    def add(self, session: Listener) -> None:
         """Send everything to this browser from now on, and soon the list of who is online."""
         self._sessions[session] = None
         self._unlisted[session.member] = session
 
-    def remove(self, session: Session) -> None:
+    def remove(self, session: Listener) -> None:
         """Send nothing more to this browser."""
         self._sessions.pop(session, None)
         self._unlisted.pop(session.member, None)
@@ -57,8 +72,14 @@ class Room:
         for session in tuple(self._sessions):
             session.end(event)
 
+    def expel(self, key: str, spared: object) -> None:
+        """End the sessions of one user for good, except that with the id `spared`."""
+        for session in tuple(self._sessions):
+            if session.presence.key == key and session.member[1] != spared:
+                session.end(frames.CLOSE)
+
     async def deliver(self, message: Message) -> None:
-        """Send a published message to everybody, encoded once."""
+        """Send a published message to everybody but the header `exclude`, encoded once."""
         event = message.headers.get("event", "message")
         try:
             if frames.is_reserved(event):
@@ -67,7 +88,10 @@ class Room:
         except Exception as error:  # noqa: BLE001  (any program can publish here)
             log.warning("a message in %r was not sent to browsers: %s", self.channel, error)
             return
-        await self._send(frame, self._sessions)
+        sessions: Iterable[Listener] = self._sessions
+        if (excluded := message.headers.get("exclude")) is not None:
+            sessions = [session for session in sessions if session.member[1] != excluded]
+        await self._send(frame, sessions)
 
     async def follow(self, item: Snapshot | Change) -> None:
         """Update the presence list, and send the diff to all browsers."""
@@ -94,13 +118,13 @@ class Room:
     def _presence(self, event: str, payload: str) -> frames.Outgoing:
         return frames.encode(f'[null,null,{frames.json_of(self.topic)},"{event}",{payload}]')
 
-    async def _send(self, frame: frames.Outgoing, sessions: Iterable[Session]) -> None:
-        rest = [*sessions]
-        while len(rest) > SENDS_MAX:
-            for session in rest[:SENDS_MAX]:
+    async def _send(self, frame: frames.Outgoing, sessions: Iterable[Listener]) -> None:
+        rest, count = [*sessions], SENDS_MAX // (1 + frame.size_bytes // SEND_BYTES) or 1
+        while len(rest) > count:
+            for session in rest[:count]:
                 session.outbox.put(frame)
             await asyncio.sleep(0)
-            rest = [session for session in rest[SENDS_MAX:] if session in self._sessions]
+            rest = [session for session in rest[count:] if session in self._sessions]
         for session in rest:
             session.outbox.put(frame)
 
@@ -126,7 +150,37 @@ class Rooms:
         self._open = True
         self._asking = False
         self._unannounced: asyncio.Future[None] | None = None
+        self._attempts: set[Attempt] = set()
         self._reader = tasks.spawn(self._read())
+        self._subscribed = tasks.spawn(self._subscribe())
+
+    async def _subscribe(self) -> None:
+        with suppress(ClosedError):  # `_read` gets the same error
+            await self._client.join(REMOVALS, visible=False)
+            await self._announced()
+
+    @contextmanager
+    def attempt(self, topic: str) -> Iterator[Attempt]:
+        """Record the removals from a topic while a browser joins it."""
+        attempt = Attempt(self._prefix + topic)
+        self._attempts.add(attempt)
+        try:
+            yield attempt
+        finally:
+            self._attempts.remove(attempt)
+            self._end_if_unused()
+
+    async def subscribed(self) -> None:
+        """Wait until all nodes send their removals here."""
+        if not self._subscribed.done():
+            await asyncio.shield(self._subscribed)
+
+    def _expel(self, channel: str, key: str, spared: object) -> None:
+        for attempt in self._attempts:
+            if attempt.channel == channel and attempt.id != spared:
+                attempt.removed.add(key)
+        if (room := self._rooms.get(channel)) is not None:
+            room.expel(key, spared)
 
     async def enter(self, topic: str) -> Room:
         """Return the room of a topic, which stays open until `leave`."""
@@ -158,10 +212,13 @@ class Rooms:
         if room.holders or self._rooms.get(room.channel) is not room:
             return  # a browser joined meanwhile
         self._shut(room)
-        if self._rooms:
+        self._end_if_unused()
+        if self._open:
             with suppress(ClosedError):
                 await self._client.leave(room.channel)
-        else:
+
+    def _end_if_unused(self) -> None:
+        if self._open and not self._rooms and not self._attempts:
             self._end()
             self._reader.cancel()
 
@@ -176,6 +233,8 @@ class Rooms:
     def _rejoin_all(self) -> None:
         """Send `phx_error` after a gap: each browser joins again, and its page can reload."""
         log.info("browsers join again: this process may have missed messages")
+        for attempt in self._attempts:
+            attempt.missed = True
         for room in tuple(self._rooms.values()):
             room.end(frames.ERROR)
 
@@ -229,11 +288,16 @@ class Rooms:
                     if sends >= SENDS_MAX:  # nothing else here suspends during a burst
                         sends = 0
                         await asyncio.sleep(0)
+                    if item.channel == REMOVALS:
+                        if isinstance(item, Exit):
+                            return  # browsers join again, and the new rooms subscribe
+                        if (removal := removals.read(item)) is not None:
+                            self._expel(*removal)
                     if (room := self._rooms.get(item.channel)) is None:
                         continue
                     if not isinstance(item, Exit):
                         await room.deliver(item)
-                        sends += room.holders
+                        sends += room.holders + item.size_bytes // ENCODED_BYTES
                     elif item.channel not in self._client.channels:  # else the room was reopened
                         self._shut(room)
                         room.end(frames.CLOSE if item.reason == "removed" else frames.ERROR)
@@ -245,88 +309,3 @@ class Rooms:
         finally:
             self._end()
             await self._client.close()
-
-
-class Session:
-    """One browser in one topic: a member of its channel."""
-
-    __slots__ = (
-        "_client",
-        "_forget",
-        "ended",
-        "join_ref",
-        "member",
-        "outbox",
-        "presence",
-        "room",
-        "rooms",
-    )
-
-    def __init__(
-        self,
-        rooms: Rooms,
-        room: Room,
-        presence: Presence,
-        join_ref: frames.Ref,
-        outbox: Outbox,
-        forget: Callable[[Session], object],
-    ) -> None:
-        """Create a session that calls `forget` when it ends, for any reason."""
-        self.room = room
-        self.presence = presence
-        self.join_ref = join_ref
-        self.outbox = outbox
-        self.rooms = rooms
-        self.ended = False
-        self._forget = forget
-        self._client = rooms.node.client(max_pending=0)
-        self.member: MemberId = self._client.address.node, self._client.id
-
-    async def join(self) -> None:
-        """Become a member."""
-        try:
-            await self._client.join(self.room.channel, meta=_shown(self.presence))
-        except BaseException:
-            self.end()
-            raise
-        self.rooms.tasks.spawn(self._stay())
-
-    def listen(self) -> None:
-        """Send everything to the browser from now on, first the list of who is online."""
-        self.room.add(self)
-
-    async def _stay(self) -> None:
-        """Wait until others end the membership, or it ends by itself."""
-        try:
-            item = await self._client.get()  # only an Exit can arrive
-        except ClosedError:
-            self.end(frames.ERROR)
-        else:
-            removed = isinstance(item, Exit) and item.reason == "removed"
-            self.end(frames.CLOSE if removed else frames.ERROR)
-
-    def end(self, event: str | None = None) -> None:
-        """Leave the channel, and tell the browser with `event` why. Idempotent."""
-        if self.ended:
-            return
-        self.ended = True
-        self.room.remove(self)
-        self.rooms.leave(self.room)
-        self.rooms.tasks.spawn(self._client.close())
-        if event is not None:
-            self.outbox.put(frames.control(self.join_ref, self.room.topic, event))
-        self._forget(self)
-
-    async def update(self, meta: Mapping[str, Any]) -> Presence:
-        """Replace the metadata of this connection."""
-        presence = Presence(self.presence.key, meta, self.presence.visible)
-        if not self.ended:
-            await self._client.update(self.room.channel, meta=_shown(presence))
-        self.presence = presence
-        return presence
-
-
-def _shown(presence: Presence) -> dict[str, Any]:
-    """Return the metadata of the member. Without `meta`, the member is hidden from browsers."""
-    shown = {"meta": presence.meta} if presence.visible else {}
-    return {"key": presence.key, **shown}

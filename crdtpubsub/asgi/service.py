@@ -11,7 +11,7 @@ from crdtpubsub import Node, Scope
 from crdtpubsub.asgi.limits import Limits
 from crdtpubsub.asgi.rooms import Rooms
 from crdtpubsub.asgi.tasks import Tasks
-from crdtpubsub.asgi.types import Authorize, Handler
+from crdtpubsub.asgi.types import Authorize, Handler, OnLeave
 
 MET_S: Final = 2.0
 """The longest wait of the first call that reads members. Meeting them takes 20 ms on one host."""
@@ -24,6 +24,8 @@ class Service:
     authorize: Authorize
     prefix: str
     relay: dict[str, dict[str, str] | None]  # event -> headers of its messages
+    latest: frozenset[str]
+    on_leave: OnLeave | None
     limits: Limits
     given: Node | Scope | None
     handlers: dict[str, Handler] = field(default_factory=dict)

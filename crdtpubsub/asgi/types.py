@@ -1,4 +1,4 @@
-"""The arguments and results of `authorize` and of event handlers."""
+"""The arguments and results of `authorize`, event handlers and `on_leave`."""
 
 from __future__ import annotations
 
@@ -72,6 +72,19 @@ class Join:
     scope: MutableMapping[str, Any]
 
 
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """A connection that has left a topic: the argument of `on_leave`.
+
+    Attributes:
+        topic: the topic, such as `room:1`.
+        presence: the user, with the last metadata of this connection.
+    """
+
+    topic: str
+    presence: Presence
+
+
 class Push:
     """An event that a browser has pushed: the argument of a handler.
 
@@ -82,7 +95,7 @@ class Push:
         presence: the user, as `authorize` returned it for this topic.
     """
 
-    __slots__ = ("_update", "event", "payload", "presence", "topic")
+    __slots__ = ("_id", "_update", "event", "payload", "presence", "topic")
 
     def __init__(
         self,
@@ -91,6 +104,7 @@ class Push:
         payload: Any,
         presence: Presence,
         update: Callable[[Mapping[str, Any]], Awaitable[Presence]],
+        id: str = "",
     ) -> None:
         """Made by `Channels`."""
         self.topic = topic
@@ -98,6 +112,7 @@ class Push:
         self.payload = payload
         self.presence = presence
         self._update = update
+        self._id = id  # of the member
 
     async def update(self, meta: Mapping[str, Any]) -> None:
         """Replace the metadata of this connection. The user stays online.
@@ -115,7 +130,7 @@ class Push:
 class PushError(CrdtPubSubError):
     """Refuse a request of a browser: `raise PushError("too long")` in a handler or `authorize`.
 
-    Raised by: your own functions; this package never raises it.
+    Raised by: your own functions; and by `TestClient`, which gets that reply.
     State: the browser gets the reply `error` with `{"reason": reason}`.
     Do: nothing: it is not logged.
     """
@@ -126,4 +141,5 @@ class PushError(CrdtPubSubError):
 
 
 Authorize = Callable[[Join], Awaitable[Presence | None]]
+OnLeave = Callable[[Leave], Awaitable[object]]
 Handler = Callable[[Push], Awaitable[dict[str, Any] | bytes | None]]

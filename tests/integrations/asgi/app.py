@@ -39,7 +39,7 @@ async def history(_: object) -> FileResponse:
     return FileResponse(os.environ["HISTORY"], headers={"cache-control": "no-store"})
 
 
-channels = Channels(authorize, relay=["message", "file"])
+channels = Channels(authorize, relay=["message", "file"], events_per_s=1e4, bytes_per_s=1e9)
 
 
 @channels.on("rename")

@@ -13,10 +13,11 @@ import pytest
 from websockets.exceptions import InvalidStatus
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, rooms
+from crdtpubsub.asgi import Channels, Join, Presence, Push, PushError, TestClient, rooms
 from crdtpubsub.asgi.outbox import Outbox
 from crdtpubsub.testing import private_cluster
 from tests.integrations.asgi.client import Browser, browser, served
+from tests.integrations.asgi.direct import site
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import nodes, until
@@ -372,15 +373,19 @@ async def test_a_second_join_replaces_the_first() -> None:
 
 @async_test
 async def test_invisible_users_receive_and_are_not_listed() -> None:
-    async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
-        await ann.join("room:1", hidden=True)
-        await bob.join("room:1")
-        await ann.until(lambda: ann.people.keys() == {"bob"})
-        assert (await here.channels.presences("room:1")).keys() == {"bob"}
-        assert here.node.count("web:room:1") == 2  # for an application that tells the number
-        assert await ann.push("room:1", "message", {"text": "hi"}) == ("ok", {})
-        assert await bob.event("message") == {"text": "hi", "from": "ann"}
-        assert bob.people.keys() == {"bob"}
+    async with (
+        site(authorize=by_name) as (sockets, node),
+        TestClient(sockets) as ann,
+        TestClient(sockets) as bob,
+    ):
+        await ann.join("room:1", {"name": "Ann", "hidden": True})
+        await bob.join("room:1", {"name": "Bob"})
+        assert (await ann.presences("room:1", count=1)).keys() == {"bob"}
+        assert (await sockets.presences("room:1")).keys() == {"bob"}
+        assert node.count("web:room:1") == 2  # for an application that tells the number
+        await ann.push("room:1", "message", {"text": "hi"})
+        assert await bob.receive("room:1") == {"text": "hi", "from": "ann"}
+        assert (await bob.presences("room:1")).keys() == {"bob"}
 
 
 @async_test
@@ -473,14 +478,13 @@ async def test_a_silent_connection_is_closed() -> None:
 
 
 @async_test
-async def test_a_fast_sender_is_read_more_slowly_and_loses_nothing() -> None:
-    async with workers(1, events_per_s=50) as (here,), here.browser("Ann") as ann:
+async def test_a_sender_that_waits_for_each_reply_is_slowed_and_loses_nothing() -> None:
+    async with site(events_per_s=50) as (sockets, _), TestClient(sockets, token="ann") as ann:
         await ann.join("room:1")
         began_at = asyncio.get_running_loop().time()
         for n in range(75):
-            await ann.send("1", None, "room:1", "message", {"n": n})
-        await ann.event("message", 75)
-        assert [one["n"] for one in ann.events("message")] == list(range(75))
+            await ann.push("room:1", "message", {"n": n})
+        assert [(await ann.receive("room:1"))["n"] for _ in range(75)] == list(range(75))
         assert asyncio.get_running_loop().time() - began_at > 0.4
 
 
@@ -605,6 +609,9 @@ def test_wrong_arguments_are_named() -> None:
         ("authorize", {"authorize": plain}),
         ("authorize", {"authorize": None}),
         ("relay", {"relay": "message"}),
+        ("latest", {"latest": "cursor"}),
+        ("on_leave", {"on_leave": plain}),
+        ("bytes_per_s", {"bytes_per_s": 0}),
         ("event", {"relay": ["phx_reply"]}),
         ("event", {"relay": ["presence_diff"]}),
         ("origins", {"origins": "https://x"}),
@@ -645,23 +652,23 @@ async def test_a_burst_to_a_small_room_lets_other_tasks_run(
         sends[-1] += 1
         put(outbox, frame)
 
-    async with workers(1) as (here,), here.browser("Ann") as ann:
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
         await ann.join("room:1")
         monkeypatch.setattr(Outbox, "put", count)
         for number in range(40):
-            await here.node.publish("web:room:1", {"number": number})
+            await node.publish("web:room:1", {"number": number})
         while sum(sends) < 40:
             sends.append(0)
             await asyncio.sleep(0)
         assert max(sends) <= 2 * rooms.SENDS_MAX
-        assert await ann.event("message", 40) == {"number": 39}
+        assert [(await ann.receive("room:1"))["number"] for _ in range(40)] == list(range(40))
 
 
 @pytest.mark.parametrize("origins", ["*", ["*"]])
 @async_test
 async def test_a_star_allows_all_origins(origins: Any) -> None:
     async with (
-        workers(1, origins=origins) as (here,),
-        here.browser("Ann", origin="https://other.example") as ann,
+        site(origins=origins) as (sockets, _),
+        TestClient(sockets, token="ann", headers={"origin": "https://other.example"}) as ann,
     ):
         await ann.join("room:1")

@@ -63,6 +63,19 @@ def test_what_a_browser_sends_arrives_unchanged(payload: Any, topic: str, event:
 def test_a_malformed_text_is_refused(text: str) -> None:
     with pytest.raises(MalformedFrameError):
         frames.read(text)
+    for padded in (text, text + " " * 300):
+        with pytest.raises(MalformedFrameError):
+            frames.parsed(frames.peek(padded))
+
+
+@given(text, text, st.text(" \t\r\n", max_size=2), st.sampled_from([1, 300]))
+def test_white_space_is_allowed_and_a_peek_finds_the_head(
+    topic: str, event: str, space: str, length: int
+) -> None:
+    whole = Incoming(1, 'a",\\', topic, event, {"text": "," * length})
+    sent = space * 5000 + json.dumps(whole, separators=(f"{space},{space}", ":")) + space
+    assert frames.peek(sent)[:4] == whole[:4]
+    assert frames.parsed(frames.peek(sent)) == frames.read(sent) == whole
 
 
 @given(st.binary(max_size=40))

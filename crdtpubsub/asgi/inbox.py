@@ -1,0 +1,121 @@
+"""The frames of one browser that wait to be handled, and the rate limit that admits them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Container
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Final
+
+from crdtpubsub.asgi import frames
+from crdtpubsub.asgi.frames import Incoming
+from crdtpubsub.asgi.limits import Bucket
+
+BURST_S: Final = 1.0
+"""The frames of this many seconds may arrive at once."""
+
+DELAY_S: Final = 0.5
+"""The longest delay of a frame above the rate. This slows a sender that waits for each reply."""
+
+BACKLOG_S: Final = 2.0
+"""The frames of this many seconds may wait behind a slow handler: more than a whole burst."""
+
+TURN_S: Final = 0.04
+"""A queue yields after the frames of so many seconds: by default four short ones, or a long one."""
+
+TOO_FAST, BUSY, SUPERSEDED = "too many events", "topic busy", "superseded"
+"""Reasons why a frame is not handled."""
+
+
+@dataclass(slots=True)
+class _Waiting:
+    frame: Incoming
+    cost_s: float
+    due_at: float
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The frames of one topic, and the task that handles them."""
+
+    task: asyncio.Task[None]
+    waiting: deque[_Waiting] = field(default_factory=deque)
+    latest: dict[str, _Waiting] = field(default_factory=dict)  # of `waiting`, by event
+    cost_s: float = 0.0
+
+
+class Inbox:
+    """A queue for each topic that has frames to handle. A slow one holds up no other."""
+
+    __slots__ = ("_handle", "_latest", "_rate", "queues")
+
+    def __init__(
+        self, latest: Container[str], handle: Callable[[Incoming], Awaitable[None]]
+    ) -> None:
+        """Create an inbox in which a frame of an event in `latest` replaces the one that waits."""
+        self._latest = latest
+        self._handle = handle
+        self._rate = Bucket(BURST_S)
+        self.queues: dict[str, _Queue] = {}
+
+    def put(self, frame: Incoming, cost_s: float, now: float) -> tuple[Incoming, str] | None:
+        """Queue a frame. Return the frame that is dropped, this or an older one, and the reason."""
+        queue, delay_s = self.queues.get(frame.topic), self._rate.debt_s(now)
+        if queue is not None and (older := queue.latest.get(frame.event)) is not None:
+            dropped, older.frame = older.frame, frame
+            if (more_s := cost_s - older.cost_s) > 0:
+                self._rate.spend(now, more_s)
+                queue.cost_s += more_s
+                older.cost_s = cost_s
+            return dropped, SUPERSEDED
+        is_latest = frame.event in self._latest
+        if not is_latest and not _is_first_leave(frame, queue):
+            if queue is not None and queue.cost_s >= BACKLOG_S:
+                return frame, BUSY
+            if delay_s > DELAY_S:
+                return frame, TOO_FAST
+        if queue is None:
+            queue = self.queues[frame.topic] = _Queue(asyncio.create_task(self._work(frame.topic)))
+        self._rate.spend(now, cost_s)
+        queue.cost_s += cost_s
+        queue.waiting.append(_Waiting(frame, cost_s, now + delay_s))
+        if is_latest:
+            queue.latest[frame.event] = queue.waiting[-1]
+        return None
+
+    async def _work(self, topic: str) -> None:
+        queue, turn_s = self.queues[topic], 0.0
+        try:
+            while queue.waiting:
+                if (delay_s := queue.waiting[0].due_at - monotonic()) > 0:
+                    await asyncio.sleep(delay_s)
+                    if not queue.waiting:
+                        break
+                first = queue.waiting.popleft()
+                queue.cost_s -= first.cost_s
+                queue.latest.pop(first.frame.event, None)
+                await self._handle(first.frame)
+                turn_s += first.cost_s
+                if turn_s >= TURN_S and queue.waiting:
+                    turn_s = 0.0
+                    await asyncio.sleep(0)
+        finally:
+            del self.queues[topic]
+
+    def tasks(self) -> list[asyncio.Task[None]]:
+        """Return the tasks that handle frames."""
+        return [queue.task for queue in self.queues.values()]
+
+    def clear(self) -> None:
+        """Drop the frames that wait. Those that are being handled run to their end."""
+        for queue in self.queues.values():
+            queue.waiting.clear()
+
+
+def _is_first_leave(frame: Incoming, queue: _Queue | None) -> bool:
+    """Return whether this leave must be admitted: the client ignores a refusal, and is gone."""
+    if frame.event != frames.LEAVE:
+        return False
+    return queue is None or not queue.waiting or queue.waiting[-1].frame.event != frames.LEAVE

@@ -1,0 +1,112 @@
+"""One browser in one topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from crdtpubsub import ClosedError, Exit
+from crdtpubsub.asgi import frames
+from crdtpubsub.asgi.outbox import Outbox
+from crdtpubsub.asgi.payloads import check_payload
+from crdtpubsub.asgi.people import MemberId
+from crdtpubsub.asgi.rooms import Room, Rooms
+from crdtpubsub.asgi.types import Presence
+
+
+class Session:
+    """One browser in one topic: a member of its channel."""
+
+    __slots__ = (
+        "_client",
+        "_closing",
+        "_forget",
+        "join_ref",
+        "member",
+        "outbox",
+        "presence",
+        "room",
+        "rooms",
+    )
+
+    def __init__(  # noqa: PLR0917
+        self,
+        rooms: Rooms,
+        room: Room,
+        id: str,
+        presence: Presence,
+        join_ref: frames.Ref,
+        outbox: Outbox,
+        forget: Callable[[Session], object],
+    ) -> None:
+        """Create a session that calls `forget` when it ends, for any reason."""
+        self.room = room
+        self.presence = presence
+        self.join_ref = join_ref
+        self.outbox = outbox
+        self.rooms = rooms
+        self._forget = forget
+        self._closing: asyncio.Task[None] | None = None
+        self._client = rooms.node.client(id, max_pending=0)
+        self.member: MemberId = self._client.address.node, id
+
+    @property
+    def ended(self) -> bool:
+        """Whether `end` was called."""
+        return self._closing is not None
+
+    async def join(self) -> None:
+        """Become a member."""
+        try:
+            await self._client.join(self.room.channel, meta=await self._shown(self.presence))
+        except BaseException:
+            self.end()
+            raise
+        self.rooms.tasks.spawn(self._stay())
+
+    def listen(self) -> None:
+        """Send everything to the browser from now on, first the list of who is online."""
+        self.room.add(self)
+
+    async def _stay(self) -> None:
+        """Wait until others end the membership, or it ends by itself."""
+        try:
+            item = await self._client.get()  # only an Exit can arrive
+        except ClosedError:
+            self.end(frames.ERROR)
+        else:
+            removed = isinstance(item, Exit) and item.reason == "removed"
+            self.end(frames.CLOSE if removed else frames.ERROR)
+
+    def end(self, event: str | None = None) -> None:
+        """Leave the channel, and tell the browser with `event` why. Idempotent."""
+        if self.ended:
+            return
+        self._closing = self.rooms.tasks.spawn(self._client.close())
+        self.room.remove(self)
+        self.rooms.leave(self.room)
+        if event is not None:
+            self.outbox.put(frames.control(self.join_ref, self.room.topic, event))
+        self._forget(self)
+
+    async def left(self) -> None:
+        """After `end`, wait until this node no longer lists the member."""
+        assert self._closing is not None
+        await asyncio.wait([self._closing])
+
+    async def update(self, meta: Mapping[str, Any]) -> Presence:
+        """Replace the metadata of this connection."""
+        presence = Presence(self.presence.key, meta, self.presence.visible)
+        shown = await self._shown(presence)
+        if not self.ended:
+            await self._client.update(self.room.channel, meta=shown)
+        self.presence = presence
+        return presence
+
+    async def _shown(self, presence: Presence) -> dict[str, Any]:
+        """Return the metadata of the member. Without `meta`, the member is hidden from browsers."""
+        if not presence.visible:
+            return {"key": presence.key}
+        await check_payload(self.rooms.node, "meta", "", presence.meta)
+        return {"key": presence.key, "meta": presence.meta}

@@ -1,0 +1,60 @@
+"""`Channels` without a server, and a `TestClient` that also sends what no browser would."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Coroutine, MutableMapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from typing import Any
+
+from crdtpubsub import Node
+from crdtpubsub.asgi import Channels, Join, Presence, TestClient
+from tests.support.nodes import nodes
+
+
+async def by_token(join: Join) -> Presence | None:
+    """Accept any user with a token."""
+    return Presence(join.token, join.params) if join.token else None
+
+
+@asynccontextmanager
+async def site(**options: Any) -> AsyncIterator[tuple[Channels, Node]]:
+    """An application on a node of its own."""
+    async with nodes(1, codec=options.pop("codec", None)) as (node,):
+        yield Channels(**{"authorize": by_token, "relay": ["message"], **options}, node=node), node
+
+
+def await_in_thread(work: Coroutine[Any, Any, None]) -> None:
+    """Run a call while this event loop, which also receives for nodes, stands still."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(asyncio.run, work).result()
+
+
+class Raw(TestClient):
+    """Sends frames without waiting for their replies, and keeps all text frames."""
+
+    def __init__(self, app: Any, token: str | None = None) -> None:
+        super().__init__(app, token=token)
+        self.frames: list[Any] = []
+        self.close_code: int | None = None
+
+    def send(self, topic: str, event: str, payload: Any = "{}", ref: Any = "raw") -> None:
+        """Send a frame whose payload is JSON already, or can be written as JSON."""
+        text = payload if isinstance(payload, str) else json.dumps(payload)
+        self._send(f'[null,{json.dumps(ref)},"{topic}","{event}",{text}]')
+
+    def events(self, name: str) -> list[Any]:
+        return [frame[4] for frame in self.frames if frame[3] == name]
+
+    def replies(self) -> list[str]:
+        """`ok` or the reason, for the frames of `send` in the order of their replies."""
+        replies = [frame[4] for frame in self.frames if frame[1] == "raw"]
+        return [reply["response"].get("reason", reply["status"]) for reply in replies]
+
+    async def _take(self, sent: MutableMapping[str, Any]) -> None:
+        if "text" in sent:
+            self.frames.append(json.loads(sent["text"]))
+        self.close_code = sent.get("code")
+        await super()._take(sent)

@@ -1,0 +1,279 @@
+"""One connection cannot harm another, and what is over a limit is refused at once."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from crdtpubsub.asgi import Push, PushError, connection, frames, inbox
+from tests.integrations.asgi.direct import Raw, site
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
+
+pytestmark = pytest.mark.net
+
+NUMBERS = '{"a":[' + ",".join(["1e15"] * 13_000) + "]}"
+
+
+class Clock:
+    """The time of the rate limits, which stands still. A frame waits until the test advances it."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    async def sleep(self, delay_s: float) -> None:
+        due_at = self.now + delay_s
+        await asyncio.sleep(0)
+        while self.now < due_at:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    for module in (connection, inbox):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    tools = {"sleep": clock.sleep, "create_task": asyncio.create_task}
+    monkeypatch.setattr(inbox, "asyncio", type("asyncio", (), tools))
+    return clock
+
+
+async def joined(client: Raw, clock: Clock, *topics: str) -> None:
+    """Join, and restore the whole burst."""
+    for topic in topics:
+        await client.join(topic)
+    clock.now += 64
+
+
+async def all_read(client: Raw) -> None:
+    assert await client.push("phoenix", "heartbeat") == {}
+
+
+@async_test
+async def test_frames_above_the_rate_wait_half_a_second_or_are_refused(clock: Clock) -> None:
+    async with site(events_per_s=16) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for n in range(40):
+            ann.send("room", "message", {"n": n})
+        await until(lambda: len(ann.replies()) == 32)
+        assert Counter(ann.replies()) == {"ok": 17, "too many events": 15}
+        await all_read(ann)
+        clock.now += 0.5
+        await until(lambda: len(ann.events("message")) == 25)
+        assert [one["n"] for one in ann.events("message")] == list(range(25))
+        assert Counter(ann.replies()) == {"ok": 25, "too many events": 15}
+
+
+@async_test
+async def test_long_frames_at_their_rate_are_not_refused(clock: Clock) -> None:
+    async with site(frame_bytes_max=1_000_000) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(12):
+            assert await ann.push("room", "message", bytes(990_000)) == {}
+            clock.now += 0.25
+
+
+@async_test
+async def test_a_leave_is_never_refused(clock: Clock) -> None:
+    async with site(events_per_s=4) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(10):
+            ann.send("room", "message")
+        ann.send("room", "phx_leave")
+        await all_read(ann)
+        assert "too many events" in ann.replies()
+        clock.now += 1
+        await until(lambda: ann.events("phx_close"))
+
+
+@async_test
+async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock: Clock) -> None:
+    options = {"relay": ["message", "cursor"], "latest": ["cursor"], "events_per_s": 8}
+    async with site(**options) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(14):  # the last one is refused
+            ann.send("room", "message")
+        for x in range(100):
+            ann.send("room", "cursor", {"x": x})
+        await all_read(ann)
+        clock.now += 5 / 8
+        assert await ann.receive("room", "cursor") == {"x": 99, "from": "ann"}
+        assert Counter(ann.replies()) == {"ok": 14, "too many events": 1, "superseded": 99}
+        assert len(ann.events("cursor")) == 1
+
+
+@async_test
+async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock: Clock) -> None:
+    async with site(latest=["message"]) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(2):
+            ann.send("room", "message")
+            ann.send("room", "message", NUMBERS)
+            await ann.receive("room")
+            clock.now += 0.1
+        with pytest.raises(PushError, match="too many events"):
+            await ann.join("other")
+
+
+@async_test
+async def test_a_sender_below_twice_the_rate_is_told_and_stays_connected(clock: Clock) -> None:
+    async with site(events_per_s=4) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for second in range(1, 31):
+            for _ in range(6):
+                ann.send("room", "message")
+            await all_read(ann)
+            clock.now += 1
+            await until(lambda sent=6 * second: len(ann.replies()) == sent)
+        assert ann.replies().count("ok") == pytest.approx(4 * 30, abs=4)
+        assert ann.close_code is None
+
+
+@pytest.mark.parametrize("payload", [NUMBERS, json.dumps({"text": "x" * 65_000})], ids=len)
+@async_test
+async def test_a_burst_is_a_small_part_of_the_queue_of_a_reader(clock: Clock, payload: str) -> None:
+    async with site() as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(40):
+            ann.send("room", "message", payload)
+        await all_read(ann)
+        clock.now += 0.5
+        await until(lambda: len(ann.replies()) == 40)
+        await until(lambda: len(ann.events("message")) == ann.replies().count("ok"))
+        assert set(ann.replies()) == {"ok", "too many events"}
+        assert len(json.dumps(ann.events("message"), separators=",:")) < 4 * 1024 * 1024 / 8
+
+
+@async_test
+async def test_a_relayed_frame_counts_more_in_a_large_room(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "READERS_FREE", 1)
+    async with site(events_per_s=16) as (sockets, _), AsyncExitStack() as stack:
+        users = [await stack.enter_async_context(Raw(sockets, name)) for name in "abcd"]
+        for user in users:
+            await joined(user, clock, "room")
+        for _ in range(10):
+            users[0].send("room", "message")
+        await all_read(users[0])
+        assert users[0].replies().count("too many events") == 3
+
+
+@pytest.mark.parametrize("token", [None, "ann"])
+@pytest.mark.parametrize("payload", ["{}", NUMBERS], ids=len)
+@pytest.mark.parametrize("event", ["message", "cursor", "phx_join", "phx_leave", "heartbeat"])
+@async_test
+async def test_a_flood_is_closed_with_little_work_in_each_turn(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, token: str | None, payload: str, event: str
+) -> None:
+    turns, parsed_chars, peek, scan = [0], [0], frames.peek, frames._scan
+
+    def count_frame(data: str) -> Any:
+        turns[-1] += 1
+        return peek(data)
+
+    def count_chars(text: str, begin: int) -> Any:
+        parsed_chars[0] += len(text)
+        return scan(text, begin)
+
+    options = {"relay": ["message", "cursor"], "latest": ["cursor"], "events_per_s": 4}
+    async with site(**options) as (sockets, _), Raw(sockets, token) as eve:
+        if token:
+            await joined(eve, clock, "room")
+        monkeypatch.setattr(frames, "peek", count_frame)
+        monkeypatch.setattr(frames, "_scan", count_chars)
+        for _ in range(500):
+            eve.send("phoenix" if event == "heartbeat" else "room", event, payload)
+        while eve.close_code is None and not eve._to_app.empty():
+            turns.append(0)
+            await asyncio.sleep(0)
+        await until(lambda: eve.close_code and eve._to_app.empty())  # a server would keep the rest
+        assert eve.close_code == 1008
+        assert max(turns) == (16 if payload == "{}" else 1)
+        assert parsed_chars[0] < 3 * len(NUMBERS)
+        clock.now += 64
+
+
+@async_test
+async def test_a_slow_handler_holds_up_only_its_topic(clock: Clock) -> None:
+    async with site(events_per_s=16) as (sockets, _), Raw(sockets, "ann") as ann:
+        started, done = asyncio.Event(), asyncio.Event()
+
+        @sockets.on("export")
+        async def export(push: Push) -> None:
+            started.set()
+            await done.wait()
+
+        await joined(ann, clock, "board", "chat")
+        ann.send("board", "export")
+        await started.wait()
+        for n in range(40):  # within the rate
+            ann.send("board", "message", {"n": n})
+            await all_read(ann)
+            clock.now += 1
+        assert ann.replies() == ["topic busy"] * 8
+        assert await ann.push("chat", "message", {"n": "chat"}) == {}
+        done.set()
+        assert [(await ann.receive("board"))["n"] for _ in range(32)] == list(range(32))
+
+
+@async_test
+async def test_frames_before_a_disconnect_are_handled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "GRACE_S", 60)
+    async with site() as (sockets, _), Raw(sockets, "bob") as bob:
+        await bob.join("room")
+        async with Raw(sockets, "ann") as ann:
+            await ann.join("room")
+            for n in range(5):
+                ann.send("room", "message", {"n": n})
+        assert [(await bob.receive("room"))["n"] for _ in range(5)] == list(range(5))
+
+
+@async_test
+async def test_a_malformed_payload_of_a_long_frame_closes_the_connection() -> None:
+    async with site() as (sockets, _), Raw(sockets, "ann") as ann:
+        await ann.join("room")
+        ann.send("room", "message", "{" * 1000)
+        await until(lambda: ann.close_code)
+        assert ann.close_code == 1007
+
+
+@pytest.mark.parametrize("failure", ["timeout", "error"])
+@async_test
+async def test_middleware_around_send_ends_only_its_connection(failure: str) -> None:
+    async with site() as (sockets, node):
+
+        async def guarded(scope: Any, receive: Any, send: Any) -> None:
+            async def guarded_send(event: Any) -> None:
+                if "stuck" in event.get("text", ""):
+                    if failure == "error":
+                        raise RuntimeError
+                    async with asyncio.timeout(0):
+                        await asyncio.Event().wait()
+                await send(event)
+
+            await sockets(scope, receive, guarded_send)
+
+        async with Raw(guarded, "ann") as ann, Raw(sockets, "bob") as bob:
+            await ann.join("room")
+            await bob.join("room")
+            await sockets.publish("room", {"text": "stuck"})
+            await until(lambda: ann.close_code and node.count("web:room") == 1)
+            assert ann.close_code == 1011
+            await sockets.publish("room", {"text": "next"})
+            assert [(await bob.receive("room"))["text"] for _ in range(2)] == ["stuck", "next"]
+            assert bob.events("phx_error") == []
+
+
+@async_test
+async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads() -> None:
+    async with site(max_pending_bytes=1000) as (sockets, _), Raw(sockets, "ann") as ann:
+        await ann.join("room")
+        for n in range(600):
+            await sockets.publish("room", {"n": n})
+        assert [(await ann.receive("room"))["n"] for _ in range(600)] == list(range(600))

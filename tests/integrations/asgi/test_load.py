@@ -1,0 +1,38 @@
+"""A hundred browsers beside one abusive connection of each kind, on a server with capped memory.
+
+`benchmarks.abusive_browsers` compares their delays, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from multiprocessing import forkserver
+
+import pytest
+
+from benchmarks.abusive_browsers import SERVERS, measure
+
+pytestmark = [pytest.mark.net, pytest.mark.nightly]
+
+
+@pytest.fixture(autouse=True)
+def _no_process_stays() -> Iterator[None]:
+    yield
+    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_abusers_do_not_harm_a_hundred_browsers(server: str) -> None:
+    pytest.importorskip(server, reason=f"{server} is not installed: pip install -e '.[dev]'")
+    result = measure(server, browsers=100, alone_s=0.1, abused_s=10)
+    assert result["samples"] == 100 * 200
+    assert (result["lost"], result["errors"], result["disconnected"]) == (0, 0, 0)
+    assert result["growth_mb"] < 64
+    told = result["abusers"]
+    for flood in ("compressed_numbers", "long_heartbeats", "short_pushes"):
+        assert "closed" in told[flood], flood
+    assert "too many events" in told["growing_numbers"]
+    assert "too many events" in told["fast_mouse"]
+    assert told["fast_mouse_latest"].keys() == {"superseded"}
+    assert "topic busy" in told["slow_handler"]
+    assert told["white_space"] == {}

@@ -1,0 +1,102 @@
+"""The programs of docs/guide/browsers.md, together as the page combines them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+from base64 import b64encode
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from crdtpubsub import Node
+from crdtpubsub.asgi import PushError, TestClient
+from crdtpubsub.testing import private_cluster
+from tests.integrations.asgi.client import browser
+from tests.integrations.asgi.workers import workers
+from tests.project.test_docs import ROOT, programs
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+PAGE: Final = "docs/guide/browsers.md"
+
+
+@pytest.fixture
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A directory with the programs of the page, which can be imported."""
+    for name, text in programs(PAGE).items():
+        (tmp_path / name).write_text(text, "utf-8")
+    monkeypatch.syspath_prepend(tmp_path)
+    with private_cluster():
+        yield tmp_path
+    for name in programs(PAGE):
+        sys.modules.pop(name.removesuffix(".py"), None)
+
+
+def test_the_test_of_the_page_passes(here: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:hypothesispytest"]
+    ran = subprocess.run(
+        [*command, "test_chat.py"], cwd=here, capture_output=True, text=True, check=False
+    )
+    assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
+
+
+@async_test
+async def test_handlers_on_leave_and_the_number_of_users(here: Path) -> None:
+    chat, count = import_module("chat"), import_module("count")
+    import_module("handlers")
+    async with TestClient(chat.sockets, token="ann") as ann:
+        async with TestClient(chat.sockets, token="bob") as bob:
+            await ann.join("room:1")
+            await bob.join("room:1")
+            assert await bob.push("room:1", "rename", {"name": " Rob "}) == {"name": "Rob"}
+            with pytest.raises(PushError, match="a name is needed"):
+                await bob.push("room:1", "rename")
+            await bob.push("room:1", "typing")
+            assert await ann.receive("room:1", "typing") == {"from": "bob"}
+            counting = asyncio.create_task(count.publish_count())
+            assert await ann.receive("room:1", "count") == {"online": 2}
+            counting.cancel()
+        assert chat.last_seen.keys() == {"bob"}
+
+
+@async_test
+async def test_a_job_that_ends_without_cleanup_loses_nothing(here: Path) -> None:
+    async with TestClient(import_module("chat").sockets, token="ann") as ann:
+        await ann.join("room:1")
+        script = "import job, os; job.notify('done'); os._exit(0)"
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", script, cwd=here)
+        assert await process.wait() == 0
+        assert await ann.receive("room:1") == {"text": "done"}
+
+
+@async_test
+async def test_the_first_command_keeps_its_site_apart(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = re.search(
+        r"```sh\n(\w+)=(\S+) uvicorn .* (chat:app)\n", (ROOT / PAGE).read_text("utf-8")
+    )
+    assert found
+    variable, production, app = found.groups()
+    monkeypatch.setenv(variable, production)
+    token = ["phoenix", "base64url.bearer.phx." + b64encode(b"ann").decode()]
+    async with (
+        workers(1, ("uvicorn", "--port", "{port}", app), cwd=here) as (server,),
+        browser(server.port, "/socket/websocket", subprotocols=token) as ann,
+    ):
+        await ann.join("room:1")
+        async with Node.from_env() as job:
+            await job.wait_for("web:room:1", timeout=30)
+        monkeypatch.setenv(variable, "chat-staging")
+        staging = import_module("chat").sockets
+        async with TestClient(staging, token="bob") as bob:
+            await bob.join("room:1")
+            assert (await bob.presences("room:1")).keys() == {"bob"}
+            assert (await Node.shared()).peers() == ()

@@ -1,0 +1,151 @@
+"""`remove` also reaches a user whose join is under way, on any worker."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from crdtpubsub import ClosedError
+from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient, channels, removals
+from tests.integrations.asgi.direct import await_in_thread, by_token, site
+from tests.integrations.gaps import signal_gap
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of
+from tests.support.nodes import PATIENT, nodes
+
+pytestmark = pytest.mark.net
+
+
+class Database:
+    """Bans, whose first answer is on its way until the test releases it."""
+
+    def __init__(self) -> None:
+        self.banned: set[str | None] = set()
+        self.queries = 0
+        self.asked, self.answered = asyncio.Event(), asyncio.Event()
+
+    async def authorize(self, join: Join) -> Presence | None:
+        allowed = join.token not in self.banned
+        self.queries += 1
+        self.asked.set()
+        await self.answered.wait()
+        return await by_token(join) if allowed else None
+
+
+@pytest.mark.parametrize("where", ["here", "there", "there, sharded"])
+@async_test
+async def test_a_join_under_way_is_authorized_again(where: str) -> None:
+    database = Database()
+    async with nodes(2) as made:
+        given = [n.scope("s", sharded=True) for n in made] if "sharded" in where else made
+        here, there = (Channels(database.authorize, node=node) for node in given)
+        async with TestClient(here, token="eve") as eve:
+            joining = asyncio.create_task(eve.join("staff"))
+            await database.asked.wait()
+            database.banned.add("eve")
+            await (here if where == "here" else there).remove("staff", "eve")
+            database.answered.set()
+            with pytest.raises(PushError, match="unauthorized"):
+                await joining
+            assert database.queries == 2
+
+
+@pytest.mark.parametrize(
+    ("topic", "key", "queries"), [("staff", "ann", 2), ("staff", "eve", 1), ("other", "ann", 1)]
+)
+@async_test
+async def test_a_user_without_a_ban_still_joins(topic: str, key: str, queries: int) -> None:
+    database = Database()
+    async with site(authorize=database.authorize) as (sockets, _):
+        async with TestClient(sockets, token="ann") as ann:
+            joining = asyncio.create_task(ann.join("staff"))
+            await database.asked.wait()
+            await sockets.remove(topic, key)
+            await ann.push("phoenix", "heartbeat")
+            database.answered.set()
+            await joining
+            await sockets.publish("staff", {"text": "hi"})
+            assert await ann.receive("staff") == {"text": "hi"}
+        assert database.queries == queries
+
+
+@async_test
+async def test_a_join_is_authorized_again_after_a_gap() -> None:
+    database = Database()
+    async with (
+        site(authorize=database.authorize) as (sockets, node),
+        TestClient(sockets, token="eve") as eve,
+    ):
+        joining = asyncio.create_task(eve.join("staff"))
+        await database.asked.wait()
+        database.banned.add("eve")
+        signal_gap(node)
+        await eve.push("phoenix", "heartbeat")
+        database.answered.set()
+        with pytest.raises(PushError, match="unauthorized"):
+            await joining
+
+
+@async_test
+async def test_a_user_that_the_remover_does_not_list_yet_reads_nothing_more(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with nodes(2) as made:
+        here, there = (Channels(by_token, node=node) for node in made)
+        async with TestClient(here, token="eve") as eve:
+            await eve.join("staff")
+            monkeypatch.setattr(channels, "key_of", lambda _: None)
+            await there.remove("staff", "eve")
+            await there.publish("staff", {"text": "after the ban"})
+            with pytest.raises(ClosedError, match="not in 'staff'"):
+                await eve.receive("staff")
+
+
+@async_test
+async def test_authorize_can_remove_the_other_tabs_of_its_user() -> None:
+    async def one_tab(join: Join) -> Presence | None:
+        await sockets.remove(join.topic, join.token)
+        return await by_token(join)
+
+    async with (
+        site(authorize=one_tab) as (sockets, _),
+        TestClient(sockets, token="ann") as old,
+        TestClient(sockets, token="ann") as new,
+    ):
+        await old.join("room")
+        await new.join("room")
+        await sockets.publish("room", {"text": "hi"})
+        assert await new.receive("room") == {"text": "hi"}
+        with pytest.raises(ClosedError):
+            await old.receive("room")
+
+
+@async_test
+async def test_a_worker_that_does_not_confirm_is_logged(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(removals, "CONFIRM_S", 0.05)
+    async with nodes(2, config=PATIENT) as made:
+        here, there = (Channels(by_token, node=node) for node in made)
+        async with TestClient(here, token="eve") as eve:
+            await eve.join("staff")
+            await made[0].synced()
+            assert "eve" in await there.presences("staff")
+            with core_of(made[0]).lock:
+                await_in_thread(there.remove("staff", "eve"))
+            assert "has not confirmed that 'eve' is removed" in caplog.text
+            with pytest.raises(ClosedError):
+                await eve.receive("staff")
+
+
+@async_test
+async def test_browsers_cannot_join_the_channel_of_removals() -> None:
+    async with site(prefix="crdt") as (sockets, node), TestClient(sockets, token="eve") as eve:
+        with pytest.raises(PushError, match="invalid topic"):
+            await eve.join(removals.REMOVALS.removeprefix("crdt"))
+        await eve.join("room")
+        await node.publish(removals.REMOVALS, "no removal")
+        await sockets.publish("room", {})
+        assert await eve.receive("room") == {}
+        assert node.channels() == ("crdtroom",)

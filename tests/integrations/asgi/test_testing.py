@@ -1,0 +1,93 @@
+"""`TestClient`: what it passes to the application, and how it reports what went wrong."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from crdtpubsub import ClosedError
+from crdtpubsub.asgi import Join, Presence, Push, PushError, TestClient
+from tests.integrations.asgi.direct import site
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+
+@async_test
+async def test_a_connection_passes_through_the_framework() -> None:
+    starlette = pytest.importorskip("starlette.applications", reason="starlette is not installed")
+    joins: list[Join] = []
+
+    async def authorize(join: Join) -> Presence:
+        joins.append(join)
+        return Presence("ann")
+
+    async with site(authorize=authorize) as (sockets, _):
+        app = starlette.Starlette()
+        app.mount("/live", sockets)
+        given = {"token": "a.b~é", "params": {"tenant": "x y"}, "headers": {"Cookie": "id=1"}}
+        async with TestClient(app, "/live", **given) as ann:
+            await ann.join("room", {"since": 5})
+        (join,) = joins
+        assert (join.token, join.query["tenant"], join.params) == ("a.b~é", "x y", {"since": 5})
+        assert (b"cookie", b"id=1") in join.scope["headers"]
+        for refused in (
+            TestClient(app, "/other"),
+            TestClient(app, "/live", headers={"origin": "https://evil.example"}),
+        ):
+            with pytest.raises(ClosedError, match="refused"):
+                await refused.__aenter__()
+
+
+@async_test
+async def test_replies_events_and_presences() -> None:
+    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
+
+        @sockets.on("echo")
+        async def echo(push: Push) -> Any:
+            return push.payload
+
+        await ann.join("room", {"name": "Ann"})
+        for payload in ({"n": 1}, b"\x00\xff", b""):
+            assert await ann.push("room", "echo", payload) == payload
+        await sockets.publish("room", {"n": 1}, "first")
+        await sockets.publish("room", b"2", "second")
+        assert await ann.receive("room", "second") == b"2"
+        assert await ann.receive("room", "first") == {"n": 1}
+        async with TestClient(sockets, token="bob") as bob:
+            await bob.join("room")
+            assert await ann.presences("room", count=2) == {"ann": [{"name": "Ann"}], "bob": [{}]}
+        assert await ann.presences("room", count=1) == await ann.presences("room")
+
+
+@async_test
+async def test_errors_name_what_happened() -> None:
+    async with site(frame_bytes_max=100) as (sockets, _):
+        with pytest.raises(ClosedError, match="async with"):
+            await TestClient(sockets).join("room")
+        async with TestClient(sockets, token="ann") as ann:
+            with pytest.raises(ClosedError, match="has not joined 'room'"):
+                await ann.receive("room")
+            with pytest.raises(PushError, match="unmatched topic"):
+                await ann.push("room", "message")
+            await ann.join("room")
+            await ann.leave("room")
+            with pytest.raises(ClosedError, match="not in 'room'"):
+                await ann.presences("room")
+            await ann.join("room")
+            ann._timeout_s = 0
+            with pytest.raises(TimeoutError, match="no event 'note' in 'room'"):
+                await ann.receive("room", "note")
+            ann._timeout_s = 10
+            with pytest.raises(ClosedError, match="1009"):
+                await ann.push("room", "message", bytes(100))
+
+
+@async_test
+async def test_an_error_of_the_application_is_raised() -> None:
+    async def broken(*_: object) -> None:
+        raise KeyError("session")
+
+    with pytest.raises(KeyError, match="session"):
+        await TestClient(broken).__aenter__()
