@@ -5,10 +5,18 @@ Install it with `pip install 'crdtpubsub[broadcaster]'`.
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import Any, Final
 
 from crdtpubsub import Client, ConfigError, DrainError, Exit, Node, Scope
+from crdtpubsub.api.starting import is_discovering
+from crdtpubsub.api.undelivered import (
+    causes_of_isolation,
+    gap_warning,
+    scopes_of_peers,
+    warn_of_setup,
+)
 from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
 
@@ -20,6 +28,8 @@ except ImportError as error:
     ) from error
 
 __all__ = ["Backend"]
+
+_log: Final = logging.getLogger("crdtpubsub.broadcaster")
 
 _WAIT_S: Final = 2.0
 
@@ -48,6 +58,8 @@ class Backend(BroadcastBackend):
         self._options = options
         self._channels: dict[str, str] = {}  # the name on the node -> the name here
         self._has_met = False
+        self._unheard = False  # a message reached nobody, and `_check_isolation` is yet to decide
+        self._warned_of_isolation = False
         self._scope: Scope
         self._client: Client
 
@@ -55,13 +67,16 @@ class Backend(BroadcastBackend):
         """Start the node of this process unless one was given."""
         node = await Node.shared(**self._options) if self._given is None else self._given
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
-        self._client = self._scope.client()
+        self._client = self._scope.client(
+            on_gap=gap_warning(_log, "subscribers may have missed messages")
+        )
         self._has_met = False
 
     async def disconnect(self) -> None:
         """Wait until the other processes have all messages, and receive no more."""
         with suppress(DrainError):  # the node keeps the rest, and waits again when it closes
             await self._scope.node.flush(timeout=_WAIT_S)
+            self._check_isolation()
         await self._client.close()
 
     async def subscribe(self, channel: str) -> None:
@@ -81,7 +96,21 @@ class Backend(BroadcastBackend):
 
     async def publish(self, channel: str, message: Any) -> None:
         """Send a message to all processes that have subscribed to the channel."""
-        await self._scope.publish(quote(channel), message)
+        receipt = await self._scope.publish(quote(channel), message)
+        self._unheard = not (receipt.members or receipt.held or self._has_met)
+        if not is_discovering(self._scope):
+            self._check_isolation()
+
+    def _check_isolation(self) -> None:
+        """Warn, once, if this backend has only published, and knows no other backend."""
+        unheard, self._unheard = self._unheard, False
+        if not unheard or self._warned_of_isolation:
+            return
+        scope = self._scope
+        if not any(scope.name in scopes for scopes in scopes_of_peers(scope).values()):
+            self._warned_of_isolation = True
+            finding = "a message reached nobody, and this process reaches no other backend"
+            warn_of_setup(_log, f"{scope.node.name}: {finding}. {causes_of_isolation(scope)}")
 
     async def next_published(self) -> Event:
         """Wait for the next message."""

@@ -16,6 +16,8 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from crdtpubsub.errors import ConfigError
+
 __all__ = ["Lock", "RLock", "SimpleQueue", "socket"]  # beside the functions below
 
 if TYPE_CHECKING:
@@ -28,6 +30,16 @@ def has_greenlets() -> bool:
     """Whether gevent has replaced the threads of this process."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def refuse_eventlet() -> None:
+    """Raise `ConfigError` if eventlet has replaced the threads: a node would hang in them."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise ConfigError(
+            "a node cannot run after eventlet.monkey_patch(): use gevent or threads instead, as "
+            "with `celery -P gevent` or `gunicorn -k gevent`"
+        )
 
 
 def can_yield() -> bool:
@@ -139,7 +151,12 @@ class _RawThread:
         try:
             self._target()
         finally:
-            self._running.release()
+            try:
+                # gevent creates a hub for a thread that waits, and never closes its descriptors.
+                if (hub := sys.modules["gevent.hub"]._get_hub()) is not None:  # noqa: SLF001
+                    hub.destroy(destroy_loop=True)
+            finally:
+                self._running.release()
 
     def join(self, timeout: float | None = None) -> None:
         if self._running.acquire(timeout=-1 if timeout is None else timeout):

@@ -6,7 +6,6 @@ import asyncio
 import re
 import secrets
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from math import inf
 from typing import Any, ClassVar, Final
@@ -14,26 +13,21 @@ from weakref import finalize
 
 from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTooLarge
 from channels.layers import BaseChannelLayer
-from django.utils.crypto import salted_hmac
 
 from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLargeError, Scope
 from crdtpubsub.api.sharded import ShardedScope
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import Inbox
-from crdtpubsub.django.local import (
-    SUFFIX_DIGITS,
-    LocalLayer,
-    close_dropped,
-    drop,
-    log,
-    shared_node,
-)
+from crdtpubsub.django.isolation import log
+from crdtpubsub.django.local import LocalLayer, close_dropped, drop
+from crdtpubsub.django.ports import shared_node
 from crdtpubsub.errors import short_repr
-from crdtpubsub.names import quote
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import pack, unpack
 
 _NODE_OPTIONS: Final = ("advertise", "bind", "cluster", "insecure", "secret", "seeds")
-_KNOWN: Final = ", ".join(_NODE_OPTIONS)
+_KNOWN: Final = ", ".join(["node", "secret_key", *_NODE_OPTIONS])
 _HINTS: Final = {
     "hosts": "there is no server to connect to; for several hosts, set seeds and secret",
     "symmetric_encryption_keys": "set secret, which encrypts all connections",
@@ -70,6 +64,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         capacity: int = 100,
         channel_capacity: Mapping[str | re.Pattern[str], int] | None = None,
         node: Node | Scope | None = None,
+        secret_key: str | bytes | None = None,
         **node_options: Any,
     ) -> None:
         """Configure the layer with `CONFIG` of the setting `CHANNEL_LAYERS`. Nothing is started.
@@ -83,6 +78,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 regular expression. The first match counts.
             node: the node, or a scope that is not sharded. The layer never closes either. Layers in
                 one scope are not separated by `prefix` or `SECRET_KEY`. None: `Node.shared`.
+            secret_key: replaces `SECRET_KEY` in separating projects. A program without Django
+                settings passes the key of the project that it wants to reach.
             node_options: `seeds`, `bind`, `advertise`, `secret`, `insecure` and `cluster`, as for
                 `crdtpubsub.Node`. Environment variables `CRDTPUBSUB_*` do the same.
 
@@ -92,7 +89,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """
         for name in node_options:
             if name not in _NODE_OPTIONS:
-                known = f"known are prefix, expiry, capacity, channel_capacity, node, {_KNOWN}"
+                known = f"known are prefix, expiry, capacity, channel_capacity, {_KNOWN}"
                 raise InvalidChannelLayerError(
                     f"CONFIG of crdtpubsub.django.ChannelLayer must not contain {name!r}: "
                     f"{_HINTS.get(name, known)}"
@@ -103,6 +100,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             raise ConfigError(f"node must not be a sharded scope, got {node!r}")
         if node is not None and node_options:
             raise ConfigError(f"node cannot be combined with node options, got {[*node_options]}")
+        _check_secret_key(secret_key)
         _check_expiry(expiry)
         _check_capacity("capacity", capacity)
         for pattern, value in (channel_capacity or {}).items():
@@ -112,6 +110,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self.prefix = prefix
         self.group_expiry = group_expiry
         self._given = node
+        self._secret_key = secret_key
         self._node_options = node_options
         self._suffix = secrets.token_hex(SUFFIX_DIGITS // 2)
         self._local: LocalLayer | None = None
@@ -127,8 +126,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     def client_prefix(self) -> str:
         """The part of a channel name that identifies this layer and process."""
         if self._local is None or not self._local.usable:
-            with ThreadPoolExecutor(1) as thread:  # this thread may run an event loop
-                return thread.submit(asyncio.run, self._ready()).result().client_prefix
+            return run(self._start()).client_prefix
         return self._local.client_prefix
 
     async def _ready(self) -> LocalLayer:
@@ -138,19 +136,22 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             # Most calls never suspend, so a loop of calls would starve other tasks.
             await asyncio.sleep(0)
             return local
-        await close_dropped()
+        return await self._start()
+
+    async def _start(self) -> LocalLayer:
+        close_dropped()
+        local = self._local
         node = await shared_node(self._node_options) if self._given is None else self._given.node
         if local is not None and local.node is node:
             return local  # the I/O thread is late, or a given node has ended and its calls raise
         if isinstance(self._given, Scope):
             scope = self._given
         else:
-            key = salted_hmac("crdtpubsub.django", self.prefix, algorithm="sha256").hexdigest()
-            scope = node.scope(quote(f"django.{self.prefix}.{key[:16]}"))
+            scope = node.scope(scope_name(self.prefix, self._secret_key))
         new = LocalLayer(scope, self._suffix, self.expiry)
-        await new.start()
+        await new.peers.meet()
         self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
-        self._inboxes = self._local.inboxes
+        self._inboxes = self._local.inboxes.by_name
         return self._local
 
     # ---------------------------------------------------------------- messages
@@ -167,7 +168,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """Send a message to one consumer, or to one reader of a normal channel.
 
         When this returns, the process that reads has the message. A normal channel may have no
-        reader: then this process keeps the message until there is one, or until it expires.
+        reader: then this process logs a warning, and keeps the message until there is one, until
+        it expires, or until the process ends.
 
         Raises:
             ChannelFull: as many messages wait as `capacity` allows.
@@ -201,10 +203,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             except ForkedError:
                 self._inboxes.pop(channel, None)  # the inbox belongs to the parent process
             except ClosedError:
-                if self._local is None or self._local.node.healthy:
-                    self._inboxes.pop(channel, None)  # the inbox was closed while idle
-                else:
+                if self._local is not None and not self._local.node.healthy:
                     raise
+                if self._inboxes.get(channel) is inbox:  # else it was closed while idle
+                    self._inboxes.pop(channel, None)
 
     async def _inbox(self, channel: str) -> Inbox:
         self.require_valid_channel_name(channel)
@@ -263,11 +265,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """
         self.require_valid_group_name(group)
         data = self._packed(message)
-        local = await self._ready()
-        full = await local.publish(group, data)
-        for channel in await local.normal_recipients(group):
-            full += not await local.send_normal(channel, data, self.get_capacity(channel))
-        if full:
+        if full := await (await self._ready()).publish(group, data, self.get_capacity):
             self._over_capacity += 1
             if _LOGGED.fullmatch(str(self._over_capacity)):  # the first, tenth, hundredth ...
                 log.info("group %s: %d consumers are over capacity", group, full)
@@ -286,7 +284,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def close(self) -> None:
         """End the consumers of this process. The node runs on, and the layer can be used again."""
         if self._local is not None and self._local.usable:
-            await self._local.close()
+            self._local.close()
 
     async def close_pools(self) -> None:
         """Do nothing: projects call this for `channels_redis`."""
@@ -301,6 +299,12 @@ def _unpack_flat(data: bytes) -> dict[Any, Any] | None:
     message = unpack(data)
     is_flat = isinstance(message, dict) and _IMMUTABLE.issuperset(map(type, message.values()))
     return message if is_flat else None
+
+
+def _check_secret_key(value: object) -> None:
+    if value is not None and not (isinstance(value, str | bytes) and value):
+        got = repr(value) if isinstance(value, str | bytes) else type(value).__name__
+        raise InvalidChannelLayerError(f"secret_key must be a non-empty str or bytes, got {got}")
 
 
 def _check_expiry(value: object) -> None:

@@ -11,8 +11,8 @@ from weakref import ref
 from crdtpubsub import Client, Exit
 
 GONE_S: Final = 5.0
-"""A consumer whose task has ended and whose `receive` was cancelled is gone. But a task that uses
-`asyncio.wait_for` looks the same between two calls, so wait this long for the next."""
+"""A consumer of Channels is gone this long after its task has ended. Other listeners stay until
+`expiry`: between two calls of `receive` they may have no task at all."""
 
 
 class Inbox:
@@ -37,6 +37,8 @@ class Inbox:
         This holds for the first inbox of a task, which is that of the consumer, and for the latest.
         Inboxes in between served for single replies, and would accumulate.
         """
+        self.of_consumer = False
+        """Whether the dispatch loop of Channels reads this inbox."""
         self._reader: Callable[[], asyncio.Task[Any] | None] = lambda: None
         self._reading = 0  # calls of `get`
         self._last_read: Literal["", "got", "cancelled"] = ""
@@ -47,6 +49,8 @@ class Inbox:
         reader = self._reader()
         if reader is None or reader.done():  # else the same task still reads
             self._reader = _this_task()
+            if not self._last_read:
+                self.of_consumer = _dispatches(self._creator(), self._reader())
         self._reading += 1
         try:
             while True:
@@ -77,12 +81,14 @@ class Inbox:
         running = (self.follows_creator and _runs(creator)) or (
             follows_reader and _runs(reader) and not _is_receive(reader)
         )
-        if not (idle_s := self.idle_s()):
-            return not running and _is_receive(reader) and not getattr(reader, "_callbacks", True)
-        if running and self._last_read != "cancelled":
+        if not self.idle_s():
+            if running or not _is_receive(reader) or getattr(reader, "_callbacks", True):
+                self._idle_since = monotonic()  # somebody awaits the call
+                return False
+        elif running and self._last_read != "cancelled":
             return False  # the consumer handles a message, or has not begun to read
-        gone = self._last_read == "cancelled" and not running
-        return idle_s >= (min(GONE_S, expiry_s) if gone else expiry_s)
+        limit_s = min(GONE_S, expiry_s) if self.of_consumer and not running else expiry_s
+        return monotonic() - self._idle_since >= limit_s
 
     def end_reads(self) -> None:
         """Cancel a call of `get` that nobody waits for any more."""
@@ -99,6 +105,16 @@ def _this_task() -> ref[asyncio.Task[Any]]:
 
 def _runs(task: asyncio.Task[Any] | None) -> bool:
     return task is not None and not task.done() and not task.get_loop().is_closed()
+
+
+def _dispatches(creator: asyncio.Task[Any] | None, reader: asyncio.Task[Any] | None) -> bool:
+    """Return whether `creator` awaits `reader` in `channels.utils.await_many_dispatch`."""
+    awaited: Any = creator and creator.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        if frame.f_code.co_name == "await_many_dispatch":
+            return reader in frame.f_locals.get("tasks", ())
+        awaited = awaited.cr_await
+    return False
 
 
 def _is_receive(task: asyncio.Task[Any] | None) -> bool:

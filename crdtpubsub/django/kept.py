@@ -24,6 +24,7 @@ class KeptMessages:
     def __init__(self) -> None:
         self._queues: dict[str, deque[Kept]] = {}
         self._forwarded: set[str] = set()
+        self._expired: set[str] = set()  # channels, until `take_expired`
         self._lock = RLock()
 
     def __bool__(self) -> bool:
@@ -81,14 +82,22 @@ class KeptMessages:
             for channel in self.channels():
                 self._expire(channel)
 
-    def clear(self) -> None:
-        """Drop all messages."""
+    def take_expired(self) -> list[str]:
+        """Return the channels of which messages have expired since the last call."""
         with self._lock:
-            self._queues.clear()
+            expired, self._expired = self._expired, set()
+        return sorted(expired)
+
+    def clear(self) -> list[str]:
+        """Drop all messages, and return their channels."""
+        with self._lock:
+            dropped, self._queues = self._queues, {}
+        return [*dropped]
 
     def _expire(self, channel: str) -> None:
         queue, now = self._queues.get(channel), monotonic()
         while queue and queue[0].until <= now:
             queue.popleft()
+            self._expired.add(channel)
         if not queue:
             self._queues.pop(channel, None)

@@ -14,6 +14,7 @@ from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
+from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 
@@ -84,3 +85,30 @@ async def test_given_node_or_scope_is_used_and_stays_open() -> None:
             Backend(node=node, cluster="shop")
         with pytest.raises(ConfigError, match="a Node or a Scope, got 7"):
             Backend(node=7)  # type: ignore[arg-type]
+
+
+@async_test
+async def test_publisher_that_finds_no_other_backend_warns_once(caplog) -> None:
+    async with broadcasts("web") as (web,):
+        async with broadcasts("task") as (task,):
+            await task.publish("empty room", "hello")
+        async with web.subscribe("room"):
+            await web.publish("empty room", "hello")
+            assert caplog.messages == []
+            async with Broadcast(backend=Backend(cluster="shop")) as apart:
+                for _ in range(3):
+                    await apart.publish("room", "hello")
+            await (await Node.shared(cluster="shop")).close()
+    (warning,) = caplog.messages
+    for text in ("reached nobody", "another user", "others run in 'default'"):
+        assert text in warning
+
+
+@async_test
+async def test_gaps_are_logged_once(caplog) -> None:
+    async with broadcasts("a") as (a,), a.subscribe("room") as messages:
+        for text in ("first", "second"):
+            signal_gap(await Node.shared(name="a"))
+            await a.publish("room", text)
+            assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == text
+    assert caplog.text.count("subscribers may have missed messages") == 1

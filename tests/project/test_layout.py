@@ -20,7 +20,7 @@ def test_api_uses_neither_the_lock_nor_the_engine() -> None:
 
 
 def test_package_root_holds_public_modules_only() -> None:
-    public = {"broadcaster", "codec", "config", "errors", "metrics", "names", "socketio", "testing"}
+    public = {"broadcaster", "codec", "config", "errors", "metrics", "names", "testing"}
     assert {path.stem for path in PACKAGE.glob("*.py")} == {"__init__", *public}
 
 

@@ -101,11 +101,52 @@ with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("logs") as logs:
 print("done")
 """
 
+CHANNEL_LAYER = """
+import asyncio, gevent, os
+from asgiref.sync import async_to_sync
+from crdtpubsub import SyncNode
+from crdtpubsub.django import ChannelLayer, local
+
+local.SWEEP_S = local.FORWARD_S = 0.001
+maintain, rounds = local.LocalLayer._maintain, []
+
+async def slow_maintain(self):
+    await asyncio.sleep(0.002)
+    await maintain(self)
+    rounds.append(None)
+
+local.LocalLayer._maintain = slow_maintain
+layer = ChannelLayer(capacity=10**6)
+
+async def prefix():
+    return layer.client_prefix  # starts the node, beside a running loop
+
+assert async_to_sync(prefix)().startswith(SyncNode.shared().id)
+sent = 0
+while len(rounds) < 10:
+    async_to_sync(layer.send)("jobs", {"number": sent})
+    sent += 1
+    gevent.sleep(0.001)
+    assert asyncio._get_running_loop() is None, "the layer's loop runs in this thread"
+assert [async_to_sync(layer.receive)("jobs")["number"] for _ in range(sent)] == [*range(sent)]
+
+def restart_maintenance():
+    async_to_sync(layer.new_channel)()
+    thread = layer._local._thread
+    async_to_sync(layer.close)()
+    thread.join()
+    return len(os.listdir("/proc/self/fd"))
+
+counts = [restart_maintenance() for _ in range(12)]
+assert counts[-1] - counts[0] < 6, f"each thread leaks file descriptors: {counts}"
+print("done")
+"""
+
 
 @pytest.mark.parametrize(
     "work",
-    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER],
-    ids=["wait", "fork", "signal", "log"],
+    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, CHANNEL_LAYER],
+    ids=["wait", "fork", "signal", "log", "django"],
 )
 @pytest.mark.parametrize("patch", [PATCHED_FIRST, PATCHED_LATE], ids=["first", "late"])
 def test_greenlets_share_a_node(patch: str, work: str) -> None:

@@ -4,6 +4,7 @@ SECRET_KEY = "only for these tests, and 50 characters long: 123456"
 ALLOWED_HOSTS = ["127.0.0.1"]
 INSTALLED_APPS = [
     "channels",
+    "crdtpubsub.django",
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",

@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTooLarge
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from crdtpubsub import ClosedError, ConfigError, Node, SyncNode
@@ -155,7 +157,7 @@ async def test_messages_of_one_sender_keep_their_order() -> None:
 
 @async_test
 async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch) -> None:
-    monkeypatch.setattr("crdtpubsub.django.local.SEND_S", WAIT_S)  # a late refusal is not raised
+    monkeypatch.setattr("crdtpubsub.django.peers.SEND_S", WAIT_S)  # a late refusal is not raised
     caplog.set_level(logging.INFO)
     here, there = server(0, capacity=3), server(1, capacity=3)
     full, other = await joined(here, "room"), await joined(here, "room")
@@ -309,6 +311,8 @@ def test_unknown_settings_are_refused_by_name() -> None:
     for wrong in (
         {"expiry": 0},
         {"expiry": "60"},
+        {"secret_key": ""},
+        {"secret_key": 7},
         {"capacity": 0},
         {"capacity": None},
         {"capacity": 1.5},
@@ -332,6 +336,18 @@ async def test_other_projects_and_prefixes_are_separate() -> None:
         await stranger.group_send("room", HELLO)
         assert await stranger.group_channels("room") == []
     assert await assert_queue_empty(layer, channel)
+
+
+@async_test
+async def test_secret_key_replaces_that_of_the_settings() -> None:
+    layer = server(0)
+    channel = await joined(layer, "room")
+    assert await server(1, secret_key="another").group_channels("room") == []
+    same = server(1, secret_key=settings.SECRET_KEY)
+    with override_settings(SECRET_KEY="another"):
+        assert await same.group_channels("room") == [channel]
+    with override_settings(SECRET_KEY=""), pytest.raises(ImproperlyConfigured):
+        await server(0).group_send("room", HELLO)  # such projects must not hear each other
 
 
 @pytest.mark.parametrize("in_environment", [True, False])
@@ -429,6 +445,23 @@ async def test_flush_ends_all_groups_and_messages() -> None:
     await here.close_pools()
     await here.close()
     assert await wait_until_empty(there, "room")
+
+
+@async_test
+async def test_channels_work_after_flush() -> None:
+    here, there = server(0), server(1)
+    channel, elsewhere = await here.new_channel(), await joined(there, "room")
+    await here.send(channel, HELLO)
+    await here.flush()
+    assert await there.group_channels("room") == [], "flush returns when all servers know"
+    for sender in (here, there):
+        await sender.send(channel, {"type": "after"})
+    assert [await got(here, channel) for _ in range(2)] == [{"type": "after"}] * 2
+    await here.flush()
+    await there.group_add("room", channel)
+    await there.group_add("room", elsewhere)
+    await here.group_send("room", HELLO)
+    assert await got(here, channel) == await got(there, elsewhere) == HELLO
 
 
 @async_test

@@ -6,6 +6,8 @@ import asyncio
 import gc
 import threading
 from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 from time import monotonic
 from typing import Any, ClassVar, Final
 
@@ -13,13 +15,21 @@ import pytest
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
+from channels.utils import await_many_dispatch
 from django.test import override_settings
 
 from crdtpubsub import Client
-from crdtpubsub.django import ChannelLayer, inbox, kept, local
+from crdtpubsub.django import ChannelLayer, inbox, inboxes, kept, local
 from crdtpubsub.runtime.clients import message as message_module
 from tests.cluster.cluster import until
-from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
+from tests.integrations.django.helpers import (
+    HELLO,
+    assert_queue_empty,
+    got,
+    joined,
+    server,
+    wait_until_empty,
+)
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 
@@ -39,7 +49,7 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that sets the clock of the layer ahead by some seconds."""
 
     def pass_by(seconds: float) -> None:
-        for module in (inbox, kept, local, message_module):
+        for module in (inbox, inboxes, kept, local, message_module):
             monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
 
     return pass_by
@@ -85,7 +95,7 @@ async def said(socket: WebsocketCommunicator, text: str) -> bool:
 async def swept(layer: ChannelLayer) -> None:
     """Look for consumers that have ended, as the thread of the layer does."""
     assert layer._local is not None
-    await layer._local._sweep()
+    layer._local._sweep()
 
 
 @async_test
@@ -112,12 +122,17 @@ async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float],
     """Channels does not cancel `receive` after an error of the other task."""
     layer = get_channel_layer()
 
-    async def consumer() -> None:
-        channel = await joined(layer, "room")
-        asyncio.create_task(layer.receive(channel))  # noqa: RUF006  (nobody keeps it there, either)
+    async def broken_socket() -> None:
         await asyncio.sleep(0)
+        raise ConnectionError
 
-    await asyncio.create_task(consumer())
+    async def consumer() -> None:
+        receive = partial(layer.receive, await joined(layer, "room"))
+        await await_many_dispatch([broken_socket, receive], print)
+
+    with pytest.raises(ConnectionError):
+        await asyncio.create_task(consumer())
+    await swept(layer)
     later(inbox.GONE_S)
     assert await wait_until_empty(layer, "room")
 
@@ -172,6 +187,107 @@ async def test_a_reader_may_outlive_the_task_that_named_its_channel(
     assert await wait_until_empty(layer, "room")
 
 
+async def poll_once(layer: ChannelLayer, channel: str) -> None:
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(layer.receive(channel), 0.001)
+
+
+@pytest.mark.parametrize("how", ["later task", "same task", "pending receive"])
+def test_listener_that_polls_stays_until_expiry(how: str, later: Callable[[float], None]) -> None:
+    layer, pending = server(), None
+
+    async def begin() -> str:
+        channel = await joined(layer, "room")
+        if how == "same task":
+            await poll_once(layer, channel)
+        return channel
+
+    with closing(asyncio.new_event_loop()) as loop:
+        run = loop.run_until_complete
+        channel = run(begin())
+        if how == "later task":
+            run(poll_once(layer, channel))
+        elif how == "pending receive":
+            pending = loop.create_task(layer.receive(channel))
+            run(asyncio.wait([pending], timeout=0.001))
+        later(EXPIRY_S / 2)
+        run(swept(layer))
+        assert run(layer.group_channels("room")) == [channel]
+        run(layer.group_send("room", HELLO))
+        assert run(pending or got(layer, channel)) == HELLO
+
+
+async def lapsed(layer: ChannelLayer, later: Callable[[float], None], *groups: str) -> str:
+    """Return a listener that has joined these groups, and then has not read for `expiry`."""
+    channel = await asyncio.create_task(layer.new_channel())
+    for group in groups:
+        await layer.group_add(group, channel)
+    later(inbox.monotonic() - monotonic() + EXPIRY_S + 1)
+    await swept(layer)
+    assert channel not in await layer.group_channels(groups[0])
+    assert layer._local is not None
+    await layer._local.scope.synced(timeout=WAIT_S)
+    return channel
+
+
+@async_test
+async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, caplog) -> None:
+    here, there = server(0), server(1)
+    groups = ["kept", "discarded-here", "discarded-there"]
+    channel = await lapsed(here, later, *groups)
+    await here.group_discard("discarded-here", channel)
+    await there.group_discard("discarded-there", channel)
+    await poll_once(here, channel)
+    assert [await here.group_channels(group) for group in groups] == [[channel], [], []]
+    assert "may have missed messages; it has rejoined its groups: kept" in caplog.text
+    await here.group_send("kept", HELLO)
+    assert await got(here, channel) == HELLO
+
+
+@async_test
+async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later) -> None:
+    here, there = server(0), server(1)
+    channel = await lapsed(here, later, "room")
+    await there.flush()
+    await poll_once(here, channel)
+    await here.group_send("room", HELLO)
+    assert await assert_queue_empty(here, channel)
+
+
+@async_test
+async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatch) -> None:
+    monkeypatch.setattr(inboxes, "LAPSED_MAX", 2)
+    layer = server()
+    channels = [await lapsed(layer, later, "room") for _ in range(3)]
+    for channel in channels:
+        await poll_once(layer, channel)
+    assert sorted(await layer.group_channels("room")) == sorted(channels[1:])
+
+
+@async_test
+async def test_jobs_that_no_worker_takes_are_reported(later, caplog) -> None:
+    layer = server()
+    for channel in ("mail", "mail", "sms"):
+        await layer.send(channel, HELLO)
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
+    for channel, text in zip(("mail", "sms"), caplog.messages, strict=True):
+        assert f"no worker reads channel '{channel}'" in text
+        assert "lost when it ends or after 60 s" in text
+    later(EXPIRY_S + 1)
+
+    async def expired() -> bool:
+        return len(caplog.messages) == 4
+
+    await until(expired)
+    await layer.send("mail", HELLO)
+    await layer.close()
+    assert sorted(caplog.messages[2:]) == [
+        "dropped messages to channel 'mail' that no worker took: the layer was closed",
+        "dropped messages to channel 'mail' that no worker took: they have expired",
+        "dropped messages to channel 'sms' that no worker took: they have expired",
+    ]
+
+
 @pytest.mark.parametrize("in_own_task", [False, True])
 @async_test
 async def test_reply_channels_do_not_leak_memory(
@@ -187,7 +303,7 @@ async def test_reply_channels_do_not_leak_memory(
     assert layer._local is not None
     later(EXPIRY_S + 1)
     await swept(layer)
-    assert [*layer._local.inboxes] == [channels[0], channels[-1]]
+    assert [*layer._local.inboxes.by_name] == [channels[0], channels[-1]]
 
 
 @async_test
@@ -238,22 +354,29 @@ def test_layers_of_overridden_settings_leave_nothing_behind() -> None:
 @pytest.mark.parametrize("normal", [False, True])
 @async_test
 async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal: bool) -> None:
-    close, closing, resume = Client.close, threading.Event(), threading.Event()
+    close, stalled, resume = Client.close, threading.Event(), threading.Event()
+    close_layer = local.LocalLayer.close
 
     async def stalled_close(client: Client) -> None:
         if threading.current_thread() is not threading.main_thread():
-            closing.set()
+            stalled.set()
             resume.wait(WAIT_S)
         await close(client)
+
+    def resume_when_main_thread_closes(dropped: local.LocalLayer) -> None:
+        if threading.current_thread() is threading.main_thread():
+            resume.set()
+        close_layer(dropped)
 
     layer = server()
     await layer.send("jobs", HELLO)  # starts the maintenance thread
     await layer.group_add("room", "jobs" if normal else await layer.new_channel())
     monkeypatch.setattr(Client, "close", stalled_close)
+    monkeypatch.setattr(local.LocalLayer, "close", resume_when_main_thread_closes)
     del layer
     gc.collect()
     try:
-        assert closing.wait(WAIT_S)
+        assert stalled.wait(WAIT_S)
         assert await server().group_channels("room") == []
     finally:
         resume.set()
@@ -300,4 +423,4 @@ async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], 
     later(2 * EXPIRY_S)
     await swept(worker)
     assert worker._local is not None
-    assert not worker._local.inboxes
+    assert not worker._local.inboxes.by_name

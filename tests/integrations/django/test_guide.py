@@ -2,21 +2,84 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import re
 import subprocess
 import sys
+from configparser import ConfigParser
 from pathlib import Path
+from runpy import run_path
+from types import SimpleNamespace
+from typing import Final
 
 import pytest
+from channels.testing import WebsocketCommunicator
+from django.conf import settings
+from django.test import override_settings
 
-from tests.project.test_docs import programs
+from crdtpubsub.discovery import RUNTIME_DIR
+from tests.cluster.cluster import STRICT, without_slowness
+from tests.project.test_docs import ROOT, programs
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
 
 pytestmark = pytest.mark.net
+
+PAGE: Final = "docs/guide/django.md"
+
+
+def without_settings(**variables: str) -> dict[str, str]:
+    environ = {key: text for key, text in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
+    return {**environ, **variables}
 
 
 def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
     name = "test_chat.py"
-    (tmp_path / name).write_text(programs("docs/guide/django.md")[name], "utf-8")
+    (tmp_path / name).write_text(programs(PAGE)[name], "utf-8")
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", name]
-    environ = {key: text for key, text in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
-    subprocess.run(command, cwd=tmp_path, env=environ, check=True, timeout=60)
+    subprocess.run(command, cwd=tmp_path, env=without_settings(), check=True, timeout=60)
+
+
+@async_test
+async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> None:
+    for name, text in programs(PAGE).items():
+        (tmp_path / name).write_text(text, "utf-8")
+    project = run_path(str(tmp_path / "settings.py"))
+    assert set(project["INSTALLED_APPS"]) <= set(settings.INSTALLED_APPS)  # see test_isolation.py
+    chat = run_path(str(tmp_path / "consumers.py"))["Chat"].as_asgi()
+
+    async def notify(*arguments: str, **variables: str) -> str:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, *STRICT, *arguments),
+            cwd=tmp_path,
+            env=without_settings(**variables),
+            stderr=subprocess.PIPE,
+        )
+        errors = without_slowness((await process.communicate())[1].decode())
+        assert process.returncode == 0, errors
+        return errors
+
+    with override_settings(CHANNEL_LAYERS=project["CHANNEL_LAYERS"]):
+        browsers = []
+        for online in (["ann"], ["ann", "bob"]):
+            browsers.append(browser := WebsocketCommunicator(chat, "/"))
+            browser.scope["user"] = SimpleNamespace(username=online[-1])
+            await browser.connect(timeout=WAIT_S)
+            assert sorted(await browser.receive_json_from(timeout=WAIT_S)) == online
+        keyless = re.sub(r"secret_key=.*\]", "", programs(PAGE)["notify.py"]).replace("new", "no")
+        (warning,) = (await notify("-c", keyless)).splitlines()  # logging is not configured
+        assert "SECRET_KEY differs" in warning
+        assert await notify("notify.py", SHOP_SECRET_KEY=settings.SECRET_KEY) == ""
+        for browser in browsers:
+            assert await browser.receive_json_from(timeout=WAIT_S) == "new prices"
+            await browser.disconnect(timeout=WAIT_S)
+
+
+def test_systemd_recipe_keeps_the_directory_that_it_names() -> None:
+    (text,) = re.findall(r"```ini\n(.*?)```", (ROOT / PAGE).read_text("utf-8"), re.DOTALL)
+    unit = ConfigParser()
+    unit.read_string(text)
+    service = unit["Service"]
+    assert service["Environment"] == f"{RUNTIME_DIR}=/run/{service['RuntimeDirectory']}"
+    assert service["RuntimeDirectoryPreserve"] == "yes"  # "restart" does not survive a stop

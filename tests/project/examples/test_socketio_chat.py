@@ -99,6 +99,7 @@ async def test_pages_of_all_workers_share_presence_and_messages() -> None:
 @pytest.mark.nightly
 @pytest.mark.skipif(not installed(), reason="chromium is not installed: apt-get install chromium")
 @pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed: apt-get install npm")
+@pytest.mark.usefixtures("machine_network")
 @async_test
 async def test_one_command_shows_the_chat_in_a_browser() -> None:
     program = installed()

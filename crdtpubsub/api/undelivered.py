@@ -1,0 +1,93 @@
+"""The warnings with which integrations report messages that did not arrive."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.discovery import other_clusters
+from crdtpubsub.names import NodeId
+
+REPEAT_S: Final = 60.0
+"""The shortest interval between equal warnings: one partition causes a gap for each peer."""
+
+
+class Throttle:
+    """Limits the warnings about each subject to one in `REPEAT_S`."""
+
+    def __init__(self) -> None:
+        self._quiet_until: dict[object, float] = {}
+
+    def allows(self, subject: object = None) -> bool:
+        """Return whether to warn now, and count that warning."""
+        now = monotonic()
+        if self._quiet_until.get(subject, now) > now:
+            return False
+        running = {key: until for key, until in self._quiet_until.items() if until > now}
+        self._quiet_until = {**running, subject: now + REPEAT_S}
+        return True
+
+
+def gap_warning(logger: logging.Logger, consequence: str) -> Callable[[], None]:
+    """Return a function for `on_gap` that logs `consequence` and the possible causes."""
+    throttle = Throttle()
+
+    def warn() -> None:
+        if throttle.allows():
+            logger.warning(
+                "%s, because this process was paused, cut off or too slow, or a sender dropped "
+                "messages for it",
+                consequence,
+            )
+
+    return warn
+
+
+def warn_of_setup(logger: logging.Logger, text: str) -> None:
+    """Log a warning that must be seen on the first day: without a log handler, on stderr.
+
+    The `NullHandler` of the package disables that fallback of `logging`, and neither Django nor
+    Flask configures a handler for the loggers of libraries.
+    """
+    logger.warning("%s", text)
+    if logging.lastResort and logger.isEnabledFor(logging.WARNING) and _is_muted(logger):
+        record = logger.makeRecord(logger.name, logging.WARNING, "", 0, "%s", (text,), None)
+        logging.lastResort.handle(record)
+
+
+def _is_muted(logger: logging.Logger) -> bool:
+    """Return whether the package's `NullHandler` is the only handler of this logger's records."""
+    package = logging.getLogger("crdtpubsub")
+    has_others = logger.handlers or len(package.handlers) > 1 or logging.root.handlers
+    return logger.parent is package and logger.propagate and not has_others
+
+
+def scopes_of_peers(scope: ScopeBase) -> dict[NodeId, tuple[str, ...]]:
+    """Return the names of the open scopes of each peer that is not down."""
+    return scope._runtime.queries.scopes_of_peers()
+
+
+def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
+    """Return sentences on why this process may not reach another one that is running.
+
+    `setting` names what separates the users of an integration within one cluster.
+    """
+    same = f"the same {setting}{', ' if setting else ''}cluster name and secret"
+    if (local := scope._runtime.addresses.seeds.local) is None:
+        return (
+            f"Processes reach each other only with {same}, and if their seeds and advertised "
+            "addresses can be dialled in both directions; `crdtpubsub doctor` tests that."
+        )
+    text = (
+        f"Processes without seeds reach each other only with {same}, and through the directory "
+        f"{local.base}. A process of another user, in another container or with PrivateTmp does "
+        "not share it: set CRDTPUBSUB_BIND and CRDTPUBSUB_SEEDS for all."
+    )
+    if others := ", ".join(map(repr, other_clusters(local.cluster))):
+        return f"This process is in cluster {local.cluster!r}, and others run in {others}. {text}"
+    return text

@@ -1,0 +1,58 @@
+"""How the names of Django Channels map to scopes, channels and clients of a node."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.utils.crypto import salted_hmac
+
+from crdtpubsub import Address, NodeId
+from crdtpubsub.names import is_node_id, quote
+
+GROUP: Final = "group."
+"""The consumers of a group are members of this channel, and get what is published."""
+GROUP_OF_NORMAL: Final = "normal."
+"""Lists the normal channels of a group, with their names as metadata."""
+GROUP_OF_LAPSED: Final = "lapsed."
+"""Lists the listeners that rejoin a group with their next `receive`, so that any process can still
+discard them."""
+READERS: Final = "readers."
+"""The readers of a normal channel are a queue group of this channel."""
+SERVERS: Final = "servers"
+"""Lists each process that has had a consumer, so that a sender can tell that it reaches none."""
+
+SUFFIX_DIGITS: Final = 4
+"""The length of the suffix to the node id that distinguishes two layers of one process."""
+_NODE_DIGITS: Final = 32
+
+_SCOPE: Final = re.compile(r"django\.(.*)\.[0-9a-f]{16}")
+
+
+def scope_name(prefix: str, secret_key: str | bytes | None) -> str:
+    """Return the scope of a layer. Outside a Django project, the default key is empty."""
+    if secret_key is None:
+        in_project = settings.configured or os.environ.get(ENVIRONMENT_VARIABLE)
+        secret_key = settings.SECRET_KEY if in_project else ""
+    key = salted_hmac("crdtpubsub.django", prefix, secret_key, algorithm="sha256").hexdigest()
+    return quote(f"django.{prefix}.{key[:16]}")
+
+
+def prefix_of(scope: str) -> str | None:
+    """Return the prefix in a result of `scope_name`; None for any other name."""
+    return match[1] if (match := _SCOPE.fullmatch(scope)) else None
+
+
+def address_of(channel: str) -> Address | None:
+    """Return where the consumer of that name is; None for a normal channel, or no known name."""
+    node = channel.partition("!")[0][-_NODE_DIGITS - SUFFIX_DIGITS :][:_NODE_DIGITS]
+    if "!" not in channel or not is_node_id(node):
+        return None
+    return Address(NodeId(node), channel)
+
+
+def lapsed_id(channel: str) -> str:
+    """Return the id of the client that stands for a listener in `GROUP_OF_LAPSED`."""
+    return GROUP_OF_LAPSED + channel

@@ -1,0 +1,150 @@
+"""The inboxes of one layer in one process, from their creation until their readers have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from crdtpubsub import Client, ClosedError, Message, Scope
+from crdtpubsub.api.undelivered import Throttle, gap_warning
+from crdtpubsub.concurrency.native import RLock
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
+from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.isolation import log
+from crdtpubsub.django.kept import Kept
+
+LAPSED_MAX: Final = 10_000
+"""The most listeners whose groups are remembered. Beyond that, the oldest is forgotten."""
+
+
+class Inboxes:
+    """The inboxes by channel name. Can be used in any thread.
+
+    No method waits for the network. Each finishes under the lock, so that no other thread sees an
+    inbox that is half closed.
+    """
+
+    def __init__(self, scope: Scope, expiry_s: float) -> None:
+        self.by_name: dict[str, Inbox] = {}
+        self._scope = scope
+        self._expiry_s = expiry_s
+        self._lock = RLock()
+        # The latest inbox of each task; None while the task has only its first.
+        self._latest = WeakKeyDictionary[asyncio.Task[Any], Inbox | None]()
+        self._lapsed: dict[str, Client] = {}  # by channel name, the oldest first
+        self._throttle = Throttle()
+        self._server: Client | None = None  # the member of `SERVERS`
+        # Reports gaps while there are inboxes. Their own `on_gap` would report overflows, too.
+        self._gap_monitor: Client | None = None
+        self._on_gap = gap_warning(log, f"{scope.node.name}: consumers may have missed messages")
+
+    def open(self, channel: str, capacity: int) -> Inbox:
+        """Return the inbox of that name; create it if there is none."""
+        with self._lock:
+            if (inbox := self.by_name.get(channel)) is not None:
+                return inbox
+            inbox = self.by_name[channel] = self._create(channel, capacity)
+            groups = self._rejoin(channel, inbox.client)
+        if groups and self._throttle.allows():
+            log.warning(
+                "%s was not read for %g s (expiry), and may have missed messages; it has rejoined "
+                "its groups: %s",
+                channel,
+                self._expiry_s,
+                ", ".join(groups),
+            )
+        return inbox
+
+    def _create(self, channel: str, capacity: int) -> Inbox:
+        scope, is_specific = self._scope, "!" in channel
+        client = scope.client(
+            channel if is_specific else None,
+            max_pending=capacity,
+            overflow="drop_newest",
+            max_age_s=self._expiry_s,
+        )
+        inbox = Inbox(client, joined=is_specific)
+        if self._gap_monitor is None:
+            self._gap_monitor = scope.client(max_pending=1, on_gap=self._on_gap)
+        if is_specific and self._server is None:
+            self._server = scope.client(max_pending=0)
+            run(self._server.join(SERVERS))
+        if (task := asyncio.current_task()) is not None:
+            if (older := self._latest.get(task)) is not None:
+                older.follows_creator = False
+            self._latest[task] = inbox if task in self._latest else None
+        return inbox
+
+    def _rejoin(self, channel: str, client: Client) -> list[str]:
+        """Add a listener that has lapsed to its groups, and return their names."""
+        if (lapsed := self._lapsed.pop(channel, None)) is None:
+            return []
+        groups = [name.removeprefix(GROUP_OF_LAPSED) for name in lapsed.channels]
+        for group in groups:
+            run(client.join(GROUP + group))
+        run(lapsed.close())
+        return groups
+
+    def close_if_abandoned(self, channel: str) -> None:
+        """Close the inbox of a reader that seems to have ended.
+
+        Only a consumer of Channels is known to have ended. Any other listener may read again, so
+        its groups are remembered.
+        """
+        with self._lock:
+            inbox = self.by_name.get(channel)
+            if inbox is None or not inbox.is_abandoned(self._expiry_s):
+                return
+            inbox.end_reads()
+            if not inbox.of_consumer and (channels := inbox.client.channels):
+                lapsed = self._scope.client(lapsed_id(channel), max_pending=0)
+                self._lapsed[channel] = lapsed
+                for name in channels:
+                    run(lapsed.join(GROUP_OF_LAPSED + name.removeprefix(GROUP)))
+                if len(self._lapsed) > LAPSED_MAX:
+                    run(self._lapsed.pop(next(iter(self._lapsed))).close())
+            self.close(channel)
+
+    def close(self, channel: str) -> list[Kept]:
+        """Close an inbox, and return its unread messages."""
+        with self._lock:
+            if (inbox := self.by_name.pop(channel, None)) is None:
+                return []
+            run(inbox.client.close())
+            if not self.by_name and self._gap_monitor is not None:
+                run(self._gap_monitor.close())
+                self._gap_monitor = None
+        until = monotonic() + self._expiry_s
+        return [Kept(until - item.age_s, item.data) for item in _take_all(inbox.client)]
+
+    def close_all(self) -> None:
+        """Close all inboxes, and leave no member behind. A waiting reader gets a new inbox."""
+        with self._lock:
+            for channel in [*self.by_name]:
+                self.close(channel)
+            while self._lapsed:
+                run(self._lapsed.popitem()[1].close())
+            if self._server is not None:
+                run(self._server.close())
+                self._server = None
+
+    def empty(self) -> None:
+        """Drop all unread messages. The inboxes stay open."""
+        for inbox in [*self.by_name.values()]:
+            _take_all(inbox.client)
+
+    def report_gaps(self) -> None:
+        """Log a warning if the node may have missed messages."""
+        if (monitor := self._gap_monitor) is not None:
+            _take_all(monitor)  # calls `on_gap`
+
+
+def _take_all(client: Client) -> list[Message]:
+    with suppress(TimeoutError, ClosedError):
+        items = run(client.get_many(client.pending + 1, timeout=0))
+        return [item for item in items if isinstance(item, Message)]
+    return []

@@ -1,0 +1,110 @@
+"""Detects that a process does not reach the others of its project, and explains why."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from crdtpubsub import Peer, Scope
+from crdtpubsub.api.starting import has_receivers
+from crdtpubsub.api.undelivered import Throttle, causes_of_isolation, scopes_of_peers, warn_of_setup
+from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
+
+log: Final = logging.getLogger("crdtpubsub.django")
+
+SERVERS_S: Final = 0.5
+"""The longest wait of a new process for the list of servers, after a message reached nobody."""
+
+
+class Isolation:
+    """The warnings of one layer in one process."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+        self._has_waited = False
+        self._warned_sender = False  # since a server was last seen
+        self._warned_server = False
+        self._throttle = Throttle()
+
+    def note_delivery(self) -> None:
+        """Note that a consumer got a message, so that a later isolation is reported again."""
+        self._warned_sender = False
+
+    async def check_sender(self, recipient: str) -> None:
+        """After a message reached nobody: warn if no server is reachable. Groups may be empty."""
+        wait_s, self._has_waited = 0.0 if self._has_waited else SERVERS_S, True
+        # Servers of earlier releases are not listed, but their groups are.
+        if await has_receivers(self._scope, SERVERS, wait_s) or self._scope.channels(GROUP):
+            self._warned_sender = False
+        elif not self._warned_sender:
+            self._warned_sender = True
+            self._warn(
+                f"a message to {recipient} reached nobody, and this process reaches no process "
+                "that has had a consumer. That is expected only if no client has connected yet."
+            )
+
+    def check_server(self) -> None:
+        """Warn if all other layers with this prefix have another key, as with a random one."""
+        scope = self._scope
+        if not self._warned_server and scope.count(SERVERS) == 1 and _with_other_key(scope):
+            name = scope.name
+            if not any(name in scopes for scopes in scopes_of_peers(scope).values()):
+                self._warned_server = True
+                self._warn(
+                    "the consumers of this process get no messages from other processes. If those "
+                    "belong to another project, give it another prefix to end this warning."
+                )
+
+    def warn_of_absent_worker(self, channel: str, expiry_s: float) -> None:
+        """Warn now: a process may end in ways that leave no time for it."""
+        if self._throttle.allows(channel):
+            self._warn(
+                f"no worker reads channel {channel!r}. Its messages wait in this process, and are "
+                f"lost when it ends or after {expiry_s:g} s: start `runworker {channel}`."
+            )
+
+    def _warn(self, finding: str) -> None:
+        scope = self._scope
+        warn_of_setup(log, f"{scope.node.name}: {finding} {causes(scope)}")
+
+
+def causes(scope: Scope) -> str:
+    """Return sentences on why other processes of the project may be out of reach."""
+    text = causes_of_isolation(scope, "SECRET_KEY, prefix")
+    if names := [peer.name for peer in _with_other_key(scope)]:
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        return f"SECRET_KEY differs from that of {', '.join(names[:3])}{more}. {text}"
+    return text
+
+
+def describe_peers(scope: Scope) -> list[tuple[Peer, bool, str]]:
+    """Return each known process, whether this layer reaches it, and a description."""
+    scopes, other_key = scopes_of_peers(scope), {peer.node for peer in _with_other_key(scope)}
+    channels = (SERVERS, *scope.channels(GROUP))
+    servers = {member.node for channel in channels for member in scope.members(channel)}
+    described = []
+    for peer in scope.node.peers():
+        reached = peer.linked and scope.name in scopes.get(peer.node, ())
+        if reached:
+            text = "runs consumers" if peer.node in servers else "has had no consumer"
+        elif peer.node not in scopes or not peer.linked:
+            text = f"is down, or cannot be dialled at {peer.endpoint}"
+        elif peer.node in other_key:
+            text = "has another SECRET_KEY"
+        elif prefixes := [x for x in map(prefix_of, scopes[peer.node]) if x is not None]:
+            text = f"has the prefix {prefixes[0]!r}"
+        else:
+            text = "has not used this channel layer"
+        described.append((peer, reached, text))
+    return described
+
+
+def _with_other_key(scope: Scope) -> list[Peer]:
+    if (prefix := prefix_of(scope.name)) is None:  # the application has chosen the scope
+        return []
+    nodes = {
+        node
+        for node, scopes in scopes_of_peers(scope).items()
+        if scope.name not in scopes and prefix in map(prefix_of, scopes)
+    }
+    return [peer for peer in scope.node.peers() if peer.node in nodes] if nodes else []

@@ -1,0 +1,1 @@
+"""What `manage.py` finds if `crdtpubsub.django` is in `INSTALLED_APPS`."""

@@ -1,0 +1,31 @@
+"""Lets the workers of one host share a setting that names a single port."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+from crdtpubsub import BindError, Node
+
+PORTS: Final = 256
+"""The number of ports that a worker tries if its configured port is taken."""
+
+
+async def shared_node(options: dict[str, Any]) -> Node:
+    """Return the node of this process. If its port is taken, it listens on the next free one."""
+    try:
+        return await Node.shared(**options)
+    except BindError as error:
+        return await Node.shared(**_with_port_range(options, error.endpoint))
+
+
+def _with_port_range(options: dict[str, Any], taken: str) -> dict[str, Any]:
+    """Return the options with the next free port: another worker of this host has this one."""
+    host, _, port = taken.rpartition(":")
+    if not port.isdecimal():
+        return options
+    options = {**options, "bind": f"{host}:{port}-{min(int(port) + PORTS - 1, 65535)}"}
+    advertise = options.get("advertise") or os.environ.get("CRDTPUBSUB_ADVERTISE", "")
+    if advertise.endswith(f":{port}"):
+        options["advertise"] = f"{advertise.removesuffix(port)}*"
+    return options

@@ -1,0 +1,23 @@
+"""Client managers for python-socketio and Flask-SocketIO: many worker processes without Redis.
+
+```
+sio = socketio.AsyncServer(client_manager=AsyncManager())  # asyncio
+sio = socketio.Server(client_manager=Manager())  # threads or gevent
+sio = flask_socketio.SocketIO(app, client_manager=Manager())
+```
+
+Install them with `pip install 'crdtpubsub[socketio]'`.
+"""
+
+from __future__ import annotations
+
+try:
+    import socketio as _  # noqa: F401
+except ImportError as error:
+    raise ImportError(
+        "crdtpubsub.socketio needs python-socketio: pip install 'crdtpubsub[socketio]'"
+    ) from error
+
+from crdtpubsub.socketio.managers import AsyncManager, Manager
+
+__all__ = ["AsyncManager", "Manager"]

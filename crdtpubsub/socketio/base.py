@@ -1,0 +1,220 @@
+"""What the asyncio manager and the blocking one have in common."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Hashable
+from typing import Any, ClassVar, Final
+from uuid import uuid4
+
+from socketio.base_manager import BaseManager
+
+from crdtpubsub import (
+    ClosedError,
+    ConfigError,
+    CrdtPubSubError,
+    DrainError,
+    ForkedError,
+    Node,
+    Scope,
+    SyncNode,
+    SyncScope,
+)
+from crdtpubsub.api.node import LOOPBACK
+from crdtpubsub.api.starting import has_receivers
+from crdtpubsub.api.undelivered import causes_of_isolation, gap_warning, warn_of_setup
+from crdtpubsub.concurrency.native import refuse_eventlet
+from crdtpubsub.errors import short_repr
+from crdtpubsub.names import quote
+from crdtpubsub.socketio.sessions import Sessions, node_lock
+
+_NodeOrScope = Node | Scope | SyncNode | SyncScope
+
+log: Final = logging.getLogger("crdtpubsub.socketio")
+"""For warnings of undelivered events: by default, the logger of a server shows only errors."""
+
+EMITS: Final = "emits"
+"""The channel in which all servers listen."""
+
+WAIT_S: Final = 1.0
+"""The longest wait of the first client, and of `participants`, for the other nodes."""
+
+_FLUSH_S: Final = 2.0
+"""The longest wait of an emit from a process without clients. The event is kept after that."""
+
+
+def _check_channel(channel: object) -> None:
+    if not isinstance(channel, str):
+        raise ConfigError(f"channel must be a str, got {short_repr(channel)}")
+    scheme, is_url, _ = channel.partition("://")  # the rest may contain a password
+    if is_url:
+        raise ConfigError(
+            f"channel must be a name, got a URL ({scheme}://...): there is no server to connect "
+            "to. Processes of one user on one host find each other; for several hosts, pass seeds="
+        )
+
+
+class NodeState:
+    """The state of a manager that belongs to one node. A forked process has another node."""
+
+    def __init__(self, node: _NodeOrScope, channel: str, on_gap: Callable[[], None] | None) -> None:
+        """Without `on_gap`, the manager does not listen."""
+        self.node: Any = node.node
+        name = quote(f"socketio.{channel}")
+        self.emits: Any = node if isinstance(node, Scope | SyncScope) else node.scope(name)
+        self.inbox: Any = None if on_gap is None else self.emits.client(on_gap=on_gap)
+        self.has_met = False
+        self.knows_sessions = False
+
+    @property
+    def ready(self) -> bool:
+        """Whether the node can be used without waiting."""
+        return self.has_met and bool(self.node.healthy)
+
+
+class Base(BaseManager):
+    """The non-blocking part of both managers."""
+
+    name = "crdtpubsub"
+    _node_types: ClassVar[tuple[type, type]]
+
+    def __init__(
+        self,
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: Any = None,
+        json: Any = None,
+        *,
+        node: Node | Scope | SyncNode | SyncScope | None = None,
+        **options: Any,
+    ) -> None:
+        _check_channel(options.pop("url", channel))
+        if node is not None and not isinstance(node, self._node_types):
+            expected = " or a ".join([kind.__name__ for kind in self._node_types])
+            raise ConfigError(f"node must be a {expected}, got {short_repr(node)}")
+        if node is not None and options:
+            raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
+        refuse_eventlet()
+        # This node opens nothing. The secret and the address may be in the environment.
+        checked: dict[str, Any] = {**options, "secret": None, "insecure": True}
+        if checked.get("bind") is None:
+            checked["bind"] = LOOPBACK
+        Node(**checked)
+        super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
+        self._given: _NodeOrScope | None = node
+        self._options = options
+        self._listens = False
+        self._state: NodeState | None = None
+        self._sessions = Sessions()
+        self._warned_of_isolation = False  # since a server was last reached
+
+    @property
+    def host_id(self) -> str:
+        """The id of this process, by which the listener recognises its own messages."""
+        if self._host[0] != os.getpid():  # a web server loaded the application before it forked
+            self.host_id = uuid4().hex
+        return self._host[1]
+
+    @host_id.setter
+    def host_id(self, host_id: str) -> None:
+        self._host = os.getpid(), host_id
+
+    def set_server(self, server: Any) -> None:
+        """See python-socketio."""
+        if server.eio.async_mode == "eventlet":
+            raise ConfigError(
+                "eventlet is not supported, because its threads cannot run a node: pass "
+                "async_mode='threading' or async_mode='gevent' to the server"
+            )
+        super().set_server(server)
+
+    def _state_on(self, node: _NodeOrScope) -> NodeState:
+        with node_lock:
+            if self._state is None or self._state.node.id != node.node.id:
+                missed = "clients of this server may have missed events"
+                on_gap = gap_warning(self.logger or log, missed) if self._listens else None
+                self._state = NodeState(node, self.channel, on_gap)
+            return self._state
+
+    async def _emit_and_flush(self, scope: Scope, method: str, text: str) -> None:
+        """Publish an event, and wait until the servers have it: the process may end right after.
+
+        `confirm=` would wait for the members of a new node, and give up on a server that is paused.
+
+        Raises:
+            DrainError: a server has not acknowledged the event yet.
+        """
+        receipt = await scope.publish(EMITS, text)
+        await scope.node.flush(timeout=_FLUSH_S)
+        unheard = f"{method} reached nobody: no server is running, or none answered in time"
+        if receipt.members or receipt.held or await has_receivers(scope, EMITS, WAIT_S):
+            self._warned_of_isolation = False
+        elif not self._warned_of_isolation:
+            self._warned_of_isolation = True
+            causes = causes_of_isolation(scope, "channel")
+            text = f"{unheard}. That is expected only if no client has connected yet. {causes}"
+            warn_of_setup(self.logger or log, text)
+        elif self.write_only:  # a server may just be waiting for its first client
+            self._get_logger().warning("%s", unheard)
+
+    def _open_sessions(self) -> SyncScope:
+        """Open the lists of sessions, on the node of this manager."""
+        node = (self._given or SyncNode.shared(**self._options)).node
+        if isinstance(node, Node):  # python-socketio changes rooms in methods that cannot await
+            node = SyncNode.__new__(SyncNode)._twin_of(node)  # noqa: SLF001
+        if isinstance(self._given, Scope | SyncScope):
+            scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
+        else:
+            scope = node.scope(quote(f"socketio-sessions.{self.channel}"))
+        self._sessions.open(scope)
+        return scope
+
+    def _log(self, what: object, error: Exception) -> None:
+        if isinstance(error, DrainError):
+            logger = self._get_logger() if self.server is None else self.logger or log
+            logger.warning("%s has not reached all servers yet: %s", what, error)
+        else:
+            self._get_logger().error("%s failed: %s", what, error)
+
+    def _list(self, change: Callable[..., None], *session: Any) -> None:
+        try:
+            change(*session)
+        except (ClosedError, ForkedError):
+            return  # the next node of this process will list all sessions
+        except CrdtPubSubError as error:
+            self._log("list of sessions", error)
+
+    # ---------------------------------------------------------------- called by python-socketio
+
+    def initialize(self) -> None:
+        """See python-socketio."""
+        self._listens = not self.write_only
+        self._state = None  # the state of an earlier emit has no inbox
+        super().initialize()
+
+    def basic_enter_room(
+        self, sid: str, namespace: str, room: Hashable, eio_sid: str | None = None
+    ) -> None:
+        """See python-socketio."""
+        super().basic_enter_room(sid, namespace, room, eio_sid=eio_sid)
+        if room is None:
+            self._list(self._sessions.begin, namespace, sid)
+        elif room != sid:
+            self._list(self._sessions.enter, namespace, sid, room)
+
+    def basic_leave_room(self, sid: str, namespace: str, room: Hashable) -> None:
+        """See python-socketio."""
+        super().basic_leave_room(sid, namespace, room)
+        self._list(self._sessions.leave, namespace, sid, room)
+
+    def pre_disconnect(self, sid: str, namespace: str) -> Any:
+        """See python-socketio."""
+        # First: the disconnect handler may tell the others who is still there.
+        self._list(self._sessions.end, namespace, sid)
+        return super().pre_disconnect(sid, namespace)
+
+    def basic_disconnect(self, sid: str, namespace: str, **kwargs: Any) -> None:
+        """See python-socketio."""
+        self._list(self._sessions.end, namespace, sid)
+        super().basic_disconnect(sid, namespace, **kwargs)

@@ -1,0 +1,276 @@
+"""`AsyncManager` and `Manager`: the calls that wait for the node."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from socketio.async_pubsub_manager import AsyncPubSubManager
+from socketio.pubsub_manager import PubSubManager
+
+from crdtpubsub import (
+    BindError,
+    ClosedError,
+    ConfigError,
+    CrdtPubSubError,
+    DrainError,
+    Exit,
+    Node,
+    Scope,
+    SyncNode,
+    SyncScope,
+    WouldBlockError,
+)
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.socketio.base import EMITS, WAIT_S, Base, NodeState
+from crdtpubsub.socketio.sessions import find_sessions
+
+_POLL_S: Final = 0.2
+_RETRY_S: Final = 5.0
+
+_NETWORK_ERRORS: Final = (BindError, ClosedError, DrainError, WouldBlockError)
+"""Errors that the caller of `emit` has not caused, and that are only logged."""
+
+
+class AsyncManager(Base, AsyncPubSubManager):
+    """A client manager for `socketio.AsyncServer`, with which many processes are one server.
+
+    `AsyncServer(client_manager=AsyncManager())` is the whole setting for the processes of one user
+    on one host. The node of the process starts at the first client or emit.
+
+    `AsyncManager(write_only=True)` emits from a process without a server, such as a script. Its
+    `emit` returns when all servers have the event, or after 2 s.
+
+    Args:
+        channel: a name. Servers with different names do not know each other.
+        write_only: only emit, and have no clients.
+        logger: a logger to use instead of that of the server.
+        json: a module like `json`, for `write_only`; a server has its own.
+        node: a `Node` or a `Scope`, which the manager never closes. Servers in one scope are not
+            separated by `channel`. None: `Node.shared(**options)`.
+        options: arguments of `Node`, as for `Node.shared`: `seeds`, `bind`, `secret` and others.
+
+    Raises:
+        ConfigError: an argument is not valid, `node` is combined with `options`, or this process
+            uses eventlet.
+        TypeError: `Node` has no such argument.
+    """
+
+    _node_types = (Node, Scope)
+
+    async def participants(self, namespace: str = "/", room: Any = None) -> list[str]:
+        """Return the session ids of the clients in a room, on all servers.
+
+        A session is listed from when its connect handler has accepted it until its disconnect
+        handler is called. The sessions of a killed process disappear within milliseconds.
+
+        Args:
+            namespace: the Socket.IO namespace.
+            room: a room, or a list of rooms; None: all clients of the namespace.
+
+        Raises:
+            BindError, ConfigError: the node of this process cannot start.
+        """
+        state, scope = await self._open(), self._open_sessions()
+        if not state.knows_sessions:
+            with suppress(TimeoutError):  # sessions may never stop changing
+                await state.node.converged(timeout=WAIT_S)
+            state.knows_sessions = True
+        return find_sessions(scope, namespace, room)
+
+    async def _join(self) -> NodeState:
+        """Start the node, and listen on it."""
+        state = self._state_on(self._given or await Node.shared(**self._options))
+        if state.inbox is not None:
+            await state.inbox.join(EMITS)
+        return state
+
+    async def _open(self) -> NodeState:
+        """Listen first and meet the other servers then: nothing is missed in between."""
+        state = self._state
+        if state is None or not state.ready:
+            state = await self._join()
+            with suppress(TimeoutError):
+                await state.node.met(0, timeout=WAIT_S)
+            if state.inbox is not None:
+                self._open_sessions()  # after `met`, which would wait during session churn
+            state.has_met = True
+        return state
+
+    async def _publish(self, data: dict[str, Any]) -> None:
+        text = self.json.dumps(data)
+        try:
+            state = await (self._open() if self._listens else self._join())
+            if state.inbox is None:  # no client yet: a task queue may end this process at once
+                await self._emit_and_flush(state.emits, data["method"], text)
+            else:
+                await state.emits.publish(EMITS, text, exclude=state.inbox)
+        except _NETWORK_ERRORS as error:
+            self._log(data["method"], error)
+
+    async def _listen(self) -> AsyncIterator[Any]:
+        while True:
+            state = None
+            try:
+                state = await self._join()
+                async for item in state.inbox:
+                    if isinstance(item, Exit):
+                        await state.inbox.join(EMITS)
+                    else:
+                        yield item.data
+                        await asyncio.sleep(0)  # reading a backlog never suspends
+            except ClosedError:  # the node closed during a join
+                if self._given is not None:  # its owner may yet start the node or reopen the scope
+                    await asyncio.sleep(_POLL_S)
+                    continue
+            except CrdtPubSubError as error:
+                self._log("listening", error)
+                await asyncio.sleep(_RETRY_S)
+                continue
+            # The process ends, or this manager will be used again, on another node.
+            while self._state is state:  # noqa: ASYNC110  (another thread sets the state)
+                await asyncio.sleep(_POLL_S)
+
+    async def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
+        """See python-socketio. The first clients wait until this server receives all emits."""
+        sid: str | None = await super().pre_connect(eio_sid, namespace)
+        if sid is not None and (self._state is None or not self._state.ready):
+            try:
+                await self._open()
+            except CrdtPubSubError as error:
+                self._log("connect", error)
+            if self.is_pre_disconnected(sid, namespace):  # the client has not waited
+                await self.disconnect(sid, namespace, ignore_queue=True)
+                return None
+        return sid
+
+    async def connect(self, sid: str, namespace: str) -> str | None:
+        """See python-socketio."""
+        connected: str | None = await super().connect(sid, namespace)
+        if connected is not None:
+            self._list(self._sessions.add, namespace, connected)
+        return connected
+
+    async def _handle_disconnect(self, message: dict[str, Any]) -> None:
+        if self.server is not None:  # a write-only manager has no server
+            await super()._handle_disconnect(message)
+
+
+class Manager(Base, PubSubManager):
+    """A client manager for `socketio.Server` and Flask-SocketIO: many processes are one server.
+
+    `Server(client_manager=Manager())` or `SocketIO(app, client_manager=Manager())` is the whole
+    setting for the processes of one user on one host. It works with threads, and with gevent after
+    `monkey.patch_all()`. The node of the process starts at the first client or emit.
+
+    `Manager(write_only=True)` emits from a process without a server, such as a cron script or a
+    Celery worker. Its `emit` returns when all servers have the event, or after 2 s.
+
+    The arguments and errors are those of `AsyncManager`, but `node` is a `SyncNode` or `SyncScope`.
+    """
+
+    _node_types = (SyncNode, SyncScope)
+
+    def initialize(self) -> None:
+        """See python-socketio."""
+        if self.server is not None and "gevent" in self.server.async_mode:
+            monkey = sys.modules.get("gevent.monkey")
+            if monkey is None or not monkey.is_module_patched("threading"):
+                raise ConfigError(
+                    f"async_mode={self.server.async_mode!r} needs gevent.monkey.patch_all() at the "
+                    "beginning of the program"
+                )
+        super().initialize()
+
+    def participants(self, namespace: str = "/", room: Any = None) -> list[str]:
+        """Return the session ids of the clients in a room, on all servers.
+
+        See `AsyncManager.participants`.
+        """
+        state, scope = self._open(), self._open_sessions()
+        if not state.knows_sessions:
+            with suppress(TimeoutError):  # sessions may never stop changing
+                state.node.converged(timeout=WAIT_S)
+            state.knows_sessions = True
+        return find_sessions(scope, namespace, room)
+
+    def _join(self) -> NodeState:
+        """Start the node, and listen on it."""
+        state = self._state_on(self._given or SyncNode.shared(**self._options))
+        if state.inbox is not None:
+            state.inbox.join(EMITS)
+        return state
+
+    def _open(self) -> NodeState:
+        """Listen first and meet the other servers then: nothing is missed in between."""
+        state = self._state
+        if state is None or not state.ready:
+            state = self._join()
+            with suppress(TimeoutError):
+                state.node.met(0, timeout=WAIT_S)
+            if state.inbox is not None:
+                self._open_sessions()  # after `met`, which would wait during session churn
+            state.has_met = True
+        return state
+
+    def _publish(self, data: dict[str, Any]) -> None:
+        text = self.json.dumps(data)
+        try:
+            state = self._open() if self._listens else self._join()
+            if state.inbox is None:  # no client yet: a task queue may end this process at once
+                scope = state.emits._scope  # noqa: SLF001  (its asyncio twin)
+                run(self._emit_and_flush(scope, data["method"], text))
+            else:
+                state.emits.publish(EMITS, text, exclude=state.inbox)
+        except _NETWORK_ERRORS as error:
+            self._log(data["method"], error)
+
+    def _listen(self) -> Iterator[Any]:
+        while True:
+            state = None
+            try:
+                state = self._join()
+                for item in state.inbox:
+                    if isinstance(item, Exit):
+                        state.inbox.join(EMITS)
+                    else:
+                        yield item.data
+                        self.server.sleep(0)  # reading a backlog never suspends
+            except ClosedError:  # the node closed during a join
+                if self._given is not None:  # its owner may yet start the node or reopen the scope
+                    self.server.sleep(_POLL_S)
+                    continue
+            except CrdtPubSubError as error:
+                self._log("listening", error)
+                self.server.sleep(_RETRY_S)
+                continue
+            # The process ends, or this manager will be used again, on another node.
+            while self._state is state:
+                self.server.sleep(_POLL_S)
+
+    def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
+        """See python-socketio. The first clients wait until this server receives all emits."""
+        sid: str | None = super().pre_connect(eio_sid, namespace)
+        if sid is not None and (self._state is None or not self._state.ready):
+            try:
+                self._open()
+            except CrdtPubSubError as error:
+                self._log("connect", error)
+            if self.is_pre_disconnected(sid, namespace):  # the client has not waited
+                self.disconnect(sid, namespace, ignore_queue=True)
+                return None
+        return sid
+
+    def connect(self, sid: str, namespace: str) -> str | None:
+        """See python-socketio."""
+        connected: str | None = super().connect(sid, namespace)
+        if connected is not None:
+            self._list(self._sessions.add, namespace, connected)
+        return connected
+
+    def _handle_disconnect(self, message: dict[str, Any]) -> None:
+        if self.server is not None:  # a write-only manager has no server
+            super()._handle_disconnect(message)

@@ -1,0 +1,100 @@
+"""The lists of sessions and their rooms, which all servers share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable
+from json import JSONEncoder
+from typing import Any, Final
+
+from crdtpubsub import SyncClient, SyncScope
+from crdtpubsub.concurrency.native import cooperative_rlock
+from crdtpubsub.names import quote
+
+_json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
+
+node_lock: Final = cooperative_rlock()
+"""Held for a moment, when a manager begins to use a node."""
+
+os.register_at_fork(
+    before=node_lock.acquire, after_in_parent=node_lock.release, after_in_child=node_lock.release
+)
+
+
+class Sessions:
+    """Lists the sessions of this server for all servers.
+
+    Each session is a client that receives no messages. Sessions have their own scope, so that a
+    process that only emits need not load the lists. A change is visible at once, and waits for
+    nothing: all calls are also made within event loops.
+    """
+
+    def __init__(self) -> None:
+        self._scope: SyncScope | None = None
+        self._rooms: dict[tuple[str, str], set[Hashable]] = {}
+        self._clients: dict[tuple[str, str], SyncClient | None] = {}
+
+    def open(self, scope: SyncScope) -> None:
+        """List the sessions in this scope, also those that are there already."""
+        with node_lock:
+            if self._scope is None or self._scope.node.id != scope.node.id:
+                self._scope = scope
+                for session in tuple(self._clients):
+                    self.add(*session)
+
+    def begin(self, namespace: str, sid: str) -> None:
+        """Remember the rooms of a session, which is not listed yet."""
+        self._rooms[namespace, sid] = {None}
+
+    def add(self, namespace: str, sid: str) -> None:
+        """List a session in all its rooms."""
+        session = namespace, sid
+        self._clients[session] = None
+        if self._scope is not None:
+            client = self._clients[session] = self._scope.client(sid, max_pending=0)
+            for room in tuple(self._rooms.get(session, ())):
+                client.join(_channel_of(namespace, room))
+        if session not in self._rooms:  # another thread ended it meanwhile
+            self.end(namespace, sid)
+
+    def end(self, namespace: str, sid: str) -> None:
+        """Remove a session from all lists."""
+        self._rooms.pop((namespace, sid), None)
+        if (client := self._clients.pop((namespace, sid), None)) is not None:
+            client.close()
+
+    def enter(self, namespace: str, sid: str, room: Hashable) -> None:
+        """List a session in this room, too."""
+        if (rooms := self._rooms.get((namespace, sid))) is not None:
+            rooms.add(room)
+            if (client := self._clients.get((namespace, sid))) is not None:
+                client.join(_channel_of(namespace, room))
+
+    def leave(self, namespace: str, sid: str, room: Hashable) -> None:
+        """Remove a session from the list of this room."""
+        if (rooms := self._rooms.get((namespace, sid))) is not None:
+            rooms.discard(room)
+            if (client := self._clients.get((namespace, sid))) is not None:
+                client.leave(_channel_of(namespace, room))
+
+
+def _channel_of(namespace: str, room: Hashable) -> str:
+    """Return the channel that lists a room; None is the room of everybody.
+
+    Equal rooms have the same channel on all servers: 7 and "7" differ, "a" and a StrEnum "a" do
+    not. JSON shows where the room ends, since clients can choose the name of a namespace.
+    """
+    return quote(f"{_json(room)} {namespace}")
+
+
+def find_sessions(scope: SyncScope, namespace: str, room: Any) -> list[str]:
+    """Return the session ids that are listed in a room, or in any of several rooms."""
+    found: dict[str, None] = {}
+    several = hasattr(room, "__len__") and not isinstance(room, str)
+    for one in room if several else [room]:
+        members = scope.members(_channel_of(namespace, one))
+        if not members and isinstance(one, str):  # each session is alone in a room of its name
+            everybody = scope.members(_channel_of(namespace, None))
+            members = tuple([member for member in everybody if member.id == one])
+        found.update(dict.fromkeys([member.id for member in members]))
+    return list(found)

@@ -1,0 +1,133 @@
+"""A process that does not reach the others of its project says so, and why."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from io import StringIO
+from typing import Any
+
+import django
+import pytest
+from django.core.management import CommandError, call_command
+
+from crdtpubsub import Node
+from crdtpubsub.discovery import RUNTIME_DIR
+from crdtpubsub.django import ChannelLayer, local
+from crdtpubsub.testing import private_cluster
+from tests.integrations.django.helpers import HELLO, got, joined, server
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, until
+
+pytestmark = pytest.mark.net
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    records = [record for record in caplog.records if "reach" in record.getMessage()]
+    assert {(x.name, x.levelname) for x in records} <= {("crdtpubsub.django", "WARNING")}
+    return [record.getMessage() for record in records]
+
+
+@pytest.mark.parametrize(
+    ("config", "direct", "cause"),
+    [
+        ({"secret_key": "another"}, False, "SECRET_KEY differs from that of web"),
+        ({"prefix": "another"}, False, "the same SECRET_KEY, prefix"),
+        ({"cluster": "shop"}, False, "is in cluster 'shop', and others run in 'default'"),
+        ({"bind": "tcp://127.0.0.1:*"}, True, "their seeds"),
+    ],
+    ids=["key", "prefix", "cluster", "address"],
+)
+@async_test
+async def test_sender_that_is_apart_warns_once(
+    config: dict[str, Any], cause: str, direct: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Node(name="web") as node:
+        web, task = ChannelLayer(node=node), ChannelLayer(**config)
+        channel = await joined(web, "room")
+        for _ in range(3):
+            await (task.send(channel, HELLO) if direct else task.group_send("room", HELLO))
+        (warning,) = [text for text in warnings_in(caplog) if "reached nobody" in text]
+        assert cause in warning
+
+
+@async_test
+async def test_senders_that_reach_only_each_other_warn(caplog: pytest.LogCaptureFixture) -> None:
+    """The workers of a task queue, under another user than the server."""
+    web = server()
+    await joined(web, "room")
+    with private_cluster():
+        tasks = [server(0), server(1)]
+        for task in tasks:
+            await task.group_channels("room")
+        for task in tasks:
+            await task.group_send("room", HELLO)
+        assert len(warnings_in(caplog)) == 2
+        for text in ("another user", "another container", os.environ[RUNTIME_DIR]):
+            assert text in warnings_in(caplog)[0]
+
+
+@async_test
+async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog) -> None:
+    task = server(1)
+    for losses in (1, 2):
+        async with Node() as node:
+            web = ChannelLayer(node=node)
+            channel = await web.new_channel()
+            await node.met(0, timeout=WAIT_S)
+            await web.group_add("room", channel)
+            await web.group_discard("room", channel)
+            await node.converged(timeout=WAIT_S)
+            for layer in (task, web):
+                await layer.group_send("room", HELLO)
+            assert len(warnings_in(caplog)) == losses - 1
+        assert task._local is not None
+        await until(lambda: not task._local.scope.channels())  # type: ignore[union-attr]
+        await task.group_send("room", HELLO)
+        assert len(warnings_in(caplog)) == losses
+
+
+@async_test
+async def test_servers_with_random_keys_warn(caplog, monkeypatch) -> None:
+    """Each worker reaches its own consumers, so no message reaches nobody."""
+    monkeypatch.setattr(local, "SWEEP_S", 0.002)
+    workers = [server(number, secret_key=f"key {number}") for number in range(2)]
+    channels = [await joined(worker, "room") for worker in workers]
+    await until(lambda: len(warnings_in(caplog)) == 2)
+    for worker, channel in zip(workers, channels, strict=True):
+        await worker.group_send("room", HELLO)
+        assert await got(worker, channel) == HELLO
+        assert worker._local is not None
+        worker._local._isolation.check_server()
+    assert ["SECRET_KEY differs" in text for text in warnings_in(caplog)] == [True, True]
+
+
+@async_test
+async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
+    django.setup()
+
+    async def check(*arguments: str) -> list[str]:
+        await asyncio.to_thread(call_command, "check_channel_layer", *arguments, stdout=output)
+        return output.getvalue().splitlines()
+
+    output = StringIO()
+    with pytest.raises(CommandError, match=r"no process of this project.*another user"):
+        await check()
+    with pytest.raises(CommandError, match=r"CHANNEL_LAYERS\['other'\] must be"):
+        await check("--layer", "other")
+    nodes = [await Node.shared(name=name) for name in ("web", "task", "old", "blog", "plain")]
+    configs: list[dict[str, Any]] = [{}, {}, {"secret_key": "old"}, {"prefix": "blog"}]
+    layers = [ChannelLayer(node=node, **x) for node, x in zip(nodes, configs, strict=False)]
+    await layers[0].new_channel()
+    for layer in layers:
+        await layer.group_channels("room")
+    await (await Node.shared()).close()  # a command is a new process
+    *peers, advice = await check()
+    assert sorted(peers) == [
+        "NOT reached blog: has the prefix 'blog'",
+        "NOT reached old: has another SECRET_KEY",
+        "NOT reached plain: has not used this channel layer",
+        "reached     task: has had no consumer",
+        "reached     web: runs consumers",
+    ]
+    assert "another container" in advice
