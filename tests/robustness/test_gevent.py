@@ -102,11 +102,12 @@ print("done")
 """
 
 CHANNEL_LAYER = """
-import asyncio, gevent, os
+import asyncio, gevent, os, threading
 from asgiref.sync import async_to_sync
 from crdtpubsub import SyncNode
 from crdtpubsub.django import ChannelLayer, local
 
+threading.excepthook = lambda failed: (print(failed.exc_value, flush=True), os._exit(1))
 local.SWEEP_S = local.FORWARD_S = 0.001
 maintain, rounds = local.LocalLayer._maintain, []
 
