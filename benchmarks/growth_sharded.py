@@ -64,7 +64,7 @@ async def _hold_full(pipe: Pipe, nodes: int, channels: int, memberships: int) ->
 
 async def _hold_marks(pipe: Pipe, nodes: int, channels: int, memberships: int) -> None:
     rng, each = Random(1), memberships // nodes
-    known = Interests(Config().owner_members_max, lambda _marks: None)
+    known = Interests(Config().owner_members_max, lambda *_: None)
     packed = [
         pack_marks({mark_of(f"channel:{rng.randrange(channels):07}") for _ in range(each)})
         for _ in range(min(nodes - 1, 20))  # some of them several times, which weighs the same

@@ -3,13 +3,15 @@
 Sketch    MemberSet.join 5 us; merge 3 us a membership; encode a publication 1.5 us, decode it 4
           us; a cached route 0.3 us; `members()` from the cache 0.3 us; `await publish` without a
           member 4 us; a delivery to a local queue 0.3 us.
-Setup     One process. The set, the codec and the engine by themselves; then a `Node` alone.
+Setup     One process. The set, the codec and the engine by themselves; then a `Node` alone. Two
+          nodes compare a pattern for each user with a channel for each, while new users arrive.
 Measures  Each step in a loop, garbage collector on, `--repeat` times: CPU time of the thread for
           the pure steps, and of the process (I/O thread included) for `Node`. The best repeat
           counts, since anything above it is noise from other processes.
 Excludes  Building the arguments.
 Compares  `reference: dict insert` and `reference: msgpack pack`, in the same loop.
 Run       python -m benchmarks.micro --repeat 5
+          python -m benchmarks.micro --users 5000 50000
 Prints    One JSON line a step: us (best), us_median, n; and the bytes that a client takes.
 """
 
@@ -21,13 +23,14 @@ import random
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import product
 from statistics import median
 from time import monotonic, process_time, thread_time
 from typing import Any
 
 from benchmarks.harness.output import emit, parser
 from benchmarks.systems.packing import pack, unpack
-from crdtpubsub import Client, Node
+from crdtpubsub import Client, Node, Subscription
 from crdtpubsub.crdt.delta import PATTERN, Delta
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.engine import Engine
@@ -229,7 +232,7 @@ def engine_route(patterns: int = 0) -> tuple[float, int]:
 
 
 def new_routes(patterns: int) -> tuple[float, int]:
-    """The first publication to a channel: it is compared with all patterns."""
+    """The first publication to a channel: its patterns are looked up."""
     engine = new_engine()
     for number in range(patterns):
         engine.writer(0.0).join(DEFAULT_SCOPE, f"topic-{number}.*", "me", meta=PATTERN)
@@ -355,6 +358,37 @@ async def message_steps(node: Node, found: Found) -> None:
     found["wall: local delivery to 1000, read"] = (monotonic() - start, 100 * len(listeners))
 
 
+async def user_steps(users: int, shape: str) -> Found:
+    """Publish on one node to `users` subscribers of another, and add one for each 50 messages."""
+    found: Found = {}
+    kind = "patterns" if "*" in shape else "channels"
+    async with (
+        Node("tcp://127.0.0.1:*") as here,
+        Node("tcp://127.0.0.1:*", seeds=[here.endpoint]) as there,
+    ):
+        subscriptions: list[Subscription] = []
+
+        async def subscribe() -> None:
+            name = shape.format(len(subscriptions))
+            options = here.subscribe(pattern=name) if "*" in name else here.subscribe(name)
+            subscriptions.append(await options)
+
+        for _ in range(few(users)):
+            await subscribe()
+        await there.met(timeout=300)
+        channels = [shape.format(user).replace("*", "mail") for user in range(few(users))]
+        for case in ("first message", "later message"):
+            with step(found, f"{case} to each of {users} {kind} {shape}", len(channels)):
+                for number, channel in enumerate(channels):
+                    if number % 50 == 0:
+                        await subscribe()
+                        await here.synced(timeout=300)
+                    await there.publish(channel, number)
+                await there.flush(timeout=300)
+        assert {each.client.pending for each in subscriptions[: len(channels)]} == {2}
+    return found
+
+
 async def client_bytes() -> dict[str, int]:
     """Return the memory of a client before its first message, including its membership."""
     found: dict[str, int] = {}
@@ -413,14 +447,23 @@ STEPS: dict[str, Step] = {
 def main() -> None:
     cli = parser(__doc__)
     cli.add_argument("--repeat", type=int, default=3)
+    cli.add_argument("--users", type=int, nargs="+", help="only compare patterns with channels")
+    cli.add_argument("--shapes", nargs="+", default=["user.{}.mail", "user.{}.*"])
     args = cli.parse_args()
+    for users, shape in product(args.users or [5000], args.shapes):
+        report_each([asyncio.run(user_steps(users, shape)) for _ in range(args.repeat)])
+    if args.users:
+        return
     for name, step in STEPS.items():
         report(name, [step() for _ in range(args.repeat)])
-    nodes = [asyncio.run(node_steps()) for _ in range(args.repeat)]
-    for name in nodes[0]:
-        report(name, [found[name] for found in nodes])
+    report_each([asyncio.run(node_steps()) for _ in range(args.repeat)])
     for name, each_bytes in asyncio.run(client_bytes()).items():
         emit("micro", f"memory of {name}", bytes=each_bytes)
+
+
+def report_each(runs: list[Found]) -> None:
+    for name in runs[0]:
+        report(name, [found[name] for found in runs])
 
 
 def report(step: str, runs: list[tuple[float, int]]) -> None:

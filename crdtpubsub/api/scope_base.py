@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import threading
-import warnings
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from crdtpubsub.api.addressing import addressed, excluded, in_ms
 from crdtpubsub.api.bulk import batch_seqs, in_batches
 from crdtpubsub.api.client import Client, Subscription
+from crdtpubsub.api.patterns import read_patterns, warn_of_wildcards
 from crdtpubsub.api.presence import Presence
 from crdtpubsub.api.requests import Requester
 from crdtpubsub.api.types import Address, Member, Peer, Stats, check_recipient, stats_of
@@ -111,6 +111,7 @@ class ScopeBase:
 
         This ends every membership that this node knows, and every `add_channel`. Each of these
         clients gets one `Exit`. Clients that join on other nodes at the same time stay members.
+        `channel` is no pattern, and subscriptions to patterns go on.
 
         Args:
             channel: the channel. If there is none of this name, nothing happens.
@@ -407,10 +408,10 @@ class ScopeBase:
                 `close` the client.
             replace: replace an older client of the same id, for a user who reconnects. If it is
                 open on this node, it is closed. If it is on another node, its memberships end in
-                all channels that the new client joins. The old client gets an `Exit` for each. If
-                two clients join at the same time on different nodes, the one with the smaller node
-                id ends. Pass True for all clients of this id. On a node that has just started, a
-                join first waits for the members: for its `timeout`, or else for a second.
+                all channels that the new client joins. The old client gets an `Exit` for each, with
+                `replaced` set. If neither node knew of the other's join, the client that was opened
+                later stays. Pass True for all clients of this id. On a node that has just started,
+                a join first waits for the members: for its `timeout`, or else for a second.
             max_age_s: drop each message whose `Message.age_s` is greater when it is read, or when a
                 full queue needs its place. `dropped` counts them. None: no limit.
             on_gap: a function without arguments, called when the client may have missed messages:
@@ -448,7 +449,7 @@ class ScopeBase:
         id: str | None = None,
         meta: object = None,
         queue: str | None = None,
-        pattern: str | None = None,
+        pattern: str | Collection[str] | None = None,
         visible: bool = True,
         max_pending: int | None = None,
         max_pending_bytes: int = MAX_PENDING_BYTES,
@@ -470,11 +471,12 @@ class ScopeBase:
             meta: the metadata of the member, as for `join`.
             queue: a queue group, as for `join`. A message counts as delivered when it is in the
                 queue of one member of the group, not when the work is done.
-            pattern: also receive the messages of all channels that match this text, and of those
-                that are created later. `*` stands for any text, dots included, and no other
-                character is special: `orders.*`. Each message is received once, and
-                `Message.channel` is its own channel. A subscriber is not a member of channels that
-                only match the pattern. A pattern cannot be combined with `queue`.
+            pattern: a pattern, or a list of them: also receive the messages of all channels that
+                match, and of those that are created later. `*` stands for any text, dots included:
+                `orders.*`. No other character is special, and the wildcards of other systems cause
+                a warning. Each message is received once, and `Message.channel` is its own channel.
+                A subscriber is not a member of channels that only match, and gets no `request` for
+                them. A pattern cannot be combined with `queue`.
             visible: whether others see the member, as for `join`.
             max_pending: the length of the queue in messages, as for `client`, at least 1.
             max_pending_bytes: the length of the queue in bytes, as for `client`.
@@ -487,24 +489,19 @@ class ScopeBase:
             ConfigError: there is no channel and no pattern, or an argument is not valid.
             InvalidNameError, ClosedError, ForkedError: nothing was changed.
         """
-        if not channels and pattern is None:
+        patterns = read_patterns(pattern)
+        if not channels and not patterns:
             raise ConfigError("subscribe needs at least one channel, or a pattern")
         for channel in channels:
-            if "*" in check_channel(channel) and pattern is None:
-                warnings.warn(
-                    f"{channel!r} is subscribed to as one channel of that name; for all channels "
-                    f"that match, use subscribe(pattern={channel!r})",
-                    stacklevel=2,
-                )
+            check_channel(channel)
         if queue is not None:
             check_group(queue)
-        if pattern is not None:
-            check_channel(pattern)
-            if queue is not None or pattern in channels:
-                raise ConfigError(
-                    f"pattern={short_repr(pattern)} cannot be combined with queue=, or with a "
-                    "channel of the same name"
-                )
+        if patterns and (queue is not None or not {*patterns}.isdisjoint(channels)):
+            raise ConfigError(
+                f"pattern={short_repr(pattern)} cannot be combined with queue=, or with a "
+                "channel of the same name"
+            )
+        warn_of_wildcards(channels, patterns)
         self._membership_meta(None, visible=visible)
         if max_pending == 0:
             raise ConfigError("max_pending must be at least 1, got 0; only client() accepts 0")
@@ -517,7 +514,7 @@ class ScopeBase:
             max_age_s=max_age_s,
             on_gap=on_gap,
         )
-        return Subscription(client, channels, meta, queue, pattern=pattern, visible=visible)
+        return Subscription(client, channels, meta, queue, patterns=patterns, visible=visible)
 
     async def publish(
         self,
@@ -708,7 +705,9 @@ class ScopeBase:
         If `to` is a channel, its members take turns; members on a node that is suspected to be down
         are asked only if there are no others. If a member certainly did not receive the request
         (it left, its queue is full, its node was restarted or is closing), the next one is asked.
-        If it may have received the request, no other is asked: a request is never handled twice.
+        So it is if the request was discarded unread: it expired or was pushed out of the queue, or
+        the client or its node was closed. If the member may have read the request, no other is
+        asked: a request is never handled twice.
 
         Args:
             to: a channel; or a `Member` or an `Address`, as for `send`, to ask that client only.
@@ -724,8 +723,8 @@ class ScopeBase:
             NoMembersError: the channel has no member on a reachable node, except for `exclude`.
                 Nothing was sent.
             UnreachableError: there is no connection to the members, or all refused the request, and
-                it was not carried out. Or the node of the member went down or left before it
-                answered, and the request may have been carried out; the message says which.
+                it was not carried out. Or the member has read it and can no longer answer, or its
+                node went down or left, and it may have been carried out; the message says which.
             TimeoutError: no answer came in time; the message names the member. The request may have
                 been carried out, or may still be. A late answer is dropped, and counted as
                 `replies_late`.
@@ -931,7 +930,7 @@ class ScopeBase:
             began_at, owner = monotonic(), message.owner
             # Leave time to send the message to those that are known.
             limit_s = confirm_s - min(confirm_s / 2, self._runtime.config.publish_wait_max_s)
-            known = bool if owner is None else partial(self._runtime.queries.is_linked, owner)
+            known = None if owner is None else partial(self._runtime.queries.is_linked, owner)
             try:
                 unanswered = await self._wait_for_members(message, limit_s, known)
             except BaseException:  # cancelled: callers rely on the message being queued by now
@@ -955,7 +954,7 @@ class ScopeBase:
         return ticket.receipt(self._runtime.queries.names_of)
 
     async def _wait_for_members(
-        self, message: Outgoing, timeout_s: float, enough: Callable[[], object]
+        self, message: Outgoing, timeout_s: float, enough: Callable[[], object] | None
     ) -> list[str]:
         return await wait_for_members(self._runtime, message.scope, timeout_s, enough)
 
@@ -980,9 +979,7 @@ class ScopeBase:
         self._runtime.memberships.join(pattern, client._mailbox, "", PATTERN)  # noqa: SLF001
 
     def _packed_meta(self, meta: object) -> bytes:
-        codec = self._runtime.codec
-        default = None if codec is None else codec.default
-        return pack(meta, self._runtime.config.meta_bytes_max, "metadata", default)
+        return pack(meta, self._runtime.config.meta_bytes_max, "metadata", self._runtime.codec)
 
     def _meta(self, channel: str, client: Client) -> bytes:
         self._check_own(client)
@@ -1015,7 +1012,8 @@ class ScopeBase:
                 raise ConfigError(
                     f"merge=True needs a dict as present metadata, which is {short_repr(known)}"
                 )
-            packed = self._packed_meta(known | meta)
+            merged = known | unpack(self._packed_meta(meta))  # both as the codec has written them
+            packed = pack(merged, self._runtime.config.meta_bytes_max, "metadata")
             done = self._runtime.memberships.update(channel, client._mailbox, packed, old)  # noqa: SLF001
 
     def _join_plain(self, channel: str, client: Client) -> None:
@@ -1079,7 +1077,7 @@ class CodecPacker:
     """A thread-safe replacement for `ThreadPacker` on a node with a codec."""
 
     def __init__(self, codec: Codec) -> None:
-        self._default = codec.default
+        self._codec = codec
 
     @property
     def packer(self) -> Self:
@@ -1088,7 +1086,7 @@ class CodecPacker:
 
     def pack(self, data: Any, limit_bytes: int) -> bytes:
         """See `wire.payload.pack`."""
-        return pack(data, limit_bytes, default=self._default)
+        return pack(data, limit_bytes, codec=self._codec)
 
 
 def packers_of(codec: Codec | None) -> ThreadPacker | CodecPacker:

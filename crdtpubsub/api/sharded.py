@@ -92,7 +92,7 @@ class ShardedScope(Scope):
             await wait_for_members(self._runtime, self._scope_name, timeout_s, enough)
 
     async def _wait_for_members(
-        self, message: Outgoing, timeout_s: float, enough: Callable[[], object]
+        self, message: Outgoing, timeout_s: float, enough: Callable[[], object] | None
     ) -> list[str]:
         until = monotonic() + timeout_s
         awaited = await super()._wait_for_members(message, timeout_s, enough)
@@ -278,11 +278,12 @@ class ShardedScope(Scope):
         """See `Node.publish`."""
         if confirm is not None:
             check_seconds("confirm", confirm)
-        if after is not None and confirm is None:
+        if after is not None:
             check_token(after)
-            await wait_until_seen_here(self._runtime, after, None)
-            await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
-            after = None
+            await wait_until_seen_here(self._runtime, after, confirm)  # it may bring queue groups
+            if confirm is None:
+                await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
+                after = None
         if self._shard.may_miss_groups(channel):
             await self._find_groups(channel, confirm)
         return await super().publish(

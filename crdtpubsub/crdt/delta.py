@@ -112,12 +112,14 @@ class Delta:
 
 @dataclass(slots=True)
 class Change:
-    """The effect of a write or a merge on one owner's memberships, without declarations."""
+    """The effect of a write or a merge on one owner's memberships."""
 
     owner: NodeId
     joined: list[MemberRow] = field(default_factory=list)
     removed: list[MemberRow] = field(default_factory=list)
     updated: list[MemberRow] = field(default_factory=list)
+    undeclared: list[MemberRow] = field(default_factory=list)
+    """The declarations that were removed. The lists above have none."""
     channels: list[str] = field(default_factory=list)
     """Unwatched channels that had bulk joins, which `joined` omits: see `MemberSet.watched`."""
     superseded: int = 0

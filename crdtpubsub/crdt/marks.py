@@ -29,13 +29,21 @@ NUMBERS_MAX: Final = 1 << _NUMBER_BITS
 LOG_MAX: Final = 4096
 """Changes that an owner remembers. A peer that is further behind gets the whole list."""
 
-_GROUPED: Final = b"queue group"
+MEMBERS: Final = 1
+GROUPS: Final = 2
+DECLARED: Final = 4
+"""The kinds of marks: for members without a queue group, with one, and for `add_channel`."""
+
+_PERSONS: Final = {MEMBERS: b"", GROUPS: b"queue group", DECLARED: b"declared"}
 
 
-def mark_of(channel: str, *, grouped: bool = False) -> int:
-    """Return the mark of a channel; `grouped`: that of its members in queue groups."""
-    person = _GROUPED if grouped else b""
-    return int.from_bytes(blake2b(channel.encode(), digest_size=4, person=person).digest())
+def mark_of(channel: str, kind: int = MEMBERS) -> int:
+    return int.from_bytes(blake2b(channel.encode(), digest_size=4, person=_PERSONS[kind]).digest())
+
+
+def marks_of(channel: str) -> list[int]:
+    """Return the channel's marks of all kinds."""
+    return [mark_of(channel, kind) for kind in _PERSONS]
 
 
 PATTERNS: Final = mark_of("")
@@ -151,7 +159,7 @@ class OwnMarks:
     def __init__(self, version: int = 1) -> None:
         self.version = version
         self.sum = 0
-        self._channels: dict[str, int] = {}  # 1: members without a queue group, 2: with, 3: both
+        self._channels: dict[str, int] = {}  # their `kinds`
         self._counts: dict[int, int] = {}  # mark -> number of local channels; hashes may collide
         self._log: deque[tuple[int, int]] = deque()  # (version, mark), rising
         self._log_from = version  # changes after this version are in the log
@@ -160,7 +168,7 @@ class OwnMarks:
         return len(self._counts)
 
     def kinds(self, channel: str) -> int:
-        """Return 1 for a channel with members, 2 for one with queue groups, 3 for both, or 0."""
+        """Return the sum of the kinds of marks that the channel has."""
         return self._channels.get(channel, 0)
 
     def channels(self) -> Iterable[str]:
@@ -175,9 +183,9 @@ class OwnMarks:
         before = self._channels.pop(channel, 0)
         if kinds:
             self._channels[channel] = kinds
-        for kind in (1, 2):
+        for kind in _PERSONS:
             if (kinds ^ before) & kind:
-                mark = mark_of(channel, grouped=kind == 2)
+                mark = mark_of(channel, kind)
                 (self._add if kinds & kind else self._discard)(mark, version)
 
     def _add(self, mark: int, version: int) -> None:

@@ -157,6 +157,19 @@ class MemberSet:
             if (state := self._owners.get(owner)) and state.channels.get(channel) is clients
         }
 
+    def is_member(self, owner: NodeId, channel: str, client: str) -> bool:
+        """Return whether the client has joined `channel`, and not a pattern of the same text."""
+        joined = client in self.clients(owner, channel)
+        return joined and self.unlisted(owner, channel).get(client) != PATTERN
+
+    def observed(self, channel: str) -> dict[NodeId, Mapping[str, int]]:
+        """Return `by_owner` without the subscribers to a pattern of the same text."""
+        found = self.by_owner(channel)
+        for owner, clients in found.items():
+            if PATTERN in (marks := self.unlisted(owner, channel)).values():
+                found[owner] = {c: seq for c, seq in clients.items() if marks.get(c) != PATTERN}
+        return found
+
     def clients(self, owner: NodeId, channel: str) -> Mapping[str, int]:
         """Return a live view of client id -> seq for one owner and channel."""
         state = self._owners.get(owner)
@@ -568,6 +581,8 @@ class MemberSet:
         extra = self._remove_entry(state, channel, client, seq)
         if client != DECLARATION:
             change.removed.append((channel, client, seq, extra))
+        else:
+            change.undeclared.append((channel, client, seq, extra))
 
     def _remove_entry(self, state: Owner, channel: str, client: str, seq: int) -> Extra:
         """Remove an entry and return its extra. A newer seq of the same client stays."""

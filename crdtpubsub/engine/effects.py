@@ -180,6 +180,7 @@ class Exited:
     channel: str
     client: str
     cause: Cause
+    replaced: bool = False  # by a client with the same id
 
 
 @fast_dataclass

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.intervals import Ranges, pairs
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Changed, Effect, Exited, PeerChanged, Send
@@ -132,7 +133,8 @@ class Checks:
         members = process.engine.member_set(scope)
         for owner, clients in members.by_owner(channel).items():
             if members.holds(owner):
-                self.journal.removal(scope, owner, sum(1 << b for b in clients.values()))
+                seqs = [b for b in clients.values() if members.attributes(owner, b)[2] != PATTERN]
+                self.journal.removal(scope, owner, sum(map(_BIT, seqs)))
 
     def opening(self, process: Process, scope: str) -> None:
         if scope not in self.scopes[process.node]:

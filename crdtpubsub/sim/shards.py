@@ -7,17 +7,19 @@ the main script.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass
 from operator import methodcaller
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub.crdt.delta import PATTERN
-from crdtpubsub.crdt.marks import PATTERNS, mark_of
+from crdtpubsub.crdt.intervals import from_seqs
+from crdtpubsub.crdt.marks import DECLARED, MEMBERS, mark_of
+from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.sharding.state import ShardedState
-from crdtpubsub.names import NodeId
+from crdtpubsub.names import DECLARATION, NodeId
 
 if TYPE_CHECKING:
     from crdtpubsub.sim.process import Process
@@ -29,6 +31,7 @@ SHARDED: Final = "sharded"
 
 _CHANNELS: Final = tuple(f"room {number}" for number in range(5))
 _CLIENTS: Final = ("ann", "bob", "cid")
+_PATTERNS: Final = ("room*", "room 1*", "*2", "*m 3*")
 _SETTLED_S: Final = 30.0
 """Followers ask again after 20 s, if something was lost."""
 
@@ -58,6 +61,17 @@ class _Asked:
     counter: int
 
 
+@dataclass(slots=True)
+class _Written:
+    """A token, and the versions of its node's members at that time, by sequence number."""
+
+    owner: Process
+    state: ShardedState
+    token: Token
+    live: dict[int, int]
+    next_seq: int
+
+
 class Shards:
     """The sharded scope workload of one simulation."""
 
@@ -67,11 +81,14 @@ class Shards:
         self._full = self._rng.choice((0.0, 0.0, 0.4))
         self._payload_count = 0
         self._asked: list[_Asked] = []
+        self._written: deque[_Written] = deque(maxlen=3)
 
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
         rng = self._rng
+        for written in self._written:
+            self._check_seen(written)
         active = [process for process in self._world.running() if not process.paused]
         if not active or rng.random() < 0.4:
             return
@@ -80,25 +97,40 @@ class Shards:
             self._open(process)
         channel, client = rng.choice(_CHANNELS), rng.choice(_CLIENTS)
         roll = rng.random()
-        if roll < 0.35:
-            meta = rng.randbytes(2) if rng.random() < 0.2 else None
-            if meta is not None and meta[0] < 40:
-                channel, client, meta = "room*", "all", PATTERN
-            process.feed(lambda writer: writer.join(SHARDED, channel, client, meta=meta))
-        elif roll < 0.6:
-            if rng.random() < 0.1:
-                channel, client = "room*", "all"
-            process.feed(lambda writer: writer.leave(SHARDED, channel, client))
+        if roll < 0.6:
+            self._write(process, channel, client, joins=roll < 0.35)
         elif roll < 0.66:
             process.feed(lambda writer: writer.follow(SHARDED, channel))
         elif roll < 0.7:
             self._remove(process, channel)
-        elif roll < 0.71:
+        elif roll < 0.72:
             process.feed(lambda writer: writer.close_scope(SHARDED))
+            if rng.random() < 0.5:  # peers may not notice that it was closed
+                self._open(process)
+                process.feed(
+                    methodcaller("join", SHARDED, rng.choice(_PATTERNS), "all", "", PATTERN)
+                )
         elif roll < 0.9:
             self._publish(process, channel)
         else:
             self._ask(process, channel, rng.choice((0.3, 3.0)))
+
+    def _write(self, process: Process, channel: str, client: str, *, joins: bool) -> None:
+        rng = self._rng
+        meta = rng.randbytes(2) if rng.random() < 0.2 else None
+        if (roll := rng.random()) < 0.15:
+            channel, client, meta = rng.choice(_PATTERNS), "all", PATTERN
+        elif roll < 0.25 and joins:
+            client, meta = DECLARATION, None
+        if joins:
+            process.feed(lambda writer: writer.join(SHARDED, channel, client, meta=meta))
+        else:
+            process.feed(lambda writer: writer.leave(SHARDED, channel, client))
+        if (state := sharded_state(process)) is not None and rng.random() < 0.5:
+            token, members = Token(SHARDED, state.token()), state.members
+            live = members.live(process.node, members.seen(process.node))[1]
+            self._written.append(_Written(process, state, token, live, members.next_seq))
+            process.push_pending_changes(SHARDED)
 
     def _open(self, process: Process) -> None:
         sharded = self._rng.random() >= self._full
@@ -108,9 +140,9 @@ class Shards:
         """End all memberships of that channel that this node knows."""
         members = process.engine.member_set(SHARDED)
         elsewhere = [
-            (owner, tuple(x for seq in sorted(clients.values()) for x in (seq, seq + 1)))
+            (owner, from_seqs(clients.values()))
             for owner, clients in members.by_owner(channel).items()
-            if not members.holds(owner) and len(clients) == 1
+            if not members.holds(owner)
         ]
         process.feed(lambda writer: writer.delete_channel(SHARDED, channel))
         process.feed(lambda writer: writer.ask_to_remove(SHARDED, elsewhere))
@@ -154,11 +186,33 @@ class Shards:
             theirs, known = sharded_state(other), state.interests.peers.get(other.node)
             if theirs is None or known is None or known.version != theirs.marks.version:
                 continue
-            subscribed = other.node in theirs.members.subscribers(channel)
-            if subscribed and other.node in state.interests.owners(PATTERNS):
-                self._fail(process, f"knows of patterns of {other.index}, and skips it")
-            if theirs.marks.kinds(channel):
+            if theirs.marks.kinds(channel) & ~DECLARED:
                 self._fail(process, f"knows the marks of {other.index}, and skips it")
+
+    def _check_seen(self, written: _Written) -> None:
+        """Check that each follower that has seen the token lists what its node had written."""
+        owner, own = written.owner.node, written.state.members
+        if sharded_state(written.owner) is not written.state:
+            return
+        for process in self._world.running():
+            state = sharded_state(process)
+            if state is None or owner not in state.interests.peers:
+                continue
+            if not (process.engine.is_visible(owner) and state.seen(written.token.writes)):
+                continue
+            for channel in _CHANNELS if process.engine.link_of(owner) else ():
+                seqs = [own.clients(owner, x).get("all") for x in own.patterns.matching(channel)]
+                links = dict(process.engine.route(SHARDED, channel).links)
+                if written.live.keys() & seqs and owner not in links:
+                    self._fail(process, f"has seen a token, and skips its pattern for {channel}")
+            for channel in filter(state.follows.complete, state.follows):
+                listed = state.members.clients(owner, channel).values()
+                held = {seq: state.members.attributes(owner, seq)[0] for seq in listed}
+                stayed = written.live.keys() & own.clients(owner, channel).values()
+                if any(held.get(seq, -1) < written.live[seq] for seq in stayed) or any(
+                    seq < written.next_seq and seq not in written.live for seq in held
+                ):
+                    self._fail(process, f"has seen a token, and lacks its changes in {channel}")
 
     def _fail(self, process: Process, what: str) -> None:
         self._world.checks.fail(f"sharded scope: node {process.index} {what}")
@@ -198,8 +252,11 @@ class Shards:
             return f"knows marks {known.version}, there are {theirs.marks.version}"
         for channel in _CHANNELS:
             marked = other.node in state.interests.owners(mark_of(channel))
-            if marked != bool(theirs.marks.kinds(channel) & 1):
+            if marked != bool(theirs.marks.kinds(channel) & MEMBERS):
                 return f"{channel} is marked: {marked}"
+            links = dict(process.engine.route(SHARDED, channel).links)
+            if other.node in own.subscribers(channel) and other.node not in links:
+                return f"misses a pattern that matches {channel}"
             if channel in state.follows and members.clients(other.node, channel) != own.clients(
                 other.node, channel
             ):
@@ -253,7 +310,7 @@ class Shards:
     ) -> None:
         members = other.engine.member_set(SHARDED)
         subscribed = members.subscribers(channel).get(other.node, set())
-        clients = subscribed.union(members.clients(other.node, channel))
+        clients = subscribed.union(members.clients(other.node, channel)) - {DECLARATION}
         got = [client for client, _, data in other.delivered if data == payload]
         if sorted(got) != sorted(clients):
             what = f"said {payload!r} to {[*clients]} on {other.index}, and {got} got it"

@@ -38,13 +38,17 @@ async def test_new_client_replaces_the_old_one_on_any_node() -> None:
             await made[1].wait_for(channel, timeout=WAIT_S)
         new = made[1].client("ann", replace=True)
         await new.join("room")
-        assert await exits(old) == Exit("room", "removed")
+        notice = await exits(old)
+        assert (notice, notice.replaced) == (Exit("room", "removed"), True)
         await only(new, "room", seen_by=made)
         await only(old, "hall", seen_by=made)
         assert await made[1].join_many([("hall", new)]) == 1
         assert await exits(old) == Exit("hall", "removed")
         await only(new, "room", "hall", seen_by=made)
         assert old.pending == new.pending == 0, "one exit for each membership"
+        await made[1].synced(timeout=WAIT_S)
+        await made[2].leave("room", new.address)
+        assert not (await exits(new)).replaced
 
 
 @async_test
@@ -59,7 +63,8 @@ async def test_on_its_own_node_the_old_client_is_closed() -> None:
         await new.join("room")
         await made[0].publish("room", "after")
         assert (await message(old.client)).data == "before"
-        assert await exits(old.client) == Exit("room", "removed")
+        notice = await exits(old.client)
+        assert (notice, notice.replaced) == (Exit("room", "removed"), True)
         with pytest.raises(ClosedError):
             await old.get(timeout=WAIT_S)
         await old.close()

@@ -9,11 +9,14 @@ from typing import Any
 import pytest
 
 from crdtpubsub import (
+    Address,
     ClosedError,
     ConfigError,
     Exit,
     InvalidNameError,
+    Member,
     NoMembersError,
+    Outcome,
     Scope,
 )
 from tests.support.coroutines import async_test
@@ -136,6 +139,63 @@ async def test_members_of_other_nodes_are_removed_by_their_nodes() -> None:
         await full.wait_for("room", 1, timeout=WAIT_S)
         assert await full.del_channel("room") == 1
         assert await clients[2].get(timeout=WAIT_S) == Exit("room", "removed")
+
+
+@async_test
+async def test_follower_knows_each_change_that_was_waited_for() -> None:
+    async with sharded(2) as (here, there):
+        for channel in map(str, range(10)):
+            await there.wait_for(channel, 0, timeout=WAIT_S)
+            async with here.client() as worker:
+                await worker.join(channel, queue="workers", wait="all", timeout=WAIT_S)
+                assert there.count(channel) == there.publish_nowait(channel, 1) == 1
+                await worker.update(channel, meta=2)
+                await here.synced(timeout=WAIT_S)
+                assert there.members(channel)[0].meta == 2
+            await here.synced(timeout=WAIT_S)
+            assert there.count(channel) == 0
+
+
+@pytest.mark.parametrize("members", [0, 1])
+@async_test
+async def test_del_channel_ends_the_add_channel_of_another_node(members: int) -> None:
+    async with sharded(3, full=1) as (here, there, full):
+        await there.add_channel("room")
+        await there.join_many([("room", there.client()) for _ in range(members)])
+        await there.synced(timeout=WAIT_S)
+        assert await here.del_channel("room") == members
+        assert there.local_channels() == ()
+        await here.synced(timeout=WAIT_S)
+        assert full.channels() == ()
+
+
+@pytest.mark.parametrize("full", [0, 1, 2])
+@async_test
+async def test_pattern_is_no_member_of_the_channel_of_that_name(full: int) -> None:
+    async with sharded(2, full=full) as scopes:
+        subscriptions = [await scope.subscribe(pattern="room.*", id="ann") for scope in scopes]
+        for ender, other in (scopes, scopes[::-1]):
+            await other.client().join("room.*", wait="all", timeout=WAIT_S)
+            assert await ender.del_channel("room.*") == 1
+            assert not await ender.leave("room.*", Address(other.node.id, "ann"))
+            for scope in scopes:
+                stale = Member("room.*", "ann", scope.node.id)
+                assert (await ender.send(stale, 1, confirm=WAIT_S)).members == 0
+            await ender.synced(timeout=WAIT_S)
+        for subscription in subscriptions:
+            assert (subscription.client.channels, subscription.client.pending) == (("room.*",), 0)
+            with pytest.raises(ConfigError, match="cannot join a channel of the same name"):
+                await subscription.client.join("room.*")
+            await subscription.close()
+
+
+@async_test
+async def test_confirmed_publication_after_a_token_reaches_the_new_queue_group() -> None:
+    async with sharded(2) as (here, there):
+        for channel in map(str, range(10)):
+            await there.client().join(channel, queue="workers")
+            receipt = await here.publish(channel, 1, after=there.token(), confirm=WAIT_S)
+            assert dict(receipt.groups) == {"workers": Outcome.DELIVERED}
 
 
 @async_test

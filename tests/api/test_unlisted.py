@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from crdtpubsub import Change, ConfigError, Exit, NoMembersError, Snapshot
+from crdtpubsub import (
+    Change,
+    ConfigError,
+    Exit,
+    InvalidNameError,
+    NoMembersError,
+    Snapshot,
+    SyncNode,
+)
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
@@ -122,6 +132,34 @@ async def test_client_of_another_node_joins_without_being_listed() -> None:
         assert here.members("room") == there.members("room") == ()
         await there.publish("room", "hello", confirm=WAIT_S)
         assert (await message(client)).data == "hello"
+
+
+@async_test
+async def test_subscription_to_several_patterns_gets_each_message_once() -> None:
+    async with nodes(2) as (here, there), here.subscribe(pattern=["a.*", "*.b", "a.*"]) as both:
+        assert both.client.channels == ("*.b", "a.*")
+        await here.synced(timeout=WAIT_S)
+        for channel in ("a.b", "c.c", "a.c", "c.b"):
+            await there.publish(channel, None)
+        assert [(await message(both.client)).channel for _ in range(3)] == ["a.b", "a.c", "c.b"]
+        with pytest.raises(ConfigError, match="or a pattern"):
+            here.subscribe(pattern=[])
+        with pytest.raises(InvalidNameError):
+            here.subscribe(pattern=["a.*", ""])
+
+
+def test_wildcards_of_other_systems_cause_a_warning_at_the_caller() -> None:
+    meant = {"orders.>": "orders.*", "orders.#": "orders.*", "orders/+/paid/#": "orders/*/paid/*"}
+    calls = [((name,), None, right) for name, right in meant.items()]
+    calls += [((), name, right) for name, right in meant.items()]
+    calls += [((), "#", "*"), ((), ["a.*", "room?"], "room*"), ((), "room[12]", "room*")]
+    calls += [(("orders.*",), "users.*", "orders.*")]
+    with SyncNode() as node:
+        for channels, pattern, right in calls:
+            with pytest.warns(UserWarning, match=re.escape(f"pattern={right!r}")) as caught:
+                node.subscribe(*channels, pattern=pattern).close()
+            assert [warning.filename for warning in caught] == [__file__]
+        node.subscribe("#", "#general", "c++", "a->b", pattern=["c#.*", "list[1].*"]).close()
 
 
 @async_test

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from crdtpubsub.crdt.marks import (
     ARRAYS,
+    GROUPS,
     LOG_MAX,
     NUMBERS_MAX,
     MarkTable,
@@ -64,7 +65,7 @@ def test_changes_since_a_version_lead_to_the_present_marks(
         mine.put(channel, kinds, version)
         kinds_of[channel] = kinds
         marked = {mark_of(name) for name, some in kinds_of.items() if some & 1}
-        marked |= {mark_of(name, grouped=True) for name, some in kinds_of.items() if some & 2}
+        marked |= {mark_of(name, GROUPS) for name, some in kinds_of.items() if some & 2}
         states[version] = marked
     now = states[version]
     assert (mine.version, len(mine), mine.sum) == (version, len(now), sum(now))
@@ -100,6 +101,6 @@ def test_peer_behind_the_log_gets_all_marks() -> None:
 
 def test_marks_are_spread_and_packed_alike_everywhere() -> None:
     assert pack_marks([mark_of("room"), 1]) == b"\0\0\0\x01" + mark_of("room").to_bytes(4)
-    assert mark_of("room") != mark_of("room", grouped=True)
+    assert mark_of("room") != mark_of("room", GROUPS)
     places = Counter(mark_of(f"user:{n}") >> 18 for n in range(50_000))
     assert max(places.values()) < 20

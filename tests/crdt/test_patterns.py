@@ -1,11 +1,76 @@
-"""The table of patterns keeps those in use, and no others for long."""
+"""The index of patterns: what it finds, what that costs, and what it keeps."""
 
+from fnmatch import fnmatchcase
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from crdtpubsub.crdt import patterns as module
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.patterns import Patterns
 from crdtpubsub.names import NodeId
 
 ME, PEER = NodeId("1" * 32), NodeId("2" * 32)
+
+
+steps = st.one_of(
+    st.tuples(
+        st.sampled_from(["subscribe", "unsubscribe"]), st.text("ab*", min_size=1, max_size=5)
+    ),
+    st.tuples(st.just("route"), st.text("ab*", min_size=1, max_size=4)),
+)
+
+
+@given(st.lists(steps, min_size=20, max_size=60), st.sampled_from([2, 1024]))
+def test_cached_results_equal_those_of_a_scan(steps, limit):
+    subscribed, cache = set(), {}
+    with patch.multiple(Patterns, SWEEP_MIN=4, AFFECTED_MAX=limit, CHANNELS_MAX=4 * limit):
+        table = Patterns(subscribed.__contains__)
+        table.changed = lambda names: [
+            cache.pop(x, None) for x in ([*cache] if names is None else names)
+        ]
+        for step, name in steps:
+            if step == "route":
+                found = table.matching(name) if table else []
+                assert len(found) == len(set(found))
+                cache[name] = subscribed.intersection(found)
+                continue
+            if step == "subscribe":
+                subscribed.add(name)
+            elif subscribed:
+                subscribed.remove(name := min(subscribed, key=lambda x, name=name: (x < name, x)))
+            table.touch(name)
+            for channel, found in cache.items():
+                assert found == {x for x in subscribed if fnmatchcase(channel, x)}
+        for channel, found in cache.items():
+            assert found == {x for x in subscribed if fnmatchcase(channel, x)}
+
+
+@pytest.mark.parametrize("shape", ["user.{}.*", "*.user.{}", "app.*.user.{}", "app.*.user.{}.*"])
+def test_channel_is_compared_with_few_of_many_patterns(shape):
+    table = Patterns()
+    for user in range(2000):
+        table.touch(shape.format(user))
+    with patch.object(module, "_matches", wraps=module._matches) as compare:
+        for user in range(0, 2000, 20):
+            pattern = shape.format(user)
+            assert table.matching(pattern.replace("*", "mail")) == [pattern]
+    assert compare.call_count <= 5 * 100
+
+
+@pytest.mark.parametrize("shape", ["user.{}.*", "*.user.{}", "app.*.user.{}"])
+def test_new_pattern_invalidates_only_its_own_channels(shape):
+    table, invalidated = Patterns(), []
+    table.touch("other.*")
+    channels = [shape.format(user).replace("*", "mail") for user in range(2000)]
+    for channel in channels:
+        table.matching(channel)
+    table.changed = invalidated.append
+    table.touch(shape.format(1234))
+    assert invalidated == [[channels[1234]]]
 
 
 def test_patterns_without_subscribers_are_dropped_on_all_nodes():

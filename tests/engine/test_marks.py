@@ -38,7 +38,7 @@ def marks_of(known: Interests, peer: NodeId, channels: str) -> set[str]:
     st.randoms(use_true_random=False),
 )
 def test_marks_at_a_version_are_those_of_their_owner(steps, random) -> None:  # type: ignore[no-untyped-def]
-    hers, known = OwnMarks(), Interests(1000, lambda _marks: None)
+    hers, known = OwnMarks(), Interests(1000, lambda *_: None)
     known.meet(PEER)
     known.meet(OTHER)
     known.take(OTHER, Marks("s", 0, 2, mark_of("a").to_bytes(4)))
@@ -88,7 +88,7 @@ def since_and_version(marks: OwnMarks, since: int) -> tuple[int, int, bytes, byt
 
 
 def test_peer_with_too_many_marks_is_sent_everything() -> None:
-    known = Interests(2, lambda _marks: None)
+    known = Interests(2, lambda *_: None)
     known.meet(PEER)
     known.take(PEER, Marks("s", 0, 2, pack_marks([1, 2])))
     assert (known.peers[PEER].version, known.unknown) == (2, {})
@@ -105,7 +105,7 @@ def test_peer_with_too_many_marks_is_sent_everything() -> None:
 
 
 def test_list_that_is_refused_cancels_the_one_being_loaded() -> None:
-    known = Interests(5, lambda _marks: None)
+    known = Interests(5, lambda *_: None)
     known.meet(PEER)
     known.take(PEER, Marks("s", 0, 2, pack_marks(range(5))))
     known.work()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from crdtpubsub.crdt.memberset import MemberSet
@@ -37,7 +35,6 @@ def test_fuzzing_with_one_seed_is_repeatable() -> None:
 
 
 def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    apply = Replication._apply
     match bug:
         case "a check that lets a list pass":
             monkeypatch.setattr(fields, "number", lambda _what, value, _most: value)
@@ -48,11 +45,7 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
             monkeypatch.setattr(Replication, "gap", gap)
         case "a client gets no Exit":
-
-            def silent(self: Replication, state: Any, change: Any, **_kw: object) -> None:
-                apply(self, state, change, by_client=True)
-
-            monkeypatch.setattr(Replication, "_apply", silent)
+            monkeypatch.setattr(Replication, "_exit", lambda *_, **__: None)
         case "own births run away":
             monkeypatch.setattr(MemberSet, "skip", _runaway)
 

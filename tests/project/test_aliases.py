@@ -91,6 +91,7 @@ def test_pickles_of_a_release_are_read(release: Path) -> None:
         else:
             assert repr(value) == old_repr
     assert pickle.loads(pickles["receipt"][0]).held == ()
+    assert pickle.loads(pickles["exit"][0]).replaced is False
 
 
 @pytest.mark.parametrize("old", MOVED)

@@ -149,6 +149,21 @@ async def test_one_of_two_concurrent_replacements_remains() -> None:
         assert first.pending == second.pending == 0
 
 
+@pytest.mark.parametrize("old_is_smaller", [True, False])
+@async_test
+async def test_client_in_a_scope_that_was_just_opened_stays(old_is_smaller: bool) -> None:
+    async with nodes(2) as made:
+        first, second = sorted(made, key=lambda node: node.id, reverse=not old_is_smaller)
+        old = first.scope("tenant").client("ann", replace=True)
+        core_of(first).engine.replication.replacing["ann"] -= 60.0  # opened a minute ago
+        await old.join("room")
+        scope = second.scope("tenant")
+        with core_of(first).lock:  # its members arrive after the join
+            at_once(scope.join_many([("room", scope.client("ann", replace=True))]))
+        assert (await exits(old)).replaced
+        await until(lambda: [member.node for member in scope.members("room")] == [second.id])
+
+
 @async_test
 async def test_one_of_each_pair_of_concurrent_replacements_remains() -> None:
     async with nodes(2) as made:

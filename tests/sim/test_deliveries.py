@@ -294,7 +294,7 @@ def gap_never_flagged(patch: pytest.MonkeyPatch) -> None:
 
 
 def dropped_messages_not_counted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SendCounters, "skip", lambda *_: None)
+    patch.setattr(SendCounters, "skip", lambda *_, **__: None)
     patch.setattr(Stream, "flag_gap", lambda _: None)
 
 
@@ -323,16 +323,15 @@ def gap_signalled_late(patch: pytest.MonkeyPatch) -> None:
         (dropped_messages_not_counted, "on_gap was not called"),
         (unanswered_confirmation_forgotten, "on_gap was not called"),
         (gap_signalled_late, "on_gap was not called"),
-        (repeats_delivered, "twice|out of order|times|on_gap was not called"),
-        (held_in_reverse, "out of order|twice|times|on_gap was not called"),
+        (repeats_delivered, "delivered twice"),
+        (held_in_reverse, "out of order"),
     ],
 )
 def test_planted_bug_breaks_a_random_world(
     plant: Callable[[pytest.MonkeyPatch], None], finding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    failure = next(filter(None, (run_world(seed).failure for seed in range(40))), "none")
-    assert any(words in failure for words in finding.split("|")), failure
+    assert any(finding in run_world(seed).failure for seed in range(40))
 
 
 @pytest.mark.parametrize(("cls", "name"), [(Discovery, "includes"), (Unsynced, "add")])

@@ -31,7 +31,7 @@ def unknown_marks_count_as_empty(patch: pytest.MonkeyPatch) -> None:
 
 
 def routes_outlive_marks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ShardedRouter, "marks_changed", lambda self, marks: self.on_marks(marks))
+    patch.setattr(ShardedRouter, "marks_changed", lambda *_: None)
 
 
 def gaps_not_requested(patch: pytest.MonkeyPatch) -> None:
@@ -66,7 +66,16 @@ def removals_not_sent_to_followers(patch: pytest.MonkeyPatch) -> None:
 
 def lost_follow_updates_not_detected(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Follows, "refresh", lambda *_: None)
+    patch.setattr(Follows, "expect", lambda *_: None)
     patch.setattr("crdtpubsub.engine.sharding.follows.REPEAT_S", 1000.0)
+
+
+def token_seen_before_the_members(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Follows, "is_current", lambda *_: True)
+
+
+def declarations_not_marked(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("crdtpubsub.engine.sharding.state.DECLARED", 0)
 
 
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
@@ -74,8 +83,10 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (routes_outlive_marks, "skips it|got it|whose marks are unknown"),
     (gaps_not_requested, "knows marks|knows no marks|skips it"),
     (a_list_counts_before_it_is_complete, "marked|skips it|got it|knows marks"),
-    (removals_not_sent_to_followers, "sees others there"),
-    (lost_follow_updates_not_detected, "sees others there"),
+    (removals_not_sent_to_followers, "sees others there|has seen a token"),
+    (lost_follow_updates_not_detected, "sees others there|has seen a token"),
+    (token_seen_before_the_members, "has seen a token"),
+    (declarations_not_marked, "sees others there|has seen a token"),
 )
 
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
+from functools import partial
+from operator import is_
 
 import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.marks import mark_of
 from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.engine.sharding.state import FRAMES_PER_S, ShardedState
+from crdtpubsub.names import DECLARATION
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Process
@@ -309,6 +314,71 @@ def test_changes_during_a_link_reset_arrive_with_the_new_link(targets: tuple[int
     assert world.slots[0].engine.route(CHAT, "b.1").links
     assert not world.slots[0].engine.route(CHAT, "c.1").links
     assert world.members(0, "room", scope=CHAT) == truth(world)
+
+
+@pytest.mark.parametrize("how", ["link reset", "frames lost", "partition"])
+def test_scope_that_was_reopened_unnoticed_is_followed_again(how: str) -> None:
+    world = sharded_world(1, nodes=2)
+    reader, route = world.slots[1], partial(world.slots[0].engine.route, CHAT)
+    reader.feed(lambda writer: writer.join(CHAT, "old.*", "ann", meta=PATTERN))
+    join(world, 1, "room", "ann")
+    follow(world, 0)
+    world.run_for(1.0)
+    weather = world.network.weather
+    if how == "link reset":
+        reset_links(world, 0, 1)
+    elif how == "partition":
+        world.partition(1)
+    else:
+        world.network.weather = replace(weather, loss=1.0)
+    reader.feed(lambda writer: writer.close_scope(CHAT))
+    reader.feed(lambda writer: writer.open_scope(CHAT, sharded=True))
+    reader.feed(lambda writer: writer.join(CHAT, "new.*", "bob", meta=PATTERN))
+    join(world, 1, "room", "bob")
+    world.run_for(0.2)
+    world.network.weather = weather
+    world.heal()
+    world.run_for(4.0)
+    assert (bool(route("old.1").links), bool(route("new.1").links)) == (False, True)
+    assert world.members(0, "room", scope=CHAT) == {"bob@1"}
+
+
+def test_declaration_is_followed_and_removed_but_attracts_no_messages() -> None:
+    world = sharded_world(1, nodes=3, full=1)
+    ender, maker, full = world.slots
+    join(world, 1, "room", DECLARATION)
+    world.run_for(0.1)
+    assert world.publish(0, "room", b"x", scope=CHAT) == (0, 0, 0)
+    follow(world, 0)
+    world.run_for(0.1)
+    seq = state(ender).members.clients(maker.node, "room")[DECLARATION]
+    ender.feed(lambda writer: writer.ask_to_remove(CHAT, [(maker.node, (seq, seq + 1))]))
+    world.run_for(0.1)
+    assert [p.engine.member_set(CHAT).by_owner("room") for p in (ender, maker, full)] == [{}] * 3
+    world.run_for(1.5)
+    assert len(state(ender).interests.table) == 0
+
+
+@pytest.mark.parametrize("full", [0, 2], ids=["sharded", "full"])
+def test_new_pattern_keeps_the_routes_of_other_channels(full: int) -> None:
+    world = sharded_world(1, nodes=2, full=full)
+
+    def subscribe(user: int) -> None:
+        world.slots[1].feed(lambda writer: writer.join(CHAT, f"user.{user}.*", "ann", meta=PATTERN))
+        world.run_for(0.1)
+
+    def routes() -> list[Route]:
+        return [p.engine.route(CHAT, f"user.{user}.mail") for user in (1, 2) for p in world.slots]
+
+    subscribe(1)
+    before = routes()
+    subscribe(2)
+    after = routes()
+    assert [route.members for route in (*before, *after)] == [1, 1, 0, 0, 1, 1, 1, 1]
+    assert [*map(is_, before, after)] == [True, True, False, False]
+    leave(world, 1, "user.2.*", "ann")
+    world.run_for(0.1)
+    assert [route.members for route in routes()] == [1, 1, 0, 0]
 
 
 def test_follow_waits_for_an_owner_that_is_alive_but_unlinked() -> None:

@@ -40,5 +40,6 @@ class Invitations:
             return 0, 1
         membership = invite.scope, invite.channel, invite.client
         replication.join(*membership, invite.group, invite.meta)
+        state.raise_version()  # the inviter may ask sharded peers whether they have seen the join
         cluster.count("invites_accepted")
         return 1, 0

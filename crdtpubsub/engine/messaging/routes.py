@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Protocol
 
@@ -68,7 +68,7 @@ class Router:
         self.round_robin = round_robin
         self._routes: dict[str, Route] = {}
         self._all_members: dict[str, tuple[Route, tuple[GroupMember, ...]]] = {}
-        members.patterns.changed = self._routes.clear  # a pattern may affect any route
+        members.patterns.changed = self.forget_routes
 
     @property
     def routes(self) -> Mapping[str, Route]:
@@ -113,6 +113,13 @@ class Router:
 
     def forget(self, channel: str) -> None:
         self._routes.pop(channel, None)
+
+    def forget_routes(self, channels: Iterable[str] | None) -> None:
+        """Invalidate the routes of these channels; None: of all."""
+        if channels is None:
+            self.clear()
+        for channel in channels or ():
+            self._routes.pop(channel, None)
 
     def changed(self, change: Change) -> None:
         """Invalidate routes after joins and leaves, and after updates that involve queue groups."""

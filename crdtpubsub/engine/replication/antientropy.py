@@ -146,8 +146,11 @@ class AntiEntropy:
         """Drain the pending ranges into bounded messages; a join that has ended is only a range."""
         messages: list[Message] = []
         small: list[Delta] = []
-        for owner, ranges in sorted(self.unpushed.items()):
-            for delta in self._deltas(owner, ranges):
+        owners = sorted(self.unpushed)
+        if len(owners) > 1:  # joins first: a client that they replace must not seem just removed
+            owners.sort(key=self.members.me.__ne__)
+        for owner in owners:
+            for delta in self._deltas(owner, self.unpushed[owner]):
                 if len(small) >= 64:
                     messages.append(Deltas(self.scope, tuple(small)))
                     small = []

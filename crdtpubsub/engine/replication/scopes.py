@@ -9,7 +9,7 @@ from typing import Final
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, from_seqs
-from crdtpubsub.crdt.marks import mark_of, pack_marks
+from crdtpubsub.crdt.marks import GROUPS, mark_of, pack_marks
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.crdt.token import Writes
@@ -20,6 +20,7 @@ from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.ledger import Ledger
+from crdtpubsub.engine.replication.replacements import Replacements
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.engine.rng import Rng
 from crdtpubsub.errors import ClosedError, ConfigError
@@ -62,6 +63,7 @@ class ScopeState:
         self.router = Router(members, cluster, round_robin, self.unsynced.peers)
         self.groups_requested: set[NodeId] = set()  # peers that `request_groups` waits for
         self.ledger = Ledger()
+        self.replacements = Replacements(scope, members, cluster)
         # Local writes that wait for `record_deferred`: the sequence number of the first join (or
         # 0), and those of the members that left at their own request.
         self.first_unrecorded_seq = 0
@@ -102,6 +104,9 @@ class ScopeState:
     def send_digest(self, peer: NodeId) -> None:
         """Send a digest to a peer in `sharded_peers`."""
 
+    def request_members(self, now: float) -> None:
+        """Send the requests for members of followed channels that are due."""
+
     def request_digests(self, stamp: int, since: int, now: float) -> None:
         """Request digests from the `sharded_peers` that have not agreed since that stamp."""
 
@@ -109,7 +114,7 @@ class ScopeState:
         """Return the summary of the local members, addressed to `scope`."""
         members = self.members
         channels = members.add_owner(members.me).grouped
-        marks = pack_marks([mark_of(channel, grouped=True) for channel in channels])
+        marks = pack_marks([mark_of(channel, GROUPS) for channel in channels])
         return Summary(scope, members.seen(members.me), marks)
 
     def introduction(self) -> list[Deltas | Summary]:
@@ -136,12 +141,16 @@ class ScopeState:
         self.record_deferred()
         if self.ledger.full:
             return None
-        return self.ledger.token(self.members.me, self.members.next_seq)
+        return self.ledger.token(self.members.me, self.raise_version())
 
     def top(self, owner: NodeId) -> int:
         """Return `Writes.top` for a token that names one membership of the owner."""
         del owner
         return 1
+
+    def raise_version(self) -> int:
+        """Return the `Writes.top` that covers all joins of this node so far."""
+        return self.members.next_seq
 
     def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool = False) -> None:
         """Record a local join, update or removal for later tokens."""
@@ -175,13 +184,6 @@ class ScopeState:
             node_ids = [*covered, *[x for x in self.ledger.owners() if not self.members.holds(x)]]
             self.ledger.equal(peer, held, node_ids)
 
-    def observed(self, channel: str) -> list[tuple[NodeId, Ranges]]:
-        """Return the channel's sequence numbers sorted by owner, including owners that are down."""
-        return [
-            (owner, from_seqs(clients.values()))
-            for owner, clients in sorted(self.members.by_owner(channel).items())
-        ]
-
     def exceeds_limit(self, delta: Delta, members_max: int) -> bool:
         """Return whether `delta` would add members to an owner that has reached the limit."""
         members, owner = self.members, delta.owner
@@ -201,7 +203,7 @@ class ScopeState:
                 return mine
             return tuple([client for client in mine if client != excluded])
         if isinstance(publication, Addressed) and (client := publication.client):
-            if channel and client not in self.members.clients(me, channel):
+            if channel and not self.members.is_member(me, channel, client):
                 return ()
             return (client,)  # the driver checks that the client exists
         if isinstance(publication, Publications):

@@ -23,6 +23,7 @@ ASKED_MAX: Final = 1024
 class _Query:
     token: Token
     seen_by: set[NodeId] = field(default_factory=set)
+    repeated_to: set[NodeId] = field(default_factory=set)
 
 
 class SeenTokens:
@@ -138,6 +139,8 @@ class SeenTokens:
     def on_ask(self, ask: Ask, sender: NodeId) -> None:
         if ask.scope in self._replication.scopes:
             seen = self.seen(Token(ask.scope, ask.writes))
+            if not seen:
+                self._replication.scopes[ask.scope].request_members(self._replication.now)
             self._replication.cluster.send([sender], Seen(ask.scope, ask.id, seen))
 
     def on_seen(self, answer: Seen, sender: NodeId, now: float) -> None:
@@ -161,3 +164,8 @@ class SeenTokens:
                 delta = state.members.delta(part.owner, ranges)
                 self._replication.cluster.send([sender], Deltas(answer.scope, (delta,)))
         self._replication.send_digest(state, self._replication.cluster.peers[sender])
+        if sender not in query.repeated_to and sender in state.sharded_peers():
+            query.repeated_to.add(sender)  # its FOLLOW preceded its answer, and has been served
+            self._replication.cluster.send(
+                [sender], Ask(answer.scope, answer.id, query.token.writes)
+            )

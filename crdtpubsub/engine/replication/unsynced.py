@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import inf
 
 from crdtpubsub.crdt.intervals import Ranges, difference
-from crdtpubsub.crdt.marks import mark_of, read_marks
+from crdtpubsub.crdt.marks import GROUPS, mark_of, read_marks
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Learned
 from crdtpubsub.engine.membership.cluster import Cluster
@@ -73,7 +73,7 @@ class Unsynced:
         """Return the peers that callers wait for; with `channel`, if they may have groups there."""
         cluster = self._cluster
         young_since = cluster.clock.now - patience_s(cluster.config)
-        mark = None if channel is None else mark_of(channel, grouped=True)
+        mark = None if channel is None else mark_of(channel, GROUPS)
         return [
             peer
             for peer, expected in self.peers.items()

@@ -38,11 +38,6 @@ class _Follow:
     awaited_since: dict[NodeId, float] = field(default_factory=dict)
     complete: bool = False
 
-    def forget(self, owner: NodeId) -> None:
-        self.answered.discard(owner)
-        self.awaited_since.pop(owner, None)
-        self.ask_at.pop(owner, None)
-
 
 class Follows:
     """The channels that this node follows."""
@@ -60,6 +55,7 @@ class Follows:
         self._owners_of = owners_of
         self._send = send
         self._follows: dict[str, _Follow] = {}
+        self._outdated: dict[NodeId, dict[str, int]] = {}  # see `expect`: channel -> version
         self._due: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []  # an item that differs from `_due` is stale
 
@@ -112,21 +108,46 @@ class Follows:
         self._due = dict.fromkeys(self._follows, 0.0)
         self._heap = [(0.0, channel) for channel in self._due]
         for follow in self._follows.values():
-            follow.ask_at.clear()
+            follow.ask_at = dict.fromkeys(follow.ask_at, 0.0)
             if anew:
                 follow.answered.clear()
 
-    def refresh(self, channels: Iterable[str], owner: NodeId | None = None) -> None:
-        """Schedule a check for new owners of the channels, and force a request to `owner`."""
+    def refresh(self, channels: Iterable[str]) -> None:
+        """Schedule a check for new and former owners of the channels."""
         for channel in channels:
-            if (follow := self._follows.get(channel)) is not None:
-                if owner is not None:
-                    follow.ask_at.pop(owner, None)
+            if channel in self._follows:
                 self._schedule(channel, 0.0)
 
+    def expect(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
+        """Ask `owner` for channels whose lists may lack its changes after that version of marks."""
+        for channel in channels:
+            if (follow := self._follows.get(channel)) is None:
+                continue
+            outdated = self._outdated.setdefault(owner, {})
+            if channel not in outdated:
+                follow.ask_at[owner] = 0.0
+                self._schedule(channel, 0.0)
+            outdated[channel] = min(version, outdated.get(channel, version))
+
+    def asked_of(self, owner: NodeId) -> list[str]:
+        """Return the channels that this node follows at `owner`."""
+        return [channel for channel, follow in self._follows.items() if owner in follow.ask_at]
+
+    def is_current(self, owner: NodeId, version: int) -> bool:
+        """Return whether no list is known to lack changes of `owner` up to that version."""
+        return all(after >= version for after in self._outdated.get(owner, {}).values())
+
     def forget(self, owner: NodeId) -> None:
-        for follow in self._follows.values():
-            follow.forget(owner)
+        for channel in self._follows:
+            self._forget_in(channel, owner)
+        self._outdated.pop(owner, None)
+
+    def _forget_in(self, channel: str, owner: NodeId) -> None:
+        follow = self._follows[channel]
+        self._outdated.get(owner, {}).pop(channel, None)
+        follow.answered.discard(owner)
+        follow.awaited_since.pop(owner, None)
+        follow.ask_at.pop(owner, None)
 
     def take(self, message: Members, sender: NodeId, now: float) -> Change | None:
         """Merge an owner's members and return the change, or None if the record is ignored."""
@@ -138,6 +159,7 @@ class Follows:
         known_below = top(self._prefix(channel, sender))
         if message.list_end and known_below >= message.list_end:
             follow.answered.add(sender)
+            self._outdated.get(sender, {}).pop(channel, None)
             follow.ask_at[sender] = now + REPEAT_S
         elif message.list_end:  # ask again only if the other parts stop coming
             follow.ask_at[sender] = now + ANSWER_S
@@ -164,6 +186,8 @@ class Follows:
             follow = self._follows[channel]
             if now >= follow.until:
                 if not wanted(channel):
+                    for owner in [*follow.ask_at]:
+                        self._forget_in(channel, owner)
                     del self._follows[channel]
                     self._members.end_channel(channel)
                     ended.append(channel)
@@ -177,13 +201,13 @@ class Follows:
         due = follow.until
         owners = sorted(self._owners_of(channel))
         for former in follow.ask_at.keys() - owners:  # without renewals, its answer goes stale
-            follow.forget(former)
+            self._forget_in(channel, former)
         for owner in owners:
             ask_at = follow.ask_at.get(owner, 0.0)
             if now >= ask_at:
                 self._send(owner, Follow(self._scope, channel, self._digest_entry(channel, owner)))
-                pause_s = REPEAT_S if owner in follow.answered else ANSWER_S
-                ask_at = follow.ask_at[owner] = now + pause_s
+                current = owner in follow.answered and channel not in self._outdated.get(owner, ())
+                ask_at = follow.ask_at[owner] = now + (REPEAT_S if current else ANSWER_S)
             due = min(due, ask_at)
         self._schedule(channel, due)
 

@@ -51,10 +51,13 @@ class PeerMarks:
 class Interests:
     """The marks of all peers of one scope. `unknown` holds the peers whose marks are unknown."""
 
-    def __init__(self, marks_max: int, changed: Callable[[Iterable[int] | None], None]) -> None:
+    def __init__(
+        self, marks_max: int, changed: Callable[[NodeId, int, Iterable[int] | None], None]
+    ) -> None:
         """Keep up to `marks_max` marks per peer.
 
-        `changed` is called with the added and removed marks, or None if any mark may have changed.
+        `changed` is called with a peer, the version of its marks before the change, and the added
+        and removed marks; or with version 0 and None if any mark may have changed.
         """
         self.peers: dict[NodeId, PeerMarks] = {}
         self.unknown: dict[NodeId, None] = {}
@@ -156,8 +159,8 @@ class Interests:
             if discard(mark, number):
                 state.count -= 1
                 state.sum -= mark
-        state.version = marks.version
-        self._changed((*present, *absent))
+        before, state.version = state.version, marks.version
+        self._changed(peer, before, (*present, *absent))
         return True
 
     def _begin(self, peer: NodeId, state: PeerMarks, marks: Marks) -> None:
@@ -181,7 +184,7 @@ class Interests:
         self._drop(state.number)
         self.peers[peer] = PeerMarks(version=version, count=self._marks_max + 1, too_many=True)
         self.unknown[peer] = None
-        self._changed(None)
+        self._changed(peer, 0, None)
 
     def _load(self, peer: NodeId) -> None:
         """Load one slice of the peer's list, and activate the list after the last slice."""
@@ -203,7 +206,7 @@ class Interests:
         state.count, state.sum = loading.count, sum(loading.marks)
         self._owners[number] = peer
         self.unknown.pop(peer, None)
-        self._changed(None)
+        self._changed(peer, 0, None)
         for marks in loading.waiting:
             self._take(peer, marks)
 

@@ -1,7 +1,7 @@
 """Pattern subscriptions in a sharded scope, which are replicated to all nodes by name.
 
-Patterns are few, and any publication may match one. So every node permanently follows a
-pseudo-channel that has the second scope name and whose members are the patterns.
+Any publication may match a pattern. So every node permanently follows a pseudo-channel that has the
+second scope name and whose members are the patterns.
 """
 
 from __future__ import annotations
@@ -22,19 +22,26 @@ class SharedPatterns:
 
     def __init__(
         self,
-        me: NodeId,
+        members: MemberSet,
         scope: str,
         part: int,
         owners: Callable[[], Iterable[NodeId]],
         send: Callable[[Iterable[NodeId], Follow | Members], None],
+        *,
+        changed: Callable[[Iterable[str] | None], object],
     ) -> None:
-        """`scope` is the second name of the scope; `owners` are the linked peers with patterns."""
+        """`scope` is the second name of the scope; `owners` are the linked peers with patterns.
+
+        `changed` is called with the channels whose routes may have changed, or None for all.
+        """
         self._scope = scope
-        self._mine = MemberSet(me)
+        # Each pattern took a join, so these numbers exceed those of an earlier opening.
+        self._mine = MemberSet(members.me, first_seq=members.next_seq)
         self._changed: list[int] = []
         self._followers = Followers(scope, self._mine, part, send)
-        self._theirs = Followed(me)
+        self._theirs = Followed(members.me)
         self._known = Patterns()
+        self._known.changed = changed
         self._follows = Follows(
             scope,
             self._theirs,
@@ -78,7 +85,7 @@ class SharedPatterns:
             patterns = self._theirs.clients(node_id, self._scope)
             if any(pattern in patterns for pattern in matching):
                 subscribed.add(node_id)
-            elif not patterns or node_id not in self._follows.answered(self._scope):
+            elif self._is_unknown(node_id):
                 unknown.add(node_id)
         return subscribed, unknown
 
@@ -87,21 +94,31 @@ class SharedPatterns:
         self._follows.follow(self._scope, now)
         self._follows.refresh((self._scope,))
 
-    def link_up(self, peer: NodeId) -> None:
-        """Exchange patterns with the peer again, because the old link may have lost changes."""
-        self._follows.refresh((self._scope,), peer)
+    def expect(self, peer: NodeId) -> None:
+        """Treat the peer's patterns as unknown and ask for them, because changes may be lost."""
+        if peer in self._follows.answered(self._scope):
+            self._known.changed(None)
+            self._follows.forget(peer)
+            self._follows.refresh((self._scope,))
+
+    def resend(self, peer: NodeId) -> None:
         self._followers.resend(peer)
 
-    def take(self, message: Members, sender: NodeId, now: float) -> bool:
-        """Merge a peer's patterns; return whether routes may have changed."""
-        was_unknown = sender not in self._follows.answered(self._scope)
+    def take(self, message: Members, sender: NodeId, now: float) -> None:
+        """Merge a peer's patterns."""
+        was_unknown = self._is_unknown(sender)
         change = self._follows.take(message, sender, now)
         if change is None:
-            return False
-        for _, pattern, _, _ in change.joined:
+            return
+        for _, pattern, _, _ in (*change.joined, *change.removed):
             self._known.touch(pattern)
         self._drop_unused([row[1] for row in change.removed])
-        return was_unknown or bool(change)
+        if self._is_unknown(sender) != was_unknown:
+            self._known.changed(None)
+
+    def _is_unknown(self, peer: NodeId) -> bool:
+        answered = peer in self._follows.answered(self._scope)
+        return not (answered and self._theirs.clients(peer, self._scope))
 
     def forget(self, node_id: NodeId) -> None:
         theirs = [*self._theirs.clients(node_id, self._scope)]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from crdtpubsub.crdt.delta import Change
-from crdtpubsub.crdt.marks import PATTERNS, mark_of
+from crdtpubsub.crdt.marks import GROUPS, PATTERNS, mark_of
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.queue_groups import RoundRobin
@@ -24,7 +24,6 @@ class ShardedRouter(Router):
     interests: Interests  # set after construction, because the two refer to each other
     follows: Follows
     patterns: SharedPatterns
-    on_marks: Callable[[Iterable[int] | None], None]
 
     def __init__(
         self,
@@ -38,27 +37,24 @@ class ShardedRouter(Router):
         self.touched: dict[str, None] = {}
         """Channels that clients of this node joined or left: their marks may have to change."""
         self.ended: list[int] = []
-        """Sequence numbers of local memberships that other nodes removed."""
+        """Sequence numbers of local memberships and declarations that other nodes removed."""
 
     def forget(self, channel: str) -> None:
         """As `Router.forget`, of a channel that a client of this node joined or left."""
         self.touched[channel] = None
         super().forget(channel)
 
-    def forget_route(self, channel: str) -> None:
-        super().forget(channel)
-
     def changed(self, change: Change) -> None:
         super().changed(change)
         if change.owner == self._members.me:
-            for rows in (change.joined, change.removed, change.updated):
+            ended = [*change.removed, *change.undeclared]
+            for rows in (change.joined, change.updated, ended):
                 self.touched.update([(row[0], None) for row in rows])
             self.touched.update(dict.fromkeys(change.channels))
-            self.ended += [row[2] for row in change.removed]
+            self.ended += [row[2] for row in ended]
 
     def marks_changed(self, marks: Iterable[int] | None) -> None:
         """Drop the routes of all channels with these marks; None: all routes."""
-        self.on_marks(marks)
         if not self._of_mark:
             return
         if marks is None or PATTERNS in marks:
@@ -81,7 +77,7 @@ class ShardedRouter(Router):
         if len(self._of_mark) >= 2 * self.ROUTES_MAX:
             self.clear()
         route = self._of_members(channel)
-        marks = mark_of(channel), mark_of(channel, grouped=True)
+        marks = mark_of(channel), mark_of(channel, GROUPS)
         for mark in marks:
             if channel not in (channels := self._of_mark.get(mark, ())):
                 self._of_mark[mark] = (*channels, channel)
@@ -153,7 +149,7 @@ class GroupLookup:
         return linked and not self._follows.complete(channel)
 
     def _unanswered(self, channel: str, also: Iterable[NodeId] = ()) -> list[NodeId]:
-        owners = [*self._interests.owners(mark_of(channel, grouped=True)), *also]
+        owners = [*self._interests.owners(mark_of(channel, GROUPS)), *also]
         answered = self._follows.answered(channel)
         return [
             owner for owner in owners if owner not in answered and self._cluster.is_visible(owner)

@@ -7,28 +7,29 @@ second scope name, see `marks_scope`.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from hashlib import blake2b
 from typing import Final
 
 from crdtpubsub.crdt import token as tokens
+from crdtpubsub.crdt.admission import SEQS_END
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.followed import ShardedMembers
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, union
-from crdtpubsub.crdt.marks import PATTERNS, OwnMarks, mark_of
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, top, union
+from crdtpubsub.crdt.marks import DECLARED, GROUPS, MEMBERS, PATTERNS, OwnMarks, mark_of, marks_of
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Cause, Changed, DigestMatched, Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
-from crdtpubsub.engine.replication.antientropy import AntiEntropy, Compared
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.rng import Rng
-from crdtpubsub.engine.sharding.follows import Followers, Follows
+from crdtpubsub.engine.sharding.follows import REPEAT_S, Followers, Follows
+from crdtpubsub.engine.sharding.full_nodes import FullNodes
 from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.engine.sharding.router import GroupLookup, ShardedRouter
-from crdtpubsub.names import NodeId
+from crdtpubsub.names import DECLARATION, NodeId
 from crdtpubsub.wire.messages import (
     Digest,
     DigestEntry,
@@ -57,6 +58,9 @@ would delay the acknowledgement that it waits for."""
 SLICE_ENDED: Final = 1000
 """Members of expired follows that are freed per slice."""
 
+REMOVALS_MAX: Final = 64
+"""A token names this many of the latest removals of other nodes' members."""
+
 _NEVER: Final = float("inf")
 _U64: Final = (1 << 64) - 1
 
@@ -68,46 +72,6 @@ def marks_scope(scope: str) -> str:
     knows which peers are sharded before they send marks, and full nodes never get these records.
     """
     return f"marks:{blake2b(scope.encode(), digest_size=16).hexdigest()}"
-
-
-class _FullNodes(AntiEntropy):
-    """Anti-entropy with full nodes.
-
-    A full node also holds the members of other sharded nodes, so its root hash differs from this
-    node's. Once the digest entries of all shared owners match, the two root hashes count as equal
-    until either changes. This node then echoes the full node's root hash; otherwise the full node
-    would keep its writes in its ledger forever.
-    """
-
-    def __init__(self, state: ScopeState, cluster: Cluster, rng: Rng) -> None:
-        super().__init__(state.scope, state.members, cluster.config, rng, cluster.count)
-        self._equal: dict[NodeId, tuple[int, int]] = {}  # full node -> its root, and this node's
-
-    def agrees(self, root: int, covered: Sequence[NodeId], peer: NodeId) -> bool:
-        return self._equal.get(peer) == (root, self.root(covered))
-
-    def compare(
-        self, rows: Digest, sender: NodeId, covered: Sequence[NodeId], now: float, *, gap_free: bool
-    ) -> Compared:
-        compared = super().compare(rows, sender, covered, now, gap_free=gap_free)
-        self._equal.pop(sender, None)
-        if compared.equal:
-            self._equal[sender] = rows.root, self.root(covered)
-        return compared
-
-    def round(self, covered: Sequence[NodeId], peer: NodeId) -> Digest:
-        return self._translated(super().round(covered, peer), peer)
-
-    def reply(self, covered: Sequence[NodeId], rows: Digest, peer: NodeId) -> Digest:
-        return self._translated(super().reply(covered, rows, peer), peer)
-
-    def _translated(self, rows: Digest, peer: NodeId) -> Digest:
-        theirs, mine = self._equal.get(peer, (0, 0))
-        return replace(rows, root=theirs) if mine == rows.root else rows
-
-    def forget(self, owner: NodeId) -> None:
-        super().forget(owner)
-        self._equal.pop(owner, None)
 
 
 class ShardedState(ScopeState):
@@ -132,11 +96,14 @@ class ShardedState(ScopeState):
             members, cluster, round_robin, self.unsynced.peers
         )
         config = cluster.config
-        self.interests = Interests(config.owner_members_max, self._routes.marks_changed)
+        self.interests = Interests(config.owner_members_max, self._marks_changed)
         self._routes.interests = self.interests
-        self.gossip = _FullNodes(self, cluster, rng)
+        self.gossip = FullNodes(self, cluster, rng)
         self.marks = OwnMarks(members.next_seq)
         self._marking = False  # set while `marks` changes, to detect an interrupt
+        self._unversioned = False  # members have changed since the last version of the marks
+        self._removals: deque[tuple[float, NodeId, int]] = deque(maxlen=REMOVALS_MAX)
+        """Until when a token names a removal, and the owner and sequence number of the member."""
         self._announced_version = self.marks.version  # the last version pushed to peers
         self._announce_at = self._now = float("-inf")
         self._unmark_at: dict[
@@ -157,9 +124,13 @@ class ShardedState(ScopeState):
         self._changed: Ranges = EMPTY  # the sequence numbers of those changes
         self._marked: dict[int, str] = {}  # the marks of followed channels
         self._patterns = self._routes.patterns = SharedPatterns(
-            members.me, self.marks_scope_name, part, self._pattern_owners, send
+            members,
+            self.marks_scope_name,
+            part,
+            self._pattern_owners,
+            send,
+            changed=self._routes.forget_routes,
         )
-        self._routes.on_marks = self._marks_changed
         self._routes.follows = self.follows
 
     # ---------------------------------------------------------------- participants
@@ -223,15 +194,25 @@ class ShardedState(ScopeState):
         self._routes.clear()
         if not peer.linked or peer.node not in self.interests.peers:
             return
-        self.follows.refresh(self.follows, peer.node)
+        self.missed(peer.node)
         self._followers.resend(peer.node)
-        self._patterns.link_up(peer.node)
+        self._patterns.resend(peer.node)
         self._refresh_patterns()
         if peer.new or not self.interests.peers[peer.node].version:
             self._asked_at[peer.node] = now
             self._introduce(peer, now)
         else:
             self.send_digest(peer.node)
+
+    def caught_up(self, peer: Peer) -> None:
+        """Let a peer that lagged renew its follows, because updates for it were dropped."""
+        if peer.resumes and peer.node in self.interests.peers:
+            self._cluster.send([peer.node], self.summary(self.marks_scope_name))
+
+    def missed(self, peer: NodeId) -> None:
+        """Ask for the members and patterns of a peer whose updates may have been lost."""
+        self.follows.expect(peer, self.follows.asked_of(peer))
+        self._patterns.expect(peer)
 
     def _introduce(self, peer: Peer, now: float) -> None:
         if not peer.linked:
@@ -246,7 +227,7 @@ class ShardedState(ScopeState):
     def request_groups(self, peer: NodeId, channels: Iterable[str], now: float) -> None:
         self.groups_requested.discard(peer)
         for channel in channels if self._cluster.is_visible(peer) else ():
-            marked = peer in self.interests.owners(mark_of(channel, grouped=True))
+            marked = peer in self.interests.owners(mark_of(channel, GROUPS))
             if marked and peer not in self.follows.answered(channel):
                 self.groups_requested.add(peer)
                 if not self.follows.fresh(channel, now):
@@ -264,7 +245,7 @@ class ShardedState(ScopeState):
             self._forget_request(peer.node)
             self._hide(peer.node, cause)
             return
-        self.follows.refresh(self.follows, peer.node)
+        self._expect(peer.node, self.follows)
         if rows := self.members.followed.listing(peer.node):
             changed = Changed(self.scope, peer.node, rows, (), (), cause, whole=True)
             self._cluster.out.append(changed)
@@ -315,6 +296,7 @@ class ShardedState(ScopeState):
         if ended := from_seqs(self._routes.ended):
             self._routes.ended.clear()
             self.gossip.push(self.members.me, ended)  # the remover notified only this node
+        self._unversioned |= bool(touched)
         if self._followers and touched:
             self._changed_channels.update(touched)
             self._changed = union(self._changed, ended)
@@ -339,7 +321,7 @@ class ShardedState(ScopeState):
             self._marking = True
             for channel, kinds in changed.items():
                 marks.put(channel, kinds, version)
-            self._marking = False
+            self._marking = self._unversioned = False
 
     def _kinds(self, channel: str) -> int:
         """Compute the channel's value for `OwnMarks.kinds`; '' stands for all patterns."""
@@ -352,8 +334,9 @@ class ShardedState(ScopeState):
         if self._patterns.put(channel, subscribed=patterns > 0):
             self._routes.touched[""] = None
         grouped = len(members.grouped(members.me, channel))
-        plain = len(clients) - ("" in clients) - grouped - patterns
-        return (plain > 0) + 2 * (grouped > 0)
+        declared = DECLARATION in clients
+        plain = len(clients) - declared - grouped - patterns
+        return MEMBERS * (plain > 0) + GROUPS * (grouped > 0) + DECLARED * declared
 
     def _next_version(self) -> int:
         """Return a new version for the marks: the sequence number of the next join.
@@ -409,12 +392,14 @@ class ShardedState(ScopeState):
             self.interests.work()
         if self._followers.busy:
             self._followers.work()
-        if now >= self.follows.next_deadline():
-            for channel in self.follows.tick(now, self._is_observed):
-                self._unfollowed(channel)
+        self.request_members(now)
         self.members.followed.sweep_ended(SLICE_ENDED)
         self._followers.expire(now)
         self._patterns.tick(now)
+
+    def request_members(self, now: float) -> None:
+        for channel in self.follows.tick(now, self._is_observed):
+            self._unfollowed(channel)
 
     def next_deadline(self) -> float:
         asked_at = min(self.follows.next_deadline(), self._patterns.next_deadline())
@@ -486,6 +471,7 @@ class ShardedState(ScopeState):
         match message:
             case Summary():
                 self.unsynced.expect(sender, None, message.groups)
+                self.missed(sender)
             case Marks():
                 if not self.interests.take(sender, message):
                     self._ask(sender, now)
@@ -502,15 +488,20 @@ class ShardedState(ScopeState):
                 else:
                     self._followers.take(message, sender, now)
             case Members() if message.channel == self.marks_scope_name:
-                if self._patterns.take(message, sender, now):
-                    self._routes.clear()
+                self._patterns.take(message, sender, now)
             case Members():
                 self._members_in(message, sender, now)
             case _:
                 self._cluster.count("marks_misfit")
 
     def _on_digest(self, rows: Digest, sender: NodeId, now: float) -> None:
-        self.pushed(now)
+        """Compare marks. A stamp is confirmed only if the sender's followed members are current."""
+        stamp = rows.stamp if self.follows.is_current(sender, SEQS_END) else 0
+        if rows.stamp:
+            self.announce(now)
+            self.request_members(now)
+        else:
+            self.pushed(now)
         for entry in rows.rows or ():
             if entry.owner == sender:
                 self.interests.take_digest(entry)
@@ -523,9 +514,9 @@ class ShardedState(ScopeState):
             if not equal:
                 self.send_digest(sender)
         elif not rows.reply:
-            self.send_digest(sender, reply=True, stamp=rows.stamp)
-        elif equal and rows.stamp:
-            self.equal_stamp[sender] = rows.stamp
+            self.send_digest(sender, reply=True, stamp=stamp)
+        elif equal and stamp:
+            self.equal_stamp[sender] = stamp
             self._cluster.out.append(DigestMatched(self.scope, sender))
 
     def _ask(self, peer: NodeId, now: float, *, whole: bool = False) -> None:
@@ -545,7 +536,7 @@ class ShardedState(ScopeState):
     def follow(self, channel: str, now: float) -> None:
         """Follow the channel for the next `FOLLOWED_S` seconds."""
         if channel not in self.follows:
-            self._marked[mark_of(channel)] = self._marked[mark_of(channel, grouped=True)] = channel
+            self._marked.update(dict.fromkeys(marks_of(channel), channel))
         self.follows.follow(channel, now)
 
     def unanswered(self, channel: str) -> set[NodeId]:
@@ -557,10 +548,8 @@ class ShardedState(ScopeState):
         return set(filter(self._cluster.is_visible, self._possible_owners(channel)))
 
     def _possible_owners(self, channel: str) -> set[NodeId]:
-        interests = self.interests
-        marks = mark_of(channel), mark_of(channel, grouped=True)
-        owners = {*interests.owners(marks[0]), *interests.owners(marks[1]), *interests.unknown}
-        return owners.union(self.members.followed.by_owner(channel))
+        marked = map(self.interests.owners, marks_of(channel))
+        return set(self.interests.unknown).union(*marked, self.members.followed.by_owner(channel))
 
     def _ask_members(self, owner: NodeId, follow: Follow) -> None:
         self._cluster.send([owner], follow)
@@ -573,23 +562,32 @@ class ShardedState(ScopeState):
         if self._pattern_owners():
             self._patterns.refresh(self._now)
 
-    def _marks_changed(self, marks: Iterable[int] | None) -> None:
+    def _marks_changed(self, owner: NodeId, before: int, marks: Iterable[int] | None) -> None:
+        self._routes.marks_changed(marks)
         if marks is None or PATTERNS in marks:
             self._refresh_patterns()
-        if marks is None:
+        if marks is None:  # the owner may have reopened the scope, and lost its followers
             self.follows.refresh(self.follows)
+            self._expect(owner, self.follows)
+            self._patterns.expect(owner)
             for peer in [x for x in self.unsynced.peers if x in self.interests.peers]:
                 if self.interests.peers[peer].version:
                     self.unsynced.finish(peer)
         elif self._marked:
-            self.follows.refresh([self._marked[m] for m in marks if m in self._marked])
+            channels = [self._marked[mark] for mark in marks if mark in self._marked]
+            self.follows.refresh(channels)
+            self._expect(owner, [x for x in channels if owner in self.unanswered(x)], before)
+
+    def _expect(self, owner: NodeId, channels: Iterable[str], version: int = 0) -> None:
+        """Call `Follows.expect` for the channels in which `owner` may have members."""
+        self.follows.expect(owner, [x for x in channels if owner in self._owners_of(x)], version)
 
     def _members_in(self, message: Members, sender: NodeId, now: float) -> None:
         first = sender not in self.follows.answered(message.channel)
         change = self.follows.take(message, sender, now)
         if change is None:
             return
-        self._routes.forget_route(message.channel)
+        self._routes.forget_routes([message.channel])
         if change and self._cluster.is_visible(sender):
             rows = tuple(change.joined), tuple(change.removed), tuple(change.updated)
             self._cluster.out.append(Changed(self.scope, sender, *rows, Cause.OP))
@@ -599,36 +597,65 @@ class ShardedState(ScopeState):
         self._cluster.out.append(DigestMatched(self.scope, sender))
 
     def _unfollowed(self, channel: str) -> None:
-        for grouped in (False, True):
-            self._marked.pop(mark_of(channel, grouped=grouped), None)
-        self._routes.forget_route(channel)
+        for mark in marks_of(channel):
+            self._marked.pop(mark, None)
+        self._routes.forget_routes([channel])
         me = self.members.me  # the event below invalidates the channel's cached member list
         self._cluster.out.append(Changed(self.scope, me, (), (), (), Cause.OP, channels=(channel,)))
 
     # ---------------------------------------------------------------- tokens
 
+    def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool = False) -> None:
+        super().wrote(owner, seqs, removed=removed)
+        if removed and seqs and owner != self.members.me:
+            self.removing(owner, seqs)
+
+    def removing(self, owner: NodeId, seqs: Ranges) -> None:
+        """Record a removal for tokens, until followers have renewed. Its last number suffices."""
+        self._removals.append((self._cluster.clock.monotonic + 2 * REPEAT_S, owner, top(seqs) - 1))
+
     def token(self) -> tuple[Writes, ...]:
-        """Return a token that a peer satisfies once it has the current version of the marks."""
-        return (Writes(self.members.me, self._raise_version(), EMPTY, EMPTY, ()),)
+        """Return the version of the marks, which covers all local members, and recent removals."""
+        removed: dict[NodeId, list[int]] = {}
+        for until, owner, seq in self._removals:
+            done = not self.members.any_live(owner, (seq, seq + 1))
+            if done and self._cluster.clock.monotonic < until and self._cluster.is_visible(owner):
+                removed.setdefault(owner, []).append(seq)
+        return (
+            Writes(self.members.me, self.raise_version(), EMPTY, EMPTY, ()),
+            *[Writes(x, 1, EMPTY, from_seqs(seqs), ()) for x, seqs in sorted(removed.items())],
+        )
 
     def top(self, owner: NodeId) -> int:
         """As `ScopeState.top`: for members of this node, the version with their mark."""
-        return self._raise_version() if owner == self.members.me else 1
+        return self.raise_version() if owner == self.members.me else 1
 
-    def _raise_version(self) -> int:
-        """Raise the version of the marks above all local sequence numbers, and return it."""
+    def raise_version(self) -> int:
+        """Give the marks a version that follows all changes of local members, and return it."""
         self.update(self._now)
-        if self.marks.version < self.members.next_seq:
-            self.marks.raise_version(self.members.next_seq)
+        if self._unversioned or self.marks.version < self.members.next_seq:
+            self.marks.raise_version(self._next_version())
+            self._unversioned = False
         return self.marks.version
 
     def seen(self, writes: tuple[Writes, ...]) -> bool:
-        """Return whether this node has seen all the writes.
+        """Return whether this node has seen all the writes, as far as it follows their channels."""
+        theirs = [part for part in writes if part.owner in self.interests.peers]
+        others = tuple([part for part in writes if part not in theirs])
+        return all(map(self._seen_of_peer, theirs)) and tokens.seen(others, self.members)
 
-        The marks of a sharded peer cover all joins with a sequence number below their version.
-        """
-        peers = self.interests.peers
-        theirs = [part for part in writes if part.owner in peers]
-        if any(part.top > max(peers[part.owner].version, 1) for part in theirs):
+    def _seen_of_peer(self, part: Writes) -> bool:
+        """A sharded peer sends changed members to its followers before the version after them."""
+        owner, version = part.owner, part.top
+        if part.written and self._cluster.peers[owner].resumes:
+            version = max(version, top(part.written))  # an earlier release may never reach it
+        if version > max(self.interests.peers[owner].version, 1):
             return False
-        return tokens.seen(tuple([part for part in writes if part not in theirs]), self.members)
+        if not self.follows.is_current(owner, version):
+            return False
+        if not self._cluster.is_visible(owner):
+            return True  # its members are hidden, and it sends no changes
+        followed = self.members.followed
+        live = followed.live(owner, from_seqs([seq for seq, _ in part.updates]))[1]
+        updated = all(live.get(seq, least) >= least for seq, least in part.updates)
+        return updated and not followed.any_live(owner, part.removed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
 from time import monotonic
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import restore_fields
 from crdtpubsub.wire.payload import ObjectHook, read_headers, unpack, unpack_many
 
 _NO_HEADERS: Final[Mapping[str, str]] = {}
@@ -335,7 +336,13 @@ class Exit:
         channel: the channel of which it was a member.
         reason: `removed` (any node removed the member or the channel) or `closed` (the scope was
             closed on this node).
+        replaced: whether it was removed for a newer client of its id, if both have `replace=True`.
+            False if the removal reaches this node before the new join, which takes a partition or
+            an earlier release. Comparisons ignore this attribute.
     """
 
     channel: str
     reason: Literal["removed", "closed"]
+    replaced: bool = field(default=False, kw_only=True, repr=False, compare=False)
+
+    __setstate__ = restore_fields

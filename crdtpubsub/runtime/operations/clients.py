@@ -76,7 +76,7 @@ class Clients:
             else:
                 self._replace(old)
         if replace:
-            core.engine.replication.replacing.add(mailbox.client)
+            core.engine.replication.replacing[mailbox.client] = monotonic()
         core.mailboxes[mailbox.client] = mailbox
         if mailbox.__class__ is GapMailbox:
             core.gap_mailboxes[mailbox.client] = mailbox
@@ -86,7 +86,7 @@ class Clients:
         core = self._core
         core.fan_out.deliver_batch()  # earlier publications must precede the exits
         if rows := [(core.engine.me, channel, old.client) for channel in sorted(old.channels)]:
-            core.engine.writer(monotonic()).remove(old.scope, rows)
+            core.engine.writer(monotonic()).remove(old.scope, rows, replaced=True)
             core.perform()
         old.closed = True
         core.to_wake.add(old.bell)

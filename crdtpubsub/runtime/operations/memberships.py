@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import starmap
 from time import monotonic
 from typing import Final
 
+from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.intervals import Ranges, count
 from crdtpubsub.errors import ClosedError, ConfigError
 from crdtpubsub.names import DECLARATION, NodeId
@@ -39,6 +41,8 @@ class Memberships:
             raise core.status.refusal()
         if group:
             _check_group(mailbox)
+        if channel in mailbox.channels:
+            self._check_no_pattern(channel, mailbox, meta)
         watched = core.watchers.any and core.watchers.may_watch(channel)
         writer = core.engine.writer(monotonic())
         if writer.join(scope, channel, client, group, meta, watched):
@@ -46,6 +50,15 @@ class Memberships:
             core.member_caches.touch(scope, channel, writer.me, client)
         if writer.cluster.out or writer.rescheduled:
             core.perform()
+
+    def _check_no_pattern(self, channel: str, mailbox: Inbox, meta: bytes | None) -> None:
+        """Reject a join that would leave the client without the membership that it asks for."""
+        members = self._core.engine.member_set(mailbox.scope)
+        if members.unlisted(members.me, channel).get(mailbox.client) == PATTERN != meta:
+            raise ConfigError(
+                f"client {mailbox.client!r} has the pattern {channel!r}, and cannot join a channel "
+                "of the same name"
+            )
 
     def leave(self, channel: str, mailbox: Inbox) -> bool:
         """Remove a client from `channel` at its own request; return whether it was a member."""
@@ -79,6 +92,9 @@ class Memberships:
             if group:
                 for _, mailbox in open_rows:
                     _check_group(mailbox)
+            for channel, mailbox in open_rows:
+                if channel in mailbox.channels:
+                    self._check_no_pattern(channel, mailbox, meta)
             members = [(channel, mailbox.client) for channel, mailbox in open_rows]
             joined = core.engine.writer(monotonic()).join_many(scope, members, group, meta)
             for channel, mailbox in open_rows:  # `Changed` may omit members of unobserved channels
@@ -116,8 +132,7 @@ class Memberships:
         """End `(owner, channel, client)` memberships, each with an `Exit`; return how many."""
 
         def expected() -> int:
-            clients_of = self._core.engine.member_set(scope).clients
-            return sum([client in clients_of(owner, channel) for owner, channel, client in rows])
+            return sum(starmap(self._core.engine.member_set(scope).is_member, rows))
 
         return self._core.write(lambda writer: writer.remove(scope, rows), expected)
 
@@ -129,7 +144,7 @@ class Memberships:
         """Return the sequence numbers of a channel's memberships and declarations, by owner."""
         self._core.status.check()
         with self._core.lock:
-            by_owner = self._core.engine.member_set(scope).by_owner(channel)
+            by_owner = self._core.engine.member_set(scope).observed(channel)
             return [(owner, [*clients.values()]) for owner, clients in by_owner.items()]
 
     def delete(self, scope: str, channel: str, seqs: Sequence[tuple[NodeId, Ranges]]) -> int:

@@ -43,6 +43,11 @@ class Queries:
         engine = self._core.engine
         return node_id == engine.me or engine.link_of(node_id) is not None
 
+    def scopes_of_peers(self) -> dict[NodeId, tuple[str, ...]]:
+        """Return the open scopes of each peer that is not down."""
+        with self._core.lock:
+            return {peer.node: peer.info.scopes for peer in self._core.engine.peers() if peer.up}
+
     def names_of(self, node_ids: Iterable[NodeId]) -> list[str]:
         with self._core.lock:
             names = {peer.node: f"node {peer.name!r}" for peer in self._core.engine.peers()}

@@ -117,7 +117,7 @@ class Shard:
         count = 0
         with self._core.lock:
             members = self._core.engine.member_set(self._scope)
-            for owner, clients in members.by_owner(channel).items():
+            for owner, clients in members.observed(channel).items():
                 chosen = [
                     seq for who, seq in clients.items() if only is None or (owner, who) in only
                 ]

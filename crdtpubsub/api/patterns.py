@@ -1,0 +1,50 @@
+"""The `pattern` of a subscription, and warnings about wildcards that would match nothing."""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from crdtpubsub.names import check_channel
+
+_FOREIGN: Final = re.compile(r"(?:^|(?<=[./]))[>#+](?=$|[./])")
+"""A segment that is a wildcard in NATS, MQTT or AMQP."""
+
+_GLOB: Final = re.compile(r"\?|\[.+\]")
+"""The further wildcards of Redis. Beside a `*` they are more likely part of the names."""
+
+
+def read_patterns(pattern: Any) -> tuple[str, ...]:
+    """Return the valid patterns in `pattern`, which is None, one pattern or a collection."""
+    if pattern is None:
+        return ()
+    several = isinstance(pattern, Collection) and not isinstance(pattern, str | bytes)
+    return tuple(dict.fromkeys(map(check_channel, pattern if several else [pattern])))
+
+
+def warn_of_wildcards(channels: Iterable[str], patterns: Iterable[str]) -> None:
+    """Warn about each name that seems meant as a wildcard, and is matched literally."""
+    for channel in channels:
+        if "*" in channel or (len(channel) > 1 and _FOREIGN.search(channel)):
+            _warn(
+                f"{channel!r} is subscribed to as one channel of that name; for all channels "
+                f"that match, use subscribe(pattern={_FOREIGN.sub('*', channel)!r})"
+            )
+    for pattern in patterns:
+        meant = _FOREIGN.sub("*", pattern if "*" in pattern else _GLOB.sub("*", pattern))
+        if meant != pattern:
+            _warn(
+                f"the only wildcard is '*', so the rest of pattern={pattern!r} is matched "
+                f"literally; use pattern={meant!r}, in which '*' is any text, dots included"
+            )
+
+
+def _warn(text: str) -> None:
+    """Attribute the warning to the first caller outside this package."""
+    level, frame = 1, sys._getframe()  # noqa: SLF001
+    while frame.f_back is not None and frame.f_globals.get("__package__") == __package__:
+        level, frame = level + 1, frame.f_back
+    warnings.warn(text, stacklevel=level)

@@ -1,0 +1,120 @@
+"""Chooses between memberships of one client id on several nodes, for `replace=True`.
+
+A replacing join removes the memberships that its node knows. If it missed one, both nodes find the
+conflict later. The node with the larger id then sends the age of its client, and the other one ends
+the membership of the older client. Only one node decides, so a delayed record cannot end both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from crdtpubsub.crdt.delta import PATTERN, Change
+from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import Rival
+
+ROUNDS_MAX: Final = 10
+"""After this many gossip rounds without the age of a live rival, the smaller node id loses."""
+
+Losers = list[tuple[NodeId, Ranges]]
+"""The memberships that the caller must end, by owner."""
+
+OpenedAt = Mapping[str, float]
+"""Local client with `replace=True` -> the monotonic time at which it was opened."""
+
+
+@dataclass(slots=True)
+class _Conflict:
+    channels: set[str] = field(default_factory=set)
+    rounds: int = 0
+
+
+class Replacements:
+    """The conflicts of one scope between local replacing clients and their remote rivals."""
+
+    def __init__(self, scope: str, members: MemberSet, cluster: Cluster) -> None:
+        self._scope = scope
+        self._members = members
+        self._cluster = cluster
+        self._conflicts: dict[tuple[NodeId, str], _Conflict] = {}  # by rival node and client id
+
+    def rivals(self, rows: Iterable[tuple[str, str]], meta: bytes | None) -> Losers:
+        """Return what other nodes have of these `(channel, client)` pairs: patterns, or members."""
+        found: dict[NodeId, list[int]] = {}
+        for channel, client in rows:
+            for owner, clients in self._members.by_owner(channel).items():
+                is_member = self._members.is_member(owner, channel, client)
+                if (
+                    owner != self._members.me
+                    and client in clients
+                    and is_member != (meta == PATTERN)
+                ):
+                    found.setdefault(owner, []).append(clients[client])
+        return [(owner, from_seqs(seqs)) for owner, seqs in sorted(found.items())]
+
+    def on_merge(self, change: Change, opened_at: OpenedAt, now: float) -> Losers:
+        """Start to resolve the conflicts that a peer's joins have caused."""
+        members, owner = self._members, change.owner
+        rows = [row[:2] for row in change.joined if row[1] in opened_at]
+        for channel in change.channels:
+            theirs = members.clients(owner, channel).keys()
+            rows += [(channel, client) for client in sorted(theirs & opened_at.keys())]
+        rows = [row for row in rows if row[1] in members.clients(members.me, row[0])]
+        for channel, client in rows:
+            self._conflicts.setdefault((owner, client), _Conflict()).channels.add(channel)
+        clients = dict.fromkeys([client for _, client in rows])
+        return [x for client in clients for x in self._advance(owner, client, opened_at, now)]
+
+    def on_round(self, opened_at: OpenedAt, now: float) -> Losers:
+        """Repeat the ages, and count a round for each conflict whose rival could have answered."""
+        losers: Losers = []
+        for (owner, client), conflict in [*self._conflicts.items()]:
+            peer = self._cluster.peers.get(owner)
+            conflict.rounds += peer is not None and peer.state is PeerState.ALIVE
+            losers += self._advance(owner, client, opened_at, now)
+        return losers
+
+    def on_rival(self, rival: Rival, sender: NodeId, opened_at: OpenedAt, now: float) -> Losers:
+        """Return the memberships of the older client. Transit time makes the rival seem newer."""
+        me, client = self._members.me, rival.client
+        if sender < me or client not in opened_at:
+            return []
+        mine_is_newer = 1000 * (now - opened_at[client]) < rival.age_ms
+        return self._lose(sender if mine_is_newer else me, sender, client)
+
+    def _advance(self, owner: NodeId, client: str, opened_at: OpenedAt, now: float) -> Losers:
+        me, peer = self._members.me, self._cluster.peers.get(owner)
+        if peer is None or client not in opened_at or not self._contested(owner, client):
+            del self._conflicts[owner, client]
+            return []
+        earlier_release = peer.linked and not peer.resumes
+        if earlier_release or self._conflicts[owner, client].rounds >= ROUNDS_MAX:
+            losers = self._lose(me, owner, client) if me < owner else []
+            del self._conflicts[owner, client]
+            return losers
+        if me > owner:
+            age_ms = max(0, int(1000 * (now - opened_at[client])))
+            self._cluster.send([owner], Rival(self._scope, client, age_ms))
+        return []
+
+    def _contested(self, owner: NodeId, client: str) -> list[str]:
+        """Return the channels in which both this node and `owner` still have the client."""
+        conflict, members = self._conflicts.get((owner, client)), self._members
+        return [
+            channel
+            for channel in (() if conflict is None else conflict.channels)
+            if client in members.clients(owner, channel)
+            and client in members.clients(members.me, channel)
+            and members.is_member(owner, channel, client)
+            == members.is_member(members.me, channel, client)
+        ]
+
+    def _lose(self, loser: NodeId, owner: NodeId, client: str) -> Losers:
+        seqs = [self._members.clients(loser, x)[client] for x in self._contested(owner, client)]
+        return [(loser, from_seqs(seqs))] if seqs else []

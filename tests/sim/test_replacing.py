@@ -1,0 +1,158 @@
+"""`replace=True` where the new client's node does not know the old one: the newer client stays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import product
+
+import pytest
+
+from crdtpubsub.crdt.delta import PATTERN
+from crdtpubsub.engine.replication.replacements import ROUNDS_MAX
+from crdtpubsub.sim import World
+from crdtpubsub.sim.process import Process
+from tests.conftest import NIGHTLY
+
+CHAT = "chat"
+SEEDS = range(20 if NIGHTLY else 2)
+
+
+def open_chat(*processes: Process) -> None:
+    for process in processes:
+        process.feed(lambda writer: writer.open_scope(CHAT))
+
+
+def connect(process: Process, *channels: str, replace: bool = True) -> None:
+    """Open the client `ann`, and let her join."""
+    if replace:
+        process.engine.replication.replacing["ann"] = process.clock()
+    for channel in channels or ("room",):
+        process.feed(lambda writer, channel=channel: writer.join(CHAT, channel, "ann"))
+
+
+def three_nodes(seed: int, old_is_smaller: bool, **options) -> tuple[World, Process, Process]:
+    """Return a world, the node of the old client and that of the new one, which lacks the scope."""
+    world = World(seed, nodes=3, settle=True, **options)
+    old, new = sorted(world.slots[:2], key=lambda p: p.node, reverse=not old_is_smaller)
+    open_chat(old, world.slots[2])
+    return world, old, new
+
+
+def exits(process: Process) -> list[tuple[str, bool]]:
+    return sorted((exited.channel, exited.replaced) for exited in process.exits)
+
+
+def remains(world: World, process: Process, channel: str = "room") -> bool:
+    return world.views(channel, scope=CHAT) == {frozenset({f"ann@{process.index}"})}
+
+
+def just_opened(world: World, old: Process, new: Process) -> None:
+    open_chat(new)
+    connect(new, "room", "hall")
+
+
+def old_node_hangs(world: World, old: Process, new: Process) -> None:
+    world.pause(old.index)
+    just_opened(world, old, new)
+    world.run_for(2 * ROUNDS_MAX)
+    world.resume(old.index)
+
+
+def partitioned(world: World, old: Process, new: Process) -> None:
+    world.partition(new.index)
+    just_opened(world, old, new)
+    world.run_for(10.0)
+    world.heal()
+
+
+@pytest.mark.parametrize("old_is_smaller", [True, False])
+@pytest.mark.parametrize("reconnect", [just_opened, old_node_hangs, partitioned])
+def test_newer_client_stays_in_all_channels(
+    reconnect: Callable[[World, Process, Process], None], old_is_smaller: bool
+) -> None:
+    for seed in SEEDS:
+        world, old, new = three_nodes(seed, old_is_smaller, loss=0.1 * (seed % 2))
+        connect(old, "room", "hall")
+        world.run_for(5.0)
+        reconnect(world, old, new)
+        world.run_until(lambda: remains(world, new) and remains(world, new, "hall"), within=60.0)  # noqa: B023
+        assert (exits(old), exits(new)) == ([("hall", True), ("room", True)], []), seed
+
+
+def test_client_on_a_node_that_has_just_started_stays() -> None:
+    orders = set()
+    for seed in range(6):
+        world = World(seed, nodes=1)
+        open_chat(old := world.slots[0])
+        connect(old)
+        world.run_for(0.5)
+        new = world.slots[world.add_node()]
+        open_chat(new)
+        connect(new)
+        world.run_for(3.0)
+        assert remains(world, new)
+        assert (exits(old), exits(new)) == ([("room", True)], [])
+        orders.add(old.node < new.node)
+    assert orders == {True, False}
+
+
+def test_exactly_one_of_two_simultaneous_clients_stays() -> None:
+    for seed, apart_s in product(SEEDS, (0.0, 0.0002)):
+        world, first, second = three_nodes(seed, old_is_smaller=apart_s == 0.0)
+        open_chat(second)
+        world.run_for(2.0)
+        connect(first)
+        world.run_for(apart_s)
+        connect(second)
+        world.run_for(3.0)
+        assert remains(world, first) or remains(world, second)
+        assert exits(first) + exits(second) == [("room", True)]
+
+
+@pytest.mark.parametrize("old_is_smaller", [True, False])
+def test_exit_tells_replaced_from_removed(old_is_smaller: bool) -> None:
+    world, old, new = three_nodes(1, old_is_smaller)
+    open_chat(new)
+    connect(old, "room", "hall")
+    world.run_for(2.0)
+    new.feed(lambda writer: writer.remove(CHAT, [(old.node, "hall", "ann")]))
+    connect(new)
+    new.feed(lambda writer: writer.leave(CHAT, "room", "ann"))  # before the next push is due
+    world.run_for(0.5)
+    assert exits(old) == [("hall", False), ("room", True)]
+
+
+@pytest.mark.parametrize("metas", [*product((None, PATTERN), repeat=2)])
+def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(metas) -> None:
+    world, old, new = three_nodes(1, old_is_smaller=True)
+    open_chat(new)
+    for process, meta in zip((old, new), metas, strict=True):
+        process.engine.replication.replacing["ann"] = process.clock()
+        process.feed(lambda writer, meta=meta: writer.join(CHAT, "a.*", "ann", meta=meta))
+        world.run_for(0.5)
+    assert (exits(old), exits(new)) == ([("a.*", True)] * (metas[0] == metas[1]), [])
+
+
+@pytest.mark.parametrize("why", ["earlier release", "no link"])
+def test_larger_node_id_wins_if_no_age_arrives(why: str) -> None:
+    earlier = why == "earlier release"
+    world, large, small = three_nodes(1, old_is_smaller=False, earlier_share=float(earlier))
+    if not earlier:
+        world.cut(large.index, small.index)
+    connect(large)
+    world.run_for(10.0)
+    open_chat(small)
+    connect(small)
+    world.run_until(lambda: remains(world, large), within=1.0 if earlier else 3.0 * ROUNDS_MAX)
+    assert not (earlier and large.sent["Rival"])
+
+
+def test_age_is_not_repeated_for_ever_to_a_client_without_replace() -> None:
+    world, small, large = three_nodes(1, old_is_smaller=True)
+    open_chat(large)
+    connect(large)
+    world.run_for(2.0)
+    connect(small, replace=False)
+    world.run_for(3.0 * ROUNDS_MAX)
+    assert large.sent["Rival"] == ROUNDS_MAX
+    assert len(world.members(2, "room", scope=CHAT)) == 2
