@@ -13,6 +13,7 @@ from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.waits import wait_for_members, wait_for_outcome
 from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.crdt.delta import UNLISTED
 from crdtpubsub.errors import (
     ClosedError,
     ConfigError,
@@ -182,7 +183,8 @@ class Requester:
             now = membership()
             if now is None:
                 return False
-            if group in ("", now[2]) and meta in (None, now[3]):
+            is_fixed = not UNLISTED.isdisjoint((meta, now[3]))  # a second join keeps the visibility
+            if group in ("", now[2]) and (is_fixed or meta in (None, now[3])):
                 return True
             return before is None or now[:2] != before[:2]  # a later change replaced this one
 

@@ -201,8 +201,9 @@ class Dispatcher:
 
     def local_client(self, message: Outgoing) -> tuple[str, ...]:
         """Return `(message.client,)`, or () if it names a channel that this client is not in."""
-        members = self._scopes[message.scope].members.clients(self._engine.me, message.channel)
-        return (message.client,) if not message.channel or message.client in members else ()
+        members, channel = self._scopes[message.scope].members, message.channel
+        found = not channel or members.is_member(members.me, channel, message.client)
+        return (message.client,) if found else ()
 
     def excluded_member(self, message: Outgoing) -> tuple[NodeId, str] | None:
         """Return `message.exclude` if it names an ungrouped recipient, else None."""
