@@ -66,6 +66,15 @@ class Codec:
             if not callable(function := getattr(self, name)):
                 raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
+    def _escaper(self, packed: bytes, converted: list[Any]) -> _Escaper | None:
+        """Return an escaper if `packed` has a `$type` that is not from the `converted` values."""
+        standard = getattr(self.object_hook, "__self__", None)
+        if not isinstance(standard, _Standard):
+            return None
+        tags = sum([isinstance(plain, dict) and TYPE in plain for plain in converted])
+        has_more = packed.count(TYPE.encode()) > tags
+        return _Escaper(standard.claims, self.default) if has_more else None
+
     @staticmethod
     def standard(*types: type) -> Codec:
         """Return a codec for datetime, Decimal, UUID, Enum, dataclasses and numpy.
@@ -101,12 +110,6 @@ def _standard(types: tuple[type, ...]) -> Codec:
     """The same object for the same types: `Node.shared` compares its options."""
     functions = _Standard(types)
     return Codec(functions.default, functions.object_hook)
-
-
-def escaper_of(codec: Codec) -> _Escaper | None:
-    """Return the escaper for a result of `Codec.standard`; None for any other codec."""
-    standard = getattr(codec.object_hook, "__self__", None)
-    return _Escaper(standard.claims, codec.default) if isinstance(standard, _Standard) else None
 
 
 class _Escaper:

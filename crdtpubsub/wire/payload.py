@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from gc import is_tracked
 from struct import Struct
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Protocol
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
-from crdtpubsub.codec import TYPE, Codec, escaper_of
 from crdtpubsub.errors import ConfigError, PayloadError, PayloadTooLargeError, short_repr
 from crdtpubsub.wire.limits import HEADER_TEXT_BYTES_MAX, HEADERS_MAX, PAYLOAD_BYTES_MAX
 
@@ -36,10 +35,18 @@ _WITHOUT_EXTENSIONS: Final = bytes(
     0 if byte in b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8" else byte for byte in range(256)
 )
 """For `translate`: changes the bytes with which an extension type begins, and no other."""
-_PACKED_TYPE: Final = msgpack.packb(TYPE)
 _SHORT_LIST_ITEMS: Final = 32
 _LISTS: Final = (list, tuple)
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
+
+
+class Converter(Protocol):
+    """What `pack` needs of a `Codec`."""
+
+    @property
+    def default(self) -> Default: ...
+
+    def _escaper(self, packed: bytes, converted: list[Any]) -> Any: ...
 
 
 class PayloadPacker:
@@ -156,7 +163,7 @@ def pack(
     data: object,
     limit_bytes: int = PAYLOAD_BYTES_MAX,
     what: str = "payload",
-    codec: Codec | None = None,
+    codec: Converter | None = None,
 ) -> bytes:
     """Pack None, bool, int, float, str, bytes, list and dict; a tuple becomes a list.
 
@@ -175,19 +182,16 @@ def pack(
         packed = packer.pack(data, limit_bytes, what)
         _idle_packers.append(packer)
         return packed
-    replaced = tags = 0
+    converted: list[Any] = []
 
     def default(value: Any) -> Any:
-        nonlocal replaced, tags
-        plain = codec.default(value)
-        replaced += 1
-        tags += isinstance(plain, dict) and TYPE in plain
-        return plain
+        converted.append(codec.default(value))
+        return converted[-1]
 
     packed = PayloadPacker(default).pack(data, limit_bytes, what)
-    if packed.count(_PACKED_TYPE) > tags and (escaper := escaper_of(codec)) is not None:
+    if (escaper := codec._escaper(packed, converted)) is not None:  # noqa: SLF001
         packed = PayloadPacker(escaper.default).pack(escaper.escape(data), limit_bytes, what)
-    if replaced:  # the values that `default` returned have not been checked
+    if converted:  # the values that `default` returned have not been checked
         try:
             unpack(packed)
         except PayloadError as error:
