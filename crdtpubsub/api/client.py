@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from time import monotonic
 from types import TracebackType
@@ -276,7 +276,7 @@ class Client:
 
         await _handle(self.get_many, handler, mailbox, dispatch)
 
-    def __aiter__(self) -> AsyncSteps[Message | Exit]:
+    def __aiter__(self) -> AsyncIterator[Message | Exit]:
         """Return an iterator over the messages and exits, until the client is closed."""
         return AsyncSteps(self.__anext__)
 
@@ -595,7 +595,7 @@ class Subscription:
         self._exits_noted += 1  # last, with the append: an interrupted call is repeated
         self.exits.append(item)
 
-    def __aiter__(self) -> AsyncSteps[Message]:
+    def __aiter__(self) -> AsyncIterator[Message]:
         """Return an iterator over the messages, until the subscription is closed."""
         return AsyncSteps(self.__anext__)
 

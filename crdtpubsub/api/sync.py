@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar
 
@@ -174,7 +174,7 @@ class SyncClient:
         """Blocking version of `Client.handle`."""
         run(self._client.handle(handler))
 
-    def __iter__(self) -> Steps[Message | Exit]:
+    def __iter__(self) -> Iterator[Message | Exit]:
         """Return an iterator over the messages and exits, until the client is closed."""
         return Steps(self.__next__)
 
@@ -256,7 +256,7 @@ class SyncSubscription:
         """Blocking version of `Subscription.handle`."""
         run(self._subscription.handle(handler))
 
-    def __iter__(self) -> Steps[Message]:
+    def __iter__(self) -> Iterator[Message]:
         """Return an iterator over the messages, until the subscription is closed."""
         return Steps(self.__next__)
 
