@@ -284,7 +284,8 @@ def test_release_a6a80e1_and_this_code_read_each_other(tmp_path_factory, monkeyp
     monkeypatch.setitem(sys.modules, spec.name, module)
     monkeypatch.setattr("crdtpubsub.errors.shown", repr, raising=False)
     spec.loader.exec_module(module)
-    released = module.Codec.standard(*TYPES)
+    functions = module.Codec.standard(*TYPES)
+    released = Codec(functions.default, functions.object_hook)
     noon = datetime(2026, 3, 28, 12, tzinfo=BERLIN)
     values = [noon, noon.date(), time(9, fold=1), timedelta(-1), Decimal("1.10"), uuid4()]
     values += [Shape.TUPLE, Shape.DAY, Right(3), Box([noon]), Cached(["a"])]
