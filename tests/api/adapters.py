@@ -17,7 +17,7 @@ KINDS: Final = ("node", "scope", "sharded", "blocking node", "blocking sharded")
 
 _TWINS: Final = {
     getattr(crdtpubsub, f"Sync{name}"): getattr(crdtpubsub, name)
-    for name in ("Node", "Scope", "Client", "Subscription", "Watch")
+    for name in ("Node", "Scope", "Client", "Subscription", "Watch", "Events")
 }
 
 

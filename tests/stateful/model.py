@@ -1,0 +1,230 @@
+"""What the documentation promises about members and messages, as plain data without a network."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+
+class Place(NamedTuple):
+    """One scope of one node."""
+
+    node: int
+    scope: str
+
+
+class Membership(NamedTuple):
+    meta: Any = None
+    group: str = ""
+    visible: bool = True
+
+
+class Sent(NamedTuple):
+    """A message. Its data is a serial number."""
+
+    data: int
+    channel: str
+    sender: int
+    headers: tuple[tuple[str, str], ...]
+
+
+class Ended(NamedTuple):
+    """An `Exit`."""
+
+    channel: str
+    reason: str = "removed"
+    replaced: bool = False
+
+
+Listing = dict[tuple[str, int, str], tuple[Any, str]]
+"""Channel, node and client id -> metadata and queue group."""
+
+
+@dataclass(eq=False, repr=False)
+class Client:
+    place: Place
+    id: str
+    replace: bool = False
+    max_pending: int | None = None
+    overflow: str = "drop_oldest"
+    channels: dict[str, Membership] = field(default_factory=dict)
+    patterns: set[str] = field(default_factory=set)
+    messages: list[Sent] = field(default_factory=list)
+    exits: list[Ended] = field(default_factory=list)
+    dropped: int = 0
+    closed: bool = False
+
+    def __repr__(self) -> str:
+        return f"<{self.id} in {self.place.scope} of node {self.place.node}>"
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted({*self.channels, *self.patterns}))
+
+    def put(self, message: Sent, *, confirmed: bool) -> bool:
+        """Queue a message, and return whether it fitted. A confirmed one causes no overflow."""
+        if self.max_pending == 0:
+            return True
+        if self.max_pending is None or len(self.messages) < self.max_pending:
+            self.messages.append(message)
+            return True
+        if not confirmed:
+            self.dropped += 1
+            if self.overflow == "drop_oldest":
+                self.messages = [*self.messages[1:], message]
+            elif self.overflow == "close":
+                self.close()
+        return False
+
+    def leave(self, name: str) -> bool:
+        """Leave a channel or a pattern at the client's own request, without an `Exit`."""
+        found = name in self.names
+        self.channels.pop(name, None)
+        self.patterns.discard(name)
+        return found
+
+    def remove(self, channel: str, *, replaced: bool = False) -> bool:
+        """End a membership from outside. A subscriber by pattern is no member."""
+        if self.channels.pop(channel, None) is None:
+            return False
+        self.exits.append(Ended(channel, replaced=replaced))
+        return True
+
+    def end_all(self, reason: str, *, replaced: bool = False) -> None:
+        self.exits += [Ended(name, reason, replaced) for name in self.names]
+        self.channels, self.patterns = {}, set()
+
+    def close(self) -> None:
+        self.channels, self.patterns, self.closed = {}, set(), True
+
+
+class Audience(NamedTuple):
+    """Who gets a publication: all of `plain`, except the `full` ones, and one of each group."""
+
+    plain: list[Client]
+    full: list[Client]
+    groups: dict[str, list[Client]]
+
+
+class Model:
+    """The state of the whole cluster, once every node knows every change."""
+
+    def __init__(self) -> None:
+        self.sharded: dict[Place, bool] = {}
+        """The open scopes."""
+        self.clients: list[Client] = []
+        self.kept: set[tuple[Place, str]] = set()
+        self.shares: list[tuple[Sent, list[Client]]] = []
+        """Messages that exactly one of these clients must have."""
+
+    def clients_in(self, scope: str) -> list[Client]:
+        return [each for each in self.clients if each.place.scope == scope and not each.closed]
+
+    def client_at(self, node: int, client_id: str) -> Client | None:
+        """Return the open client of this id, which is unique among all scopes of a node."""
+        found = [c for c in self.clients if (c.place.node, c.id) == (node, client_id)]
+        return next((client for client in found if not client.closed), None)
+
+    # ---------------------------------------------------------------- members
+
+    def members(self, scope: str) -> Listing:
+        return {
+            (channel, client.place.node, client.id): (membership.meta, membership.group)
+            for client in self.clients_in(scope)
+            for channel, membership in client.channels.items()
+            if membership.visible
+        }
+
+    def channels(self, scope: str, node: int | None = None) -> tuple[str, ...]:
+        """Return the channels with a visible member or an `add_channel`, of one node or of all."""
+        found = {(owner, channel) for channel, owner, _ in self.members(scope)}
+        found |= {(place.node, channel) for place, channel in self.kept if place.scope == scope}
+        return tuple(sorted({channel for owner, channel in found if node in (None, owner)}))
+
+    def open_client(self, client: Client) -> None:
+        if (old := self.client_at(client.place.node, client.id)) is not None:
+            old.end_all("removed", replaced=True)
+            old.close()
+        self.clients.append(client)
+
+    def join(
+        self, client: Client, channel: str, meta: Any, group: str | None, visible: bool
+    ) -> bool:
+        """Return whether the membership is new. A second join changes only what it names."""
+        old = client.channels.get(channel)
+        known = old or Membership(visible=visible)
+        if meta is None or not known.visible:
+            meta = known.meta
+        client.channels[channel] = Membership(meta, group or known.group, known.visible)
+        for other in self._replaced_by(client):
+            other.remove(channel, replaced=True)
+        return old is None
+
+    def join_pattern(self, client: Client, pattern: str) -> None:
+        client.patterns.add(pattern)
+        for other in self._replaced_by(client):
+            if pattern in other.patterns:
+                other.patterns.remove(pattern)
+                other.exits.append(Ended(pattern, replaced=True))
+
+    def _replaced_by(self, client: Client) -> list[Client]:
+        namesakes = [each for each in self.clients_in(client.place.scope) if each.id == client.id]
+        return [each for each in namesakes if client.replace and each is not client]
+
+    def del_channel(self, scope: str, channel: str) -> int:
+        self.kept = {each for each in self.kept if (each[0].scope, each[1]) != (scope, channel)}
+        return sum([client.remove(channel) for client in self.clients_in(scope)])
+
+    def close_scope(self, place: Place) -> None:
+        del self.sharded[place]
+        self.kept = {each for each in self.kept if each[0] != place}
+        for client in self.clients:
+            if client.place == place:
+                client.end_all("closed")
+
+    def close_node(self, node: int) -> None:
+        for client in self.clients:
+            if client.place.node == node:
+                client.close()
+        for place in [place for place in self.sharded if place.node == node]:
+            self.close_scope(place)
+
+    # ---------------------------------------------------------------- messages
+
+    def publish(
+        self, scope: str, message: Sent, exclude: Client | None, *, confirmed: bool
+    ) -> Audience:
+        audience = Audience([], [], {})
+        for client in self.clients_in(scope):
+            membership = client.channels.get(message.channel)
+            matches = any(fnmatchcase(message.channel, pattern) for pattern in client.patterns)
+            if client is exclude or not (membership or matches):
+                continue
+            if membership and membership.group:
+                audience.groups.setdefault(membership.group, []).append(client)
+                continue
+            audience.plain.append(client)
+            if not client.put(message, confirmed=confirmed):
+                audience.full.append(client)
+        self.shares += [(message, group) for group in audience.groups.values()]
+        return audience
+
+    def askable(self, scope: str, channel: str, exclude: Client | None) -> list[Client]:
+        """Return the clients that a request to the channel may go to."""
+        members = [each for each in self.clients_in(scope) if channel in each.channels]
+        return [each for each in members if each.channels[channel].visible and each is not exclude]
+
+    def check_queues(self, received: Mapping[Client, tuple[list[Sent], list[Ended]]]) -> None:
+        """Compare all that the clients have read since the last call with what they were owed."""
+        for message, group in self.shares:
+            takers = [client for client in group if message in received[client][0]]
+            assert len(takers) == 1, f"{takers} of the queue group {group} got {message}"
+            takers[0].messages.append(message)
+        self.shares = []
+        for client in self.clients:
+            messages, exits = received[client]
+            assert messages == sorted(client.messages), client
+            assert sorted(exits) == sorted(client.exits), client
+            client.messages, client.exits = [], []

@@ -1,0 +1,81 @@
+"""Random sequences of all public operations, on three real nodes, agree with a plain model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial, partialmethod
+from typing import Any, Final
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis.errors import Flaky
+from hypothesis.stateful import run_state_machine_as_test
+
+from crdtpubsub import CrdtPubSubError
+from crdtpubsub.engine.replication.replication import Replication
+from tests.conftest import scaled
+from tests.stateful.machine import KINDS, RULES, Machine
+
+pytestmark = pytest.mark.net
+
+
+def explore(kind: str, examples: int, steps: int, fixed_seed: int | None = None) -> Counter[str]:
+    """Run random sequences, and return how often each rule was applied."""
+    reached: Counter[str] = Counter()
+    machine = partial(Machine, kind, reached)
+    options = settings(
+        max_examples=examples,
+        stateful_step_count=steps,
+        phases=[Phase.generate],  # shrinking starts hundreds of clusters, and outlasts a test
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    run_state_machine_as_test(
+        machine if fixed_seed is None else seed(fixed_seed)(machine), settings=options
+    )
+    return reached
+
+
+def test_seeded_sequences_agree_with_the_model_and_reach_every_rule() -> None:
+    """Another release of Hypothesis draws other sequences, which may need a second round."""
+    reached: Counter[str] = Counter()
+    for number in range(3):
+        for kind in KINDS:
+            reached += explore(
+                kind, examples=4, steps=50, fixed_seed=3 * number + KINDS.index(kind)
+            )
+        if not (missed := [name for name in RULES if not reached[name]]):
+            break
+    print(number, reached.total(), reached)
+    assert missed == []
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", KINDS)
+def test_new_and_longer_sequences_agree_with_the_model(kind: str) -> None:
+    assert explore(kind, examples=scaled(50), steps=80)
+
+
+async def _at_once(*_: Any, **__: Any) -> None:
+    pass
+
+
+PLANTED: Final = {
+    "synced does not wait": ("crdtpubsub.api.presence.wait_until_seen", _at_once),
+    "changes of other nodes leave routes stale": (
+        "crdtpubsub.engine.messaging.routes.Router.changed",
+        lambda *_: None,
+    ),
+    "a closed scope sends no exits": (
+        "crdtpubsub.engine.replication.replication.Replication.close_scope",
+        partialmethod(Replication.close_scope, exits=False),
+    ),
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*PLANTED[bug])
+    with pytest.raises((AssertionError, CrdtPubSubError, Flaky)):
+        explore("mixed", examples=50, steps=50, fixed_seed=1)
