@@ -222,7 +222,7 @@ class Node(ScopeBase):
         Raises:
             BindError: the node cannot listen on `bind`. The node is closed.
             ConfigError: the node was started before; or this process has too few file descriptors
-                or threads left.
+                or threads left; or eventlet has replaced the threads of this process.
             ClosedError: another task closed the node meanwhile.
 
         If cancelled, the node is closed.
