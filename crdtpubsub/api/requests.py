@@ -32,11 +32,10 @@ from crdtpubsub.runtime.runtime import Runtime
 _INVITE_S: Final = 10.0
 
 _MAYBE_HANDLED: Final = "the request may have been carried out"
-_UNREAD: Final = "discarded unread"
 
 
-class _DiscardedError(UnreachableError, TimeoutError):
-    """Also a `TimeoutError`, which the caller gets if the member runs an earlier release."""
+class _UnansweredError(UnreachableError, TimeoutError):
+    """Also a `TimeoutError`, which callers expect from a member that ignores a request."""
 
 
 class Requester:
@@ -75,10 +74,10 @@ class Requester:
                 return pending.reply
             self._raise_if_over(pending, timeout)
             reason = pending.outcome.reason if pending.outcome else ""
-            refusals[pending.client, pending.owner] = reason or _UNREAD
+            refusals[pending.client, pending.owner] = reason or "discarded unread"
             skip.add((pending.client, pending.owner))
             if not isinstance(to, str):
-                raise self._refusal_error(refusals)
+                raise UnreachableError(self._describe_refusals(refusals))
         raise TimeoutError(f"no answer within {timeout:g} s; {self._describe_refusals(refusals)}")
 
     async def _wait_for_recipient(
@@ -112,17 +111,13 @@ class Requester:
         self, channel: str, total: int, refusals: Mapping[tuple[str, NodeId], str], exclude: object
     ) -> NoMembersError | UnreachableError:
         if refusals:
-            return self._refusal_error(refusals)
+            return UnreachableError(self._describe_refusals(refusals))
         if not total:
             other = "no member" if exclude is None else "no other member"
             return NoMembersError(f"{channel!r} has {other} on a reachable node; nothing was sent")
         return UnreachableError(
             f"no connection to the nodes of the {total} members of {channel!r}; nothing was sent"
         )
-
-    def _refusal_error(self, refusals: Mapping[tuple[str, NodeId], str]) -> UnreachableError:
-        kind = _DiscardedError if _UNREAD in refusals.values() else UnreachableError
-        return kind(self._describe_refusals(refusals))
 
     def _name_of(self, node_id: NodeId) -> str:
         return self._runtime.queries.names_of([node_id])[0]
@@ -142,7 +137,7 @@ class Requester:
         if pending.ended:
             raise ClosedError(f"this node was closed before {who} answered; {_MAYBE_HANDLED}")
         if pending.discard is not None and pending.discard.read:
-            raise _DiscardedError(f"{who} read the request, and will not answer; {_MAYBE_HANDLED}")
+            raise _UnansweredError(f"{who} read the request, and will not answer; {_MAYBE_HANDLED}")
         if pending.discard is not None or (pending.outcome is not None and pending.outcome.refused):
             return
         if pending.gone:

@@ -118,7 +118,7 @@ async def test_discarded_request_without_another_member_fails(count: int) -> Non
         await push_out(worker)
         with pytest.raises(UnreachableError, match=r"'ann' on .*: discarded unread") as raised:
             await asking
-        assert isinstance(raised.value, TimeoutError)
+        assert not isinstance(raised.value, TimeoutError)
         assert node.stats().counters["requests_discarded"] == 1
 
 
@@ -133,8 +133,9 @@ async def test_request_that_was_read_and_dropped_is_not_handled_twice(
         asking = await ask(caller, worker)
         spare = await joined(caller, "bob", "work")
         await getattr(worker, read)()
-        with pytest.raises(UnreachableError, match=r"read the request.*may have been carried out"):
+        with pytest.raises(UnreachableError, match=r"read .*may have been carried out") as raised:
             await asking
+        assert isinstance(raised.value, TimeoutError)
         assert spare.pending == 0
 
 
