@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable
 from typing import Final
 
-# No name contains these control characters, so they can mark the two ends of a name.
+# No name contains these control characters, so they can mark its two ends, and a whole word.
 _START: Final = "\x02"
 _END: Final = "\x03"
+_WHOLE: Final = "\x1f"
+
+_WORD: Final = re.compile(r"[^\W_]+")
+_WHOLE_WORD: Final = re.compile(r"(?<![^\W_])(?<!\*)[^\W_]+(?![^\W_]|\*)")
+"""A word of a pattern that no `*` can extend, so that each matching channel has this word."""
 
 
 class Patterns:
     """All patterns of one scope. In a pattern `*` is any text, and nothing else is special.
 
     Two indexes keep the cost independent of the number of patterns. Each pattern is filed under one
-    of its literal parts, its *key*, and a channel is compared only with the patterns whose key it
-    contains. The channels that were looked up are sorted by both ends, so that a changed pattern
-    invalidates only those that begin, or end, as it does.
+    of its literal parts or words, its *key*, and a channel is compared only with the patterns whose
+    key it contains. The channels that were looked up are sorted, and listed by their words, so that
+    a changed pattern invalidates only those with its prefix, or with its rarest word.
     """
 
-    CHANNELS_MAX: Final = 65_536
+    ENTRIES_MAX: Final = 262_144
+    """Limit on the index of channels. Each takes an entry, and one for each word that is rare."""
 
     AFFECTED_MAX: Final = 1024
     """A pattern that may match more of the looked-up channels invalidates all of them."""
@@ -28,13 +35,14 @@ class Patterns:
     SWEEP_MIN: Final = 64
 
     __slots__ = (
-        "_backward",
         "_by_key",
+        "_by_word",
         "_channels",
-        "_forward",
+        "_entries",
         "_in_use",
         "_keys",
         "_shapes",
+        "_sorted",
         "_sweep_at",
         "changed",
     )
@@ -47,8 +55,9 @@ class Patterns:
         self._by_key: dict[str, list[str]] = {}
         self._shapes: dict[tuple[str, int], None] = {}  # of the keys; see `_shape`
         self._channels: set[str] = set()  # passed to `matching`
-        self._forward: list[str] = []  # the same, sorted
-        self._backward: list[str] = []  # the same, each reversed, sorted
+        self._sorted: list[str] = []  # the same
+        self._by_word: dict[str, list[str]] = {}  # the same; a list ends above `AFFECTED_MAX`
+        self._entries = 0
         self.changed: Callable[[Iterable[str] | None], object] = lambda _channels: None
         """Called with the channels whose subscribers may have changed; None means all."""
 
@@ -57,8 +66,7 @@ class Patterns:
 
     def touch(self, pattern: str) -> None:
         """Record that a client subscribed to `pattern` or unsubscribed."""
-        parts = pattern.split("*")
-        affected = self._affected(parts[0], parts[-1]) if self._keys else None
+        affected = self._affected(pattern) if self._keys else None
         if pattern not in self._keys:
             self._add(pattern)
         if affected is None:  # without patterns, callers have not looked up their channels
@@ -75,15 +83,13 @@ class Patterns:
     def matching(self, channel: str) -> list[str]:
         """Return the patterns that match `channel`. `changed` reports when to ask again."""
         if channel not in self._channels:
-            if len(self._channels) >= self.CHANNELS_MAX:
-                self._invalidate_all()
-            insort(self._forward, channel)
-            insort(self._backward, channel[::-1])
-            self._channels.add(channel)
+            self._record(channel)
         text, keys = _START + channel + _END, list[str]()
-        for anchor, length in self._shapes:
-            if anchor:
-                keys.append(text[:length] if anchor == _START else text[-length:])
+        for place, length in self._shapes:
+            if place == _WHOLE:
+                keys += [_WHOLE + word for word in _WORD.findall(channel)]
+            elif place:
+                keys.append(text[:length] if place == _START else text[-length:])
             else:
                 keys += [text[at : at + length] for at in range(1, len(text) - length)]
         return [
@@ -94,45 +100,52 @@ class Patterns:
         ]
 
     def _add(self, pattern: str) -> None:
-        """File the pattern under its rarest part; among equally rare ones, under the longest."""
+        """File the pattern under its rarest key; of several, under one that is cheap to find."""
         if len(self._keys) >= self._sweep_at:
             for unused in [known for known in self._keys if not self._in_use(known)]:
                 self.forget(unused)
             self._shapes = dict.fromkeys(map(_shape, self._by_key))
             self._sweep_at = max(self.SWEEP_MIN, 2 * len(self._keys))
-        parts = filter(None, (_START + pattern + _END).split("*"))
-        key = min(parts, key=lambda part: (len(self._by_key.get(part, ())), -len(part)))
+        words = [_WHOLE + word for word in _WHOLE_WORD.findall(pattern)]
+        keys = [*words, *filter(None, (_START + pattern + _END).split("*"))]
+        key = min(keys, key=lambda x: (len(self._by_key.get(x, ())), not _shape(x)[0], -len(x)))
         self._shapes[_shape(key)] = None
         if pattern not in (patterns := self._by_key.setdefault(key, [])):  # after an interrupt
             patterns.append(pattern)
         self._keys[pattern] = key
 
-    def _affected(self, prefix: str, suffix: str) -> list[str] | None:
-        """Return the looked-up channels with this prefix, or suffix; None if both are common."""
-        forward = _with_prefix(self._forward, prefix)
-        backward = _with_prefix(self._backward, suffix[::-1])
-        if min(len(forward), len(backward)) > self.AFFECTED_MAX:
-            return None
-        if len(forward) <= len(backward):
-            return self._forward[forward.start : forward.stop]
-        return [name[::-1] for name in self._backward[backward.start : backward.stop]]
+    def _record(self, channel: str) -> None:
+        if self._entries >= self.ENTRIES_MAX:
+            self._invalidate_all()
+        for word in _WORD.findall(channel):
+            if len(channels := self._by_word.setdefault(word, [])) <= self.AFFECTED_MAX:
+                channels.append(channel)
+                self._entries += 1
+        insort(self._sorted, channel)
+        self._entries += 1
+        self._channels.add(channel)
+
+    def _affected(self, pattern: str) -> list[str] | None:
+        """Return looked-up channels among which are all that match; None if they are too many."""
+        names, prefix = self._sorted, pattern.partition("*")[0]
+        first = bisect_left(names, prefix)
+        end = bisect_left(names, True, first, key=lambda name: not name.startswith(prefix))
+        with_prefix = names[first : min(end, first + self.AFFECTED_MAX + 1)]
+        with_word = [self._by_word.get(word, []) for word in _WHOLE_WORD.findall(pattern)]
+        fewest = min([with_prefix, *with_word], key=len)
+        return fewest if len(fewest) <= self.AFFECTED_MAX else None
 
     def _invalidate_all(self) -> None:
         self.changed(None)
         self._channels.clear()
-        self._forward.clear()
-        self._backward.clear()
+        self._sorted, self._by_word, self._entries = [], {}, 0
 
 
 def _shape(key: str) -> tuple[str, int]:
-    """Return the end of a channel at which to look for `key`, or '' for anywhere, and its size."""
+    """Return where in a channel to look for `key`, or '' for anywhere, and for which length."""
+    if key[0] == _WHOLE:
+        return _WHOLE, 0
     return _START if key[0] == _START else _END if key[-1] == _END else "", len(key)
-
-
-def _with_prefix(names: list[str], prefix: str) -> range:
-    """Return the positions of the sorted names that begin with `prefix`."""
-    first = bisect_left(names, prefix)
-    return range(first, bisect_left(names, True, first, key=lambda x: not x.startswith(prefix)))
 
 
 def _matches(parts: list[str], channel: str) -> bool:

@@ -18,16 +18,16 @@ ME, PEER = NodeId("1" * 32), NodeId("2" * 32)
 
 steps = st.one_of(
     st.tuples(
-        st.sampled_from(["subscribe", "unsubscribe"]), st.text("ab*", min_size=1, max_size=5)
+        st.sampled_from(["subscribe", "unsubscribe"]), st.text("a._*", min_size=1, max_size=5)
     ),
-    st.tuples(st.just("route"), st.text("ab*", min_size=1, max_size=4)),
+    st.tuples(st.just("route"), st.text("a._*", min_size=1, max_size=4)),
 )
 
 
 @given(st.lists(steps, min_size=20, max_size=60), st.sampled_from([2, 1024]))
 def test_cached_results_equal_those_of_a_scan(steps, limit):
     subscribed, cache = set(), {}
-    with patch.multiple(Patterns, SWEEP_MIN=4, AFFECTED_MAX=limit, CHANNELS_MAX=4 * limit):
+    with patch.multiple(Patterns, SWEEP_MIN=4, AFFECTED_MAX=limit, ENTRIES_MAX=8 * limit):
         table = Patterns(subscribed.__contains__)
         table.changed = lambda names: [
             cache.pop(x, None) for x in ([*cache] if names is None else names)
@@ -49,7 +49,7 @@ def test_cached_results_equal_those_of_a_scan(steps, limit):
             assert found == {x for x in subscribed if fnmatchcase(channel, x)}
 
 
-@pytest.mark.parametrize("shape", ["user.{}.*", "*.user.{}", "app.*.user.{}", "app.*.user.{}.*"])
+@pytest.mark.parametrize("shape", ["user.{}.*", "*.user.{}", "app.*.user.{}.*", "app.*u{}x*"])
 def test_channel_is_compared_with_few_of_many_patterns(shape):
     table = Patterns()
     for user in range(2000):
@@ -61,7 +61,7 @@ def test_channel_is_compared_with_few_of_many_patterns(shape):
     assert compare.call_count <= 5 * 100
 
 
-@pytest.mark.parametrize("shape", ["user.{}.*", "*.user.{}", "app.*.user.{}"])
+@pytest.mark.parametrize("shape", ["user.{}.*", "user{}*", "*.user.{}", "app.*.user_{}.*"])
 def test_new_pattern_invalidates_only_its_own_channels(shape):
     table, invalidated = Patterns(), []
     table.touch("other.*")
