@@ -144,7 +144,7 @@ async def keys() -> AsyncIterator[str]:
 async def main(args: argparse.Namespace) -> None:
     me = {"name": args.name, "status": args.status}
     board, typed = Board(), ""
-    async with Node(name=args.name, cluster="presence-board") as node:
+    async with Node.from_env(name=args.name, cluster="presence-board") as node:
         client = node.client()
         await client.join(PLACES + args.place, meta=me)
         with screen(plain=args.plain) as shown:

@@ -1,22 +1,25 @@
 """Links of the README and of the pages under docs/ resolve, and their Python runs.
 
-A block with a word behind ```python is not run by itself, but compiled: `no-run` needs a server or
-a package of its own; a file name is what the page calls the program, and a test of that page starts
-it, found by `programs`.
+A Python block runs as it stands, unless a file name follows ```python. That is a program, which a
+test of its page must start: the test takes it from `programs`, and names it in a command.
 """
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 import pytest
+
+from tests.support.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PAGES: Final = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -24,9 +27,11 @@ LINK: Final = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]*))?\)")
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 FENCED: Final = re.compile(r"^```.*?^```[ \t]*$", re.DOTALL | re.MULTILINE)
 BLOCK: Final = re.compile(r"^```python([^\n]*)\n(.*?)^```[ \t]*$", re.DOTALL | re.MULTILINE)
+FENCE: Final = re.compile(r"^( *`{3,}\s*py.*)$", re.IGNORECASE | re.MULTILINE)
 TIMEOUT_S: Final = 60
 
 
+@cache
 def blocks() -> dict[str, tuple[str, str]]:
     """Info string and text of each Python block, by page and line."""
     found: dict[str, tuple[str, str]] = {}
@@ -43,10 +48,46 @@ def programs(page: str) -> dict[str, str]:
     named = [
         (info.strip(), text)
         for place, (info, text) in blocks().items()
-        if place.startswith(f"{page}:") and info.strip() not in {"", "no-run"}
+        if place.startswith(f"{page}:") and info.strip()
     ]
     assert len({name for name, _ in named}) == len(named)
     return dict(named)
+
+
+def save_programs(page: str, directory: Path) -> None:
+    for name, text in programs(page).items():
+        (directory / name).write_text(text, "utf-8")
+
+
+def several_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set the variables of docs/deployment.md. A program that ignores them meets no other."""
+    port = free_port(16)
+    monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://127.0.0.1:{port}-{port + 15}")
+    monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", "a secret of the recipes in the docs")
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
+
+
+@cache
+def strings_of_tests() -> list[set[str]]:
+    """The string literals of each other test file that reads the programs of a page."""
+    texts = [path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py")]
+    return [
+        {
+            node.value
+            for node in ast.walk(ast.parse(text))
+            if isinstance(node, ast.Constant) and isinstance(node.value, str)
+        }
+        for text in texts
+        if re.search(r"^from tests.project.test_docs import", text, re.MULTILINE)
+    ]
+
+
+def is_started(page: str, name: str) -> bool:
+    """Whether a test of the page names the program: `chat.py`, `chat:app` or `import chat`."""
+    module = re.escape(name.removesuffix(".py"))
+    mention = re.compile(rf"{module}(\.py|:\w+)?|.*\bimport {module}\b.*", re.DOTALL)
+    return any(page in found and any(map(mention.fullmatch, found)) for found in strings_of_tests())
 
 
 def anchors(page: Path) -> set[str]:
@@ -74,12 +115,40 @@ def test_links_resolve(page: Path) -> None:
     assert [*broken(page)] == []
 
 
+NAMED: Final = [(at.partition(":")[0], info.strip()) for at, (info, _) in blocks().items() if info]
+PLAIN: Final = {at: text for at, (info, text) in blocks().items() if not info}
+
+
+def test_no_python_block_escapes_the_tests() -> None:
+    """Only the generated reference shows Python that is no program: its signatures."""
+    others = [
+        (page.name, fence)
+        for page in PAGES
+        if page.parent.name != "reference"
+        for fence in FENCE.findall(page.read_text("utf-8"))
+        if not re.fullmatch(r"```python( [\w.]+\.py)?", fence)
+    ]
+    assert others == []
+
+
+def test_every_named_program_is_started_by_a_test() -> None:
+    assert [(page, name) for page, name in NAMED if not is_started(page, name)] == []
+    assert not is_started("docs/tutorial.md", "shop.py"), "a program of another page"
+
+
+def test_programs_and_examples_read_the_environment() -> None:
+    """With the plain constructor, each host of a deployment would be a cluster of its own."""
+    texts = {f"{page}: {name}": programs(page)[name] for page, name in NAMED}
+    texts |= {path.name: path.read_text("utf-8") for path in ROOT.glob("examples/*.py")}
+    texts |= {str(path): path.read_text("utf-8") for path in ROOT.glob("examples/*/*.py")}
+    whole_clusters = re.compile(r": test_|from-a-hashmap|control_map")
+    plain = [name for name, text in texts.items() if re.search(r"\b(Sync)?Node\(", text)]
+    assert [name for name in plain if not whole_clusters.search(name)] == []
+
+
 @pytest.mark.net
-@pytest.mark.parametrize(("info", "block"), blocks().values(), ids=blocks())
-def test_python_blocks_run(info: str, block: str) -> None:
-    if info.strip():
-        compile(block, "block", "exec")
-        return
+@pytest.mark.parametrize("block", PLAIN.values(), ids=PLAIN)
+def test_python_blocks_run(block: str) -> None:
     with tempfile.TemporaryDirectory(prefix="docs-") as directory:  # short: ipc paths are limited
         program = Path(directory, "block.py")
         program.write_text(block, "utf-8")

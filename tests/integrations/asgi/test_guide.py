@@ -6,6 +6,9 @@ import asyncio
 import json
 import subprocess
 import sys
+import time
+from base64 import b64encode
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -15,12 +18,17 @@ import pytest
 
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.workers import workers
-from tests.project.test_docs import programs
+from tests.project.test_docs import save_programs
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
-PAGES: Final = [f"docs/guide/browsers/{name}.md" for name in ("fastapi", "django", "quart")]
+PAGES: Final = (
+    "docs/guide/browsers/fastapi.md",
+    "docs/guide/browsers/django.md",
+    "docs/guide/browsers/quart.md",
+)
+LONG_AGO_S: Final = 400 * 86_400
 SETTINGS: Final = """
 SECRET_KEY = "secret"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
@@ -34,11 +42,17 @@ import django
 django.setup()
 from django.contrib.auth.models import User
 from django.core.management import call_command
-from django.test import Client
+from django.test import Client, override_settings
 call_command("migrate", verbosity=0)
-client = Client()
-client.force_login(User.objects.create_user("ann"))
-print(client.cookies["sessionid"].value)
+ann = User.objects.create_user("ann")
+
+def login(**settings):
+    with override_settings(**settings):
+        client = Client()
+        client.force_login(ann)
+        return client.cookies["sessionid"].value
+
+print(login(), login(SESSION_COOKIE_AGE=-1), login(SECRET_KEY="of another site"))
 """
 
 
@@ -67,15 +81,49 @@ async def shared_by(port: int, cookie: str, key: str, name: str) -> None:
         assert await other.event("message") == {"text": "hi", "from": key}
 
 
+async def check_cookies(port: int, fresh: str, expired: str, forged: str, foreign: str) -> None:
+    """Check that only a fresh session of this site is let in, whatever other cookies there are."""
+    name = fresh.partition("=")[0]
+    cookies = {
+        "fresh": fresh,
+        "fresh, behind JSON": f'consent={{"ads":false, "list":[1]}}; {fresh}',
+        "fresh, among odd cookies": f"no value; a[b]=\xe4; path=/x y; {fresh}; =; $v=1",
+        "expired": expired,
+        "forged": forged,
+        "of another site": foreign,
+        "under another name": f"other_{fresh}",
+        "empty": f"{name}=",
+        "garbage": f'{name}="\xff.%00.\\',
+    }
+    replies = {}
+    for case, cookie in cookies.items():
+        headers = {"Cookie": cookie}
+        async with browser(port, "/socket/websocket", additional_headers=headers) as tab:
+            status, answer = await tab.push("room:9", "phx_join")
+            replies[case] = answer.get("reason", status)
+    assert replies == {case: "ok" if "fresh" in case else "unauthorized" for case in cookies}
+
+
+async def check_signed_cookies(port: int, sign: Callable[[str, str], str]) -> None:
+    """The same for sessions that are kept in the cookie; `sign` takes a secret and a user."""
+    fresh, now = sign("secret", "ann"), time.time()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("itsdangerous.TimestampSigner.get_timestamp", lambda _: int(now - LONG_AGO_S))
+        expired = sign("secret", "ann")
+    forged = f"{sign('secret', 'bob').partition('.')[0]}.{fresh.partition('.')[2]}"
+    values = fresh, expired, forged, sign("of another site", "ann")
+    await check_cookies(port, *[f"session={value}" for value in values])
+
+
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A directory with the programs of the pages."""
     for page in PAGES:
-        for name, text in programs(page).items():
-            (tmp_path / name).write_text(text, "utf-8")
+        save_programs(page, tmp_path)
     (tmp_path / "settings.py").write_text(SETTINGS, "utf-8")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop-production")
     monkeypatch.setenv("SESSION_SECRET", "secret")
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
     return tmp_path
@@ -90,7 +138,13 @@ def serving(here: Path, app: str) -> Any:
 @async_test
 async def test_the_application_for_fastapi(here: Path) -> None:
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
+    signer = pytest.importorskip("itsdangerous").TimestampSigner
+
+    def sign(secret: str, user: str) -> str:
+        return signer(secret).sign(b64encode(json.dumps({"user": user}).encode())).decode()
+
     async with serving(here, "rooms:app") as (server,):
+        await check_signed_cookies(server.port, sign)
         _, cookie = await asyncio.to_thread(ask, server.port, "/login/ann", "POST")
         await shared_by(server.port, cookie, "ann", "Ann")
         async with browser(
@@ -111,7 +165,8 @@ async def test_the_application_for_django(here: Path) -> None:
     )
     said, _ = await process.communicate()
     async with serving(here, "asgi:application") as (server,):
-        cookie = f"sessionid={said.decode().strip()}"
+        cookie, expired, foreign = [f"sessionid={key}" for key in said.decode().split()]
+        await check_cookies(server.port, cookie, expired, f"sessionid={32 * 'a'}", foreign)
         await shared_by(server.port, cookie, "1", "ann")
         async with browser(
             server.port, "/socket/websocket", additional_headers={"Cookie": cookie}
@@ -122,10 +177,16 @@ async def test_the_application_for_django(here: Path) -> None:
             assert await ann.event("message") == {"text": "Your order has left."}
 
 
-@pytest.mark.nightly
 @async_test
 async def test_the_application_for_quart(here: Path) -> None:
-    pytest.importorskip("quart", reason="quart is not installed: pip install -e '.[nightly]'")
+    quart = pytest.importorskip("quart", reason="quart is not installed: pip install -e '.[dev]'")
+
+    def sign(secret: str, user: str) -> str:
+        app = quart.Quart(__name__)
+        app.secret_key = secret
+        return app.session_interface.get_signing_serializer(app).dumps({"user": user})
+
     async with serving(here, "site_app:app") as (server,):
+        await check_signed_cookies(server.port, sign)
         _, cookie = await asyncio.to_thread(ask, server.port, "/login/ann", "POST")
         await shared_by(server.port, cookie, "ann", "Ann")

@@ -14,11 +14,13 @@ from typing import Final
 
 import pytest
 
+from crdtpubsub import Node
 from examples import cache_invalidation
 from examples.cache_invalidation import Cache
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
 from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, suspend
+from tests.project.test_docs import save_programs, several_hosts
 from tests.support import tools
 from tests.support.coroutines import async_test
 
@@ -116,6 +118,21 @@ async def test_worker_that_was_cut_off_drops_its_stale_price(
             assert await shop.get("two", "apple") == "1"  # as the guide says
             await shop.arena.calm()
         await shop.until_served("apple", "2")
+
+
+@pytest.mark.net
+@async_test
+async def test_the_script_of_the_page_reaches_a_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_programs("docs/guide/cache-invalidation.md", tmp_path)
+    several_hosts(monkeypatch)
+    async with Node.from_env() as node, node.subscribe("invalidate") as keys:
+        script = await asyncio.create_subprocess_exec(
+            sys.executable, *STRICT, "new_price.py", cwd=tmp_path
+        )
+        assert await script.wait() == 0
+        assert (await keys.get(timeout=WAIT_S)).data == "apple"
 
 
 class Database:

@@ -14,6 +14,7 @@ import pytest
 from tests.project.test_docs import programs
 
 PROGRAMS: Final = programs("docs/from-a-hashmap.md")
+STEPS: Final = ("control", "broadcast", "lww", "orset", "gossip", "failure", "sharding")
 
 
 @pytest.fixture(scope="module")
@@ -25,6 +26,6 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.net
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", STEPS)
 def test_a_step_runs(name: str, directory: Path) -> None:
-    subprocess.run([sys.executable, name], cwd=directory, check=True, timeout=60)
+    subprocess.run([sys.executable, f"{name}.py"], cwd=directory, check=True, timeout=60)

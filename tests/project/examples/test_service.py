@@ -1,23 +1,71 @@
-"""The service of docs/deployment.md ends by SIGTERM, and has drained."""
+"""The service of docs/deployment.md answers every request that it had accepted before SIGTERM."""
 
 from __future__ import annotations
 
-import signal
+import asyncio
+import os
 import subprocess
 import sys
+from hashlib import sha256
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
-from tests.project.test_docs import programs
+from crdtpubsub import Node, NoMembersError
+from tests.project.test_docs import save_programs, several_hosts
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
+from tests.support.ports import free_port
+
+WAIT_S = 60.0
+
+
+def status(port: int) -> int:
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
+    try:
+        connection.request("GET", "/")
+        return connection.getresponse().status
+    finally:
+        connection.close()
 
 
 @pytest.mark.net
-def test_service_example_drains_on_sigterm(tmp_path: Path) -> None:
-    program = tmp_path / "service.py"
-    program.write_text(programs("docs/deployment.md")[program.name], "utf-8")
-    with subprocess.Popen([sys.executable, program], stdout=subprocess.PIPE) as service:
-        assert service.stdout is not None
-        assert service.stdout.readline().startswith(b"running as")
-        service.send_signal(signal.SIGTERM)
-        assert service.wait(60) == 0
+@async_test
+async def test_service_finishes_open_requests_after_sigterm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_programs("docs/deployment.md", tmp_path)
+    several_hosts(monkeypatch)
+    slow, quick, port = tmp_path / "slow", tmp_path / "quick", free_port()
+    os.mkfifo(slow)  # the first job lasts until the test writes to it
+    quick.write_bytes(b"quick")
+    service = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-W", "error", "service.py"),
+        cwd=tmp_path,
+        env={**os.environ, "HOST": "127.0.0.1", "PORT": str(port)},
+        stdout=subprocess.PIPE,
+    )
+    try:
+        async with Node.from_env() as node:
+            await node.wait_for("jobs", timeout=WAIT_S)
+            assert status(port) == 200
+            assert "error" in (await node.request("jobs", "no such file", timeout=WAIT_S)).data
+            jobs = [slow, quick, quick, quick]
+            answers = asyncio.gather(*[node.request("jobs", str(x), timeout=WAIT_S) for x in jobs])
+            with await asyncio.to_thread(slow.open, "wb") as content:  # the job has begun
+                (await node.publish("jobs", str(quick), confirm=WAIT_S)).check()
+                service.terminate()
+                await until(lambda: not node.count("jobs"), timeout=WAIT_S)
+                assert status(port) == 503
+                with pytest.raises(NoMembersError):
+                    await node.request("jobs", str(quick), timeout=WAIT_S)
+                content.write(b"slow")
+            right = [{"sha256": sha256(job.name.encode()).hexdigest()} for job in jobs]
+            assert [answer.data for answer in await answers] == right
+        printed, _ = await asyncio.wait_for(service.communicate(), WAIT_S)
+        assert (service.returncode, len(printed.splitlines())) == (0, len(jobs) + 2)
+    finally:
+        if service.returncode is None:
+            service.kill()
+            await service.communicate()

@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from tests.project.test_docs import programs
+from tests.project.test_docs import save_programs, several_hosts
 
 pytestmark = pytest.mark.net
 
@@ -45,9 +45,13 @@ def type_until(process: subprocess.Popen[str], text: str, read: Event) -> None:
         process.stdin.flush()
 
 
-def test_two_chats_exchange_messages_and_are_listed(tmp_path: Path) -> None:
-    for name, text in programs(PAGE).items():
-        (tmp_path / name).write_text(text, "utf-8")
+@pytest.mark.parametrize("machines", [1, pytest.param(2, marks=pytest.mark.nightly)])
+def test_two_chats_exchange_messages_and_are_listed(
+    machines: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_programs(PAGE, tmp_path)
+    if machines == 2:
+        several_hosts(monkeypatch)
     with ExitStack() as stack:
         online = start(stack, tmp_path, "online.py")
         assert line_of(online) == "online: []"
