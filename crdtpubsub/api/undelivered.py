@@ -15,10 +15,12 @@ from crdtpubsub.names import NodeId
 
 REPEAT_S: Final = 60.0
 """The shortest interval between equal warnings: one partition causes a gap for each peer."""
+SUBJECTS_MAX: Final = 10
+"""The most subjects in that interval: an application may use a new channel name for each reply."""
 
 
 class Throttle:
-    """Limits the warnings about each subject to one in `REPEAT_S`."""
+    """Allows one warning about each subject in `REPEAT_S`, for `SUBJECTS_MAX` subjects."""
 
     def __init__(self) -> None:
         self._quiet_until: dict[object, float] = {}
@@ -29,6 +31,8 @@ class Throttle:
         if self._quiet_until.get(subject, now) > now:
             return False
         running = {key: until for key, until in self._quiet_until.items() if until > now}
+        if len(running) >= SUBJECTS_MAX:
+            return False
         self._quiet_until = {**running, subject: now + REPEAT_S}
         return True
 
@@ -55,7 +59,7 @@ def warn_of_setup(logger: logging.Logger, text: str) -> None:
     Flask configures a handler for the loggers of libraries.
     """
     logger.warning("%s", text)
-    if logging.lastResort and logger.isEnabledFor(logging.WARNING) and _is_muted(logger):
+    if logging.lastResort and _is_muted(logger) and logger.isEnabledFor(logging.WARNING):
         record = logger.makeRecord(logger.name, logging.WARNING, "", 0, "%s", (text,), None)
         logging.lastResort.handle(record)
 
@@ -63,8 +67,10 @@ def warn_of_setup(logger: logging.Logger, text: str) -> None:
 def _is_muted(logger: logging.Logger) -> bool:
     """Return whether the package's `NullHandler` is the only handler of this logger's records."""
     package = logging.getLogger("crdtpubsub")
+    if getattr(logger, "parent", None) is not package:  # the application's, of whatever class
+        return False
     has_others = logger.handlers or len(package.handlers) > 1 or logging.root.handlers
-    return logger.parent is package and logger.propagate and not has_others
+    return logger.propagate and not has_others
 
 
 def scopes_of_peers(scope: ScopeBase) -> dict[NodeId, tuple[str, ...]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Any, Final, Literal
 from weakref import ref
@@ -93,8 +94,9 @@ class Inbox:
     def end_reads(self) -> None:
         """Cancel a call of `get` that nobody waits for any more."""
         reader = self._reader()
-        if self._reading and reader is not None and not (loop := reader.get_loop()).is_closed():
-            loop.call_soon_threadsafe(reader.cancel)
+        if self._reading and reader is not None:
+            with suppress(RuntimeError):  # its loop is closed, which can happen at any moment
+                reader.get_loop().call_soon_threadsafe(reader.cancel)
 
 
 def _this_task() -> ref[asyncio.Task[Any]]:

@@ -199,9 +199,10 @@ class LocalLayer:
             outcome = await self._send_to_reader(channel, data)
             if outcome is Outcome.REFUSED_FULL or not outcome.refused:
                 return not outcome.refused
-        if not self.kept:
-            self._wake_ups.put(None)
+        is_first = not self.kept
         kept = self.kept.add(channel, Kept(monotonic() + self._expiry_s, data), capacity)
+        if is_first:  # after `add`, or the thread could find nothing, and sleep for `SWEEP_S`
+            self._wake_ups.put(None)
         self._start_maintenance()
         if not readers():
             self._isolation.warn_of_absent_worker(channel, self._expiry_s)
@@ -265,35 +266,49 @@ class LocalLayer:
             while True:
                 with suppress(Empty):
                     self._wake_ups.get(timeout=FORWARD_S if self.kept else SWEEP_S)
-                asyncio.run(self._maintain())
+                self._attempt(self._maintain)
                 with self._lock:
                     if not self.inboxes.by_name and not self.kept and not self._listed:
                         self._thread = None
                         return
 
-    async def _maintain(self) -> None:
+    def _attempt(self, step: Callable[..., None], *arguments: object) -> None:
+        """Run a step of maintenance. An error is logged, and the next round repeats the step."""
+        try:
+            step(*arguments)
+        except Exception:  # noqa: BLE001  (no descriptor is left for an event loop, say)
+            self.check()  # only the end of the node ends maintenance
+            if self._throttle.allows():
+                log.exception("maintenance of the channel layer failed, and will be repeated")
+
+    def _maintain(self) -> None:
         self.check()
-        close_dropped()
+        self._attempt(close_dropped)
         if monotonic() >= self._sweep_at:
             self._sweep_at = monotonic() + SWEEP_S
             self.kept.expire()
             self._sweep()
             self.inboxes.report_gaps()
             self._isolation.check_server()
-        for channel in self.kept.channels():
-            await self.forward(channel)
+        if channels := [x for x in self.kept.channels() if self.scope.count(READERS + x)]:
+            with asyncio.Runner() as runner:
+                for channel in channels:
+                    runner.run(self.forward(channel))
         self._warn_of_dropped(self.kept.take_expired(), "they have expired")
 
     def _sweep(self) -> None:
         # `[*items()]` is not atomic: its tuples can start a collection, and so switch threads.
         for channel, inbox in self.inboxes.by_name.copy().items():
-            if "!" in channel:
-                self.inboxes.close_if_abandoned(channel)
-            else:
-                # The only reader stays: senders would keep their messages, and lose them at exit.
-                is_alone = self.scope.count(READERS + channel) <= 1
-                if inbox.idle_s() > (self._expiry_s if is_alone else READER_IDLE_S):
-                    self.kept.put_back(channel, self.inboxes.close(channel))
+            self._attempt(self._close_if_unused, channel, inbox)
+
+    def _close_if_unused(self, channel: str, inbox: Inbox) -> None:
+        if "!" in channel:
+            self.inboxes.close_if_abandoned(channel)
+            return
+        # The only reader stays: senders would keep their messages, and lose them at exit.
+        is_alone = self.scope.count(READERS + channel) <= 1
+        if inbox.idle_s() > (self._expiry_s if is_alone else READER_IDLE_S):
+            self.kept.put_back(channel, self.inboxes.close(channel))
 
 
 _dropped: Final = set[LocalLayer]()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import threading
 from collections.abc import Callable
@@ -18,7 +19,8 @@ from channels.testing import WebsocketCommunicator
 from channels.utils import await_many_dispatch
 from django.test import override_settings
 
-from crdtpubsub import Client
+from crdtpubsub import Client, ClosedError
+from crdtpubsub.api.undelivered import SUBJECTS_MAX
 from crdtpubsub.django import ChannelLayer, inbox, inboxes, kept, local
 from crdtpubsub.runtime.clients import message as message_module
 from tests.cluster.cluster import until
@@ -424,3 +426,58 @@ async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], 
     await swept(worker)
     assert worker._local is not None
     assert not worker._local.inboxes.by_name
+
+
+@pytest.mark.parametrize("error", [RuntimeError, ClosedError])
+@async_test
+async def test_error_in_one_inbox_does_not_end_maintenance(error, later, caplog) -> None:
+    layer = server()
+    broken, _ = [await asyncio.create_task(joined(layer, group)) for group in ("broken", "room")]
+
+    def fail(_: float) -> bool:
+        raise error("planted")
+
+    layer._inboxes[broken].is_abandoned = fail  # type: ignore[assignment]
+    later(EXPIRY_S + 1)
+    assert await wait_until_empty(layer, "room")
+    del layer._inboxes[broken].is_abandoned
+    assert await wait_until_empty(layer, "broken")
+    (record,) = caplog.records
+    assert (record.levelname, record.exc_info[0]) == ("ERROR", error)
+
+
+@async_test
+async def test_kept_job_survives_a_lack_of_file_descriptors(monkeypatch) -> None:
+    command, worker = server(0), server(1)
+    new_event_loop, failures = asyncio.new_event_loop, [OSError(errno.EMFILE, "planted")] * 2
+
+    def fail_twice() -> asyncio.AbstractEventLoop:
+        if failures:
+            raise failures.pop()
+        return new_event_loop()
+
+    monkeypatch.setattr(asyncio.events, "new_event_loop", fail_twice)
+    await command.send("jobs", HELLO)
+    assert await got(worker, "jobs") == HELLO
+    assert not failures
+
+
+@async_test
+async def test_maintenance_ends_with_the_node(caplog) -> None:
+    layer = server()
+    await layer.new_channel()
+    assert layer._local is not None
+    maintenance = layer._local._thread
+    assert maintenance is not None
+    await layer._local.node.close()
+    await until(lambda: asyncio.sleep(0, not maintenance.is_alive()))
+    assert caplog.messages == []
+
+
+@async_test
+async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
+    layer = server()
+    for number in range(3 * SUBJECTS_MAX):
+        await layer.send(f"reply-{number}", HELLO)
+    await layer.close()
+    assert len(caplog.messages) == 2 * SUBJECTS_MAX  # of the absent worker, and of the drop
