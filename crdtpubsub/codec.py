@@ -9,12 +9,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from copy import deepcopy
-from dataclasses import MISSING, dataclass, fields, is_dataclass
+from copy import copy
+from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
 from importlib import import_module
 from operator import getitem
 from typing import Any, Final, NamedTuple
@@ -29,6 +29,9 @@ TYPE: Final = "$type"
 
 _TUPLES: Final = "$tuples"
 """The key for the paths to the lists in a dataclass that were tuples."""
+
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_CONTAINERS: Final = (dict, list, tuple)
 
 Table = dict[Any, Any]
 
@@ -81,7 +84,9 @@ class Codec:
 
         It also converts date, time and timedelta. A value is sent as a dict whose first key is
         `$type`, such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as
-        further keys. It arrives equal, or the publisher gets a `PayloadError`.
+        further keys, and `$tuples` if they contain tuples. It arrives equal, or the publisher gets
+        a `PayloadError`. To check that, the publisher calls the constructor of a dataclass in
+        `types` that has a `__post_init__` or a field with `init=False`.
 
         A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
         a numpy number as a Python number, and a numpy array read-only. A time zone other than a
@@ -153,13 +158,9 @@ class _Standard:
 
     def default(self, value: Any) -> Any:
         """Convert `value` to plain data."""
-        for cls, form in _FORMS.items():
-            if isinstance(value, cls):
-                table = {TYPE: cls.__name__, **form.write(value)}
-                if type(value) is not cls and not _is_equal(self.object_hook(table), value):
-                    raise TypeError(f"{short_repr(value)} would change as a {cls.__name__}")
-                return table
-        if not isinstance(value, Enum) and (isinstance(value, type) or not is_dataclass(value)):
+        if isinstance(value, _FORM_TYPES):
+            return self._write_form(value)
+        if not isinstance(value, Enum) and not _is_dataclass_value(value):
             return _write_numpy(value)
         name = _name(type(value))
         if self._types.get(name, type(value)) is not type(value):
@@ -196,28 +197,45 @@ class _Standard:
             return cls[table["name"]]
         return cls(_as_tuple(table["value"]))
 
+    def _write_form(self, value: Any) -> Table:
+        for cls in _FORM_TYPES:
+            if isinstance(value, cls):
+                break
+        table = {TYPE: cls.__name__, **_FORMS[cls].write(value)}
+        if type(value) is not cls and not _is_equal(_naive(self.object_hook(table)), _naive(value)):
+            raise TypeError(f"{short_repr(value)} would change as a {cls.__name__}")
+        return table
+
     def _write_dataclass(self, value: Any, *, is_known: bool) -> Table:
-        table = {x.name: getattr(value, x.name) for x in fields(value) if x.init}
-        cls, derived = type(value), [x for x in fields(value) if not x.init]
-        rebuilt = _rebuild(cls, table) if is_known and _has_init_code(cls) else value
-        for field in derived:
+        cls: type = type(value)
+        layout = _layout(cls)
+        table = {name: getattr(value, name) for name in layout.arguments}
+        rebuilt = _rebuild(cls, table) if is_known and layout.has_init_code else value
+        for field in layout.derived:
             if (item := getattr(value, field.name, MISSING)) is MISSING:
                 continue
             is_rebuilt = not field.compare or _is_equal(getattr(rebuilt, field.name, MISSING), item)
-            if not is_rebuilt or self._can_pack(item):  # a lock or a cache stays behind
-                table[field.name] = item
-        paths = [*_tuple_paths(table, [])]
-        return {**table, _TUPLES: paths} if paths else table
+            if not is_rebuilt or self._can_pack(item, (id(value),)):
+                table[field.name] = item  # a lock, a cache or a link to the parent stays behind
+        if paths := [*_tuple_paths(table, [])]:
+            table[_TUPLES] = paths
+        return table
 
-    def _can_pack(self, value: Any) -> bool:
+    def _can_pack(self, value: Any, outer: tuple[int, ...]) -> bool:
+        """Return whether all of `value` can be packed. `outer` has the ids of its containers."""
         if value is None or isinstance(value, int | float | str | bytes):
             return True
-        if isinstance(value, dict):
-            return all(map(_is_literal, value)) and all(map(self._can_pack, value.values()))
+        if id(value) in outer or (isinstance(value, dict) and not all(map(_is_literal, value))):
+            return False
         try:
-            if isinstance(value, list | tuple):
-                return all(map(self._can_pack, value))
-            return self._can_pack(self.default(value))
+            if _is_dataclass_value(value):
+                items = [getattr(value, x.name, None) for x in fields(value)]
+            elif isinstance(value, _CONTAINERS):
+                items = [*_values(value)]
+            else:
+                items = [self.default(value)]
+            path = (*outer, id(value))
+            return _is_flat(items) or all(self._can_pack(item, path) for item in items)
         except (TypeError, RecursionError):
             return False
 
@@ -234,7 +252,18 @@ def _is_equal(one: Any, other: Any) -> bool:
     try:
         return bool(one == other)
     except (ValueError, ArithmeticError):  # arrays, a signalling NaN
-        return repr(one) == repr(other)
+        if not (hasattr(one, "dtype") and hasattr(other, "dtype")):
+            return False
+        return (one.dtype, one.shape) == (other.dtype, other.shape) and bool((one == other).all())
+
+
+def _values(container: Any) -> Any:
+    return container.values() if isinstance(container, dict) else container
+
+
+def _is_flat(container: Any) -> bool:
+    """Return whether a dict, list or tuple has only scalars. Ten times as fast as a loop."""
+    return _SCALARS.issuperset(map(type, _values(container)))
 
 
 def _is_literal(value: Any) -> bool:
@@ -251,30 +280,64 @@ def _as_tuple(value: Any) -> Any:
 # ---------------------------------------------------------------- dataclasses
 
 
-def _has_init_code(cls: Any) -> bool:
-    """Return whether the constructor may do more than store its arguments in the fields."""
+class _Layout(NamedTuple):
+    arguments: tuple[str, ...]
+    derived: tuple[Field[Any], ...]  # with `init=False`
+    has_init_code: bool  # the constructor may do more than store its arguments in the fields
+
+
+@lru_cache(maxsize=1024)
+def _layout(cls: Any) -> _Layout:
     code = getattr(cls.__init__, "__code__", None)
-    if code is None or code.co_filename != "<string>" or hasattr(cls, "__post_init__"):
-        return True
-    return {*code.co_varnames[1:]} != {x.name for x in fields(cls)}  # `InitVar`, or `init=False`
+    is_plain = (
+        code is not None
+        and code.co_filename == "<string>"
+        and not hasattr(cls, "__post_init__")
+        and {*code.co_varnames[1:]} == {x.name for x in fields(cls)}  # no `InitVar` or `init=False`
+    )
+    arguments = tuple([x.name for x in fields(cls) if x.init])
+    return _Layout(arguments, tuple([x for x in fields(cls) if not x.init]), not is_plain)
+
+
+def _is_dataclass_value(value: Any) -> bool:
+    return is_dataclass(value) and not isinstance(value, type | Enum)
 
 
 def _rebuild(cls: type, arguments: Table) -> Any:
     """Call the constructor as a reader will; raise `TypeError` if it changes an argument."""
-    rebuilt = cls(**deepcopy(arguments))
+    rebuilt = cls(**_copy(arguments))
     for name, item in arguments.items():
         other = getattr(rebuilt, name)
-        if not _is_equal(other, item) and repr(other) != repr(item):
+        if other is not item and not _is_equal(other, item) and repr(other) != repr(item):
             raise TypeError(f"the constructor of {cls.__name__} would change its field {name!r}")
     return rebuilt
 
 
+def _copy(value: Any) -> Any:
+    """Copy what a constructor may change. `deepcopy` fails at locks, and follows back links."""
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, dict):
+        return dict(value) if _is_flat(value) else {key: _copy(x) for key, x in value.items()}
+    if isinstance(value, list | tuple):
+        items = value if _is_flat(value) else map(_copy, value)
+        return list(items) if isinstance(value, list) else tuple(items)
+    if not _is_dataclass_value(value):
+        return copy(value) if isinstance(value, bytearray) or hasattr(value, "dtype") else value
+    clone = copy(value)
+    for field in fields(value):
+        item = getattr(value, field.name, None)
+        if field.init or isinstance(item, dict | list | set):
+            object.__setattr__(clone, field.name, _copy(item) if field.init else copy(item))
+    return clone
+
+
 def _tuple_paths(container: Any, path: list[Any]) -> Iterator[list[Any]]:
     """Yield the keys and indexes that lead to each tuple, the innermost first."""
-    items = container.items() if isinstance(container, dict) else enumerate(container)
-    for key, item in items:
-        if isinstance(item, dict | list | tuple):
-            yield from _tuple_paths(item, [*path, key])
+    if not _is_flat(container):
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if isinstance(item, _CONTAINERS):
+                yield from _tuple_paths(item, [*path, key])
     if isinstance(container, tuple):
         yield path
 
@@ -309,12 +372,17 @@ def _write_time(value: datetime | time) -> Table:
     return table
 
 
+def _naive(value: Any) -> Any:
+    """Drop the time zone: in the hour that repeats, datetimes of two zone objects are unequal."""
+    return value.replace(tzinfo=None) if isinstance(value, datetime) else value
+
+
 def _read_time(table: Table) -> datetime | time:
     cls = datetime if table[TYPE] == "datetime" else time
     value = cls.fromisoformat(table["value"]).replace(fold=table.get("fold", 0))
     if "zone" not in table:
         return value
-    with suppress(LookupError, OSError):  # this host lacks the zone: keep the offset
+    with suppress(LookupError, OSError, ValueError):  # this host lacks the zone: keep the offset
         zoned = value.replace(tzinfo=import_module("zoneinfo").ZoneInfo(table["zone"]))
         if zoned.utcoffset() == value.utcoffset():  # its rules may differ between hosts
             return zoned
@@ -378,6 +446,7 @@ _FORMS: Final[Mapping[type, _Form]] = {
     Decimal: _single(Decimal.__str__, Decimal),
     UUID: _single(UUID.__str__, UUID),
 }
+_FORM_TYPES: Final = tuple(_FORMS)
 _BY_NAME: Final = {cls.__name__: form for cls, form in _FORMS.items()} | {
     _ARRAY: _Form(_write_numpy, _read_array, frozenset({"dtype", "shape", "data"}))
 }

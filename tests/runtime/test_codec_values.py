@@ -94,6 +94,21 @@ class Salted:
     salt: InitVar[int]
 
 
+@dataclass
+class Tree:
+    children: list[Any]
+    parent: Any = field(init=False, compare=False, repr=False, default=None)
+
+    def __post_init__(self) -> None:
+        for child in self.children:
+            child.parent = self
+
+
+@dataclass
+class Samples:
+    values: np.ndarray = field(init=False, default_factory=lambda: np.zeros(5000))
+
+
 class Moment(datetime):
     """Adds nothing, like the datetimes of libraries that freeze time."""
 
@@ -122,7 +137,7 @@ class Seasonal(tzinfo):
         return at and timedelta(hours=1 + (3 < at.month < 11))
 
 
-TYPES = (Shape, Right, Box, Job, Cached, Cents, Appends, Salted)
+TYPES = (Shape, Right, Box, Job, Cached, Cents, Appends, Salted, Tree, Samples)
 CODEC = Codec.standard(*TYPES)
 
 zones = st.none() | st.sampled_from([UTC, BERLIN, timezone(timedelta(hours=5, minutes=30))])
@@ -242,10 +257,36 @@ def test_refusal_names_its_reason(value: object, reason: str) -> None:
     assert repr(value) == before
 
 
+def test_links_to_the_parent_are_restored_by_the_constructor() -> None:
+    sent = Tree([Tree([Tree([]), Tree([])]), Tree([])])
+    got = through(sent)
+    assert got == sent
+    for tree in (got, sent):
+        assert [child.parent is tree for child in tree.children] == [True, True]
+
+
+def test_constructor_is_checked_with_arguments_that_cannot_be_deep_copied() -> None:
+    job = Job([Cached(["a"]), memoryview(b"ab")])
+    assert through(job) == job
+
+
+def test_array_in_a_derived_field_is_compared_in_full() -> None:
+    samples = Samples()
+    assert through(samples).values.flags.writeable  # the constructor's own
+    samples.values[2500] = 1
+    assert through(samples).values[2500] == 1
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_subclass_of_datetime_is_accepted_in_the_hour_that_repeats(fold: int) -> None:
+    sent = Moment(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo.no_cache("Europe/Berlin"))
+    assert through(sent).isoformat() == sent.isoformat()
+
+
 def test_time_zone_without_a_name_or_unknown_to_the_reader_arrives_as_its_offset() -> None:
     summer = datetime(2026, 7, 1, 12, tzinfo=Seasonal())
     assert through(summer).isoformat() == "2026-07-01T12:00:00+02:00"
-    for zone in ("Mars/Olympus", "Asia/Tokyo"):
+    for zone in ("Mars/Olympus", "Asia/Tokyo", "/etc/localtime"):
         table = {"$type": "datetime", "value": summer.isoformat(), "zone": zone}
         assert through(table, writer=None).isoformat() == summer.isoformat()
 
