@@ -12,11 +12,14 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from crdtpubsub.api.node import other_shared_nodes
 from crdtpubsub.discovery import RUNTIME_DIR
 
 __all__ = ["private_cluster"]
+
+_HIDDEN: Final = ("CRDTPUBSUB_BIND", "CRDTPUBSUB_SEEDS", "CRDTPUBSUB_ADVERTISE", RUNTIME_DIR)
 
 
 @contextmanager
@@ -25,18 +28,17 @@ def private_cluster() -> Iterator[None]:
 
     This applies to nodes in this process and in processes that it starts. Close all nodes before
     the context ends, but for those of `Node.shared`: these are closed by it, and are others than
-    outside. Nodes with `seeds` still connect to these.
+    outside. Nodes with `seeds` still connect to these. `CRDTPUBSUB_SEEDS`, `CRDTPUBSUB_BIND` and
+    `CRDTPUBSUB_ADVERTISE` are unset in the context; a test that needs them sets them inside it.
     """
-    before = os.environ.get(RUNTIME_DIR)
     # In /tmp, since the path of a unix socket has 107 bytes at most, and TMPDIR may be long.
     made = tempfile.TemporaryDirectory(prefix="cps-", dir="/tmp", ignore_cleanup_errors=True)
     with made as directory:
+        before = {name: os.environ.pop(name) for name in _HIDDEN if name in os.environ}
         os.environ[RUNTIME_DIR] = directory
         try:
             with other_shared_nodes():
                 yield
         finally:
-            if before is None:
-                del os.environ[RUNTIME_DIR]
-            else:
-                os.environ[RUNTIME_DIR] = before
+            os.environ.pop(RUNTIME_DIR, None)
+            os.environ.update(before)

@@ -120,6 +120,17 @@ def test_nodes_of_a_private_cluster_meet_no_others() -> None:
     asyncio.run(main())
 
 
+def test_private_cluster_hides_the_addresses_in_the_environment(monkeypatch) -> None:
+    with SyncNode(bind="tcp://127.0.0.1:*") as outside:
+        variables = {"SEEDS": outside.endpoint, "BIND": "tcp://127.0.0.1:*"}
+        for name, value in variables.items():
+            monkeypatch.setenv(f"CRDTPUBSUB_{name}", value)
+        with private_cluster(), SyncNode.from_env() as program, SyncNode() as other:
+            assert [peer.node for peer in other.met(timeout=10)] == [program.id]
+            assert [peer.node for peer in program.met(timeout=10)] == [other.id]
+        assert {name: os.environ[f"CRDTPUBSUB_{name}"] for name in variables} == variables
+
+
 def test_a_private_cluster_has_its_own_shared_nodes() -> None:
     outside = SyncNode.shared()
     for _ in range(2):
