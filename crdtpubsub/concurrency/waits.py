@@ -54,21 +54,20 @@ def loop_here() -> asyncio.AbstractEventLoop | None:
 
 @dataclass(frozen=True, slots=True)
 class _IfFailed:
-    function: Callable[[object], object]
+    function: Callable[[BaseException], object]
 
     def __call__(self, task: asyncio.Task[object]) -> None:
-        if task.get_stack(limit=1):  # `exception()` would suppress the "never retrieved" log
-            self.function(task)
+        # `exception()` would suppress the "never retrieved" log.
+        if (error := getattr(task, "_exception", None)) is not None:
+            self.function(error)
 
 
-def watch_task(on_failure: Callable[[object], object]) -> object:
-    """Return the current task, if any. If it ends with an exception, pass it to `on_failure`."""
+def watch_task(on_failure: Callable[[BaseException], object]) -> None:
+    """If the current task, if any, ends with an exception, pass that to `on_failure`."""
     with contextlib.suppress(RuntimeError):  # no event loop runs
         if not blocking.in_blocking_call() and (task := asyncio.current_task()) is not None:
             task.remove_done_callback(_IfFailed(on_failure))  # once for each task
             task.add_done_callback(_IfFailed(on_failure))
-            return task
-    return None
 
 
 async def pause() -> None:

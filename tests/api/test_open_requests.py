@@ -167,6 +167,52 @@ async def test_failed_task_fails_the_request_that_it_was_handling() -> None:
         assert isinstance(working.exception(), ZeroDivisionError)
 
 
+@pytest.mark.parametrize("handler", ["inline", "task group"])
+@async_test
+async def test_failed_task_spares_the_requests_that_it_has_handed_over(handler: str) -> None:
+    handed_over = asyncio.Queue[Message]()
+
+    async def fail(request: Message) -> None:
+        raise LookupError(request.data)
+
+    async def work(worker: Client) -> None:
+        async with worker, asyncio.TaskGroup() as group:
+            handed_over.put_nowait(await message(worker))
+            if handler == "inline":
+                await fail(await message(worker))
+            group.create_task(fail(await message(worker)))
+
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        first, second = await ask(caller, worker, 1), await ask(caller, worker, 2)
+        working = asyncio.create_task(work(worker))
+        with pytest.raises(UnreachableError, match="may have been carried out"):
+            await second
+        assert handed_over.get_nowait().reply("done")
+        assert (await first).data == "done"
+        assert isinstance(working.exception(), ExceptionGroup)
+
+
+@async_test
+async def test_cancelled_task_fails_the_request_that_it_was_handling() -> None:
+    async def work(worker: Client) -> None:
+        async with worker:
+            request = await message(worker)
+            await asyncio.sleep(request.data)
+
+    async with cluster(2) as (caller, node):
+        worker = await joined(node, "ann", "work")
+        asking = await ask(caller, worker, FOR_EVER_S)
+        working = asyncio.create_task(work(worker))
+        await until(lambda: not worker.pending)
+        working.cancel()  # and never awaited, so the task keeps its traceback
+        await asyncio.wait([working])
+        del working
+        gc.collect()
+        with pytest.raises(UnreachableError, match="may have been carried out"):
+            await asking
+
+
 @async_test
 async def test_requests_can_be_answered_after_their_client_has_closed() -> None:
     async def read_and_fail(worker: Client) -> Message:
@@ -250,6 +296,18 @@ async def test_closing_node_returns_unread_requests(end: str, caplog) -> None:
         assert (unanswered.data, returned.data, worker.pending, spare.pending) == (1, 2, 0, 0)
         returned.reply("done")
         assert (await second).data == "done"
+
+
+@async_test
+async def test_closing_node_returns_the_unread_requests_of_a_closed_client() -> None:
+    async with cluster(2) as (caller, node):
+        async with await joined(node, "ann", "work") as worker:
+            asking = await ask(caller, worker)
+            spare = await joined(caller, "bob", "work")
+        await node.close()
+        assert worker.pending == 0
+        (await message(spare)).reply("done")
+        assert (await asking).data == "done"
 
 
 def test_blocking_node_shows_that_it_drains() -> None:

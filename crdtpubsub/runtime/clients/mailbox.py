@@ -213,6 +213,7 @@ class Mailbox(Inbox):
     """
 
     __slots__ = (
+        "__weakref__",
         "_added",
         "_added_bytes",
         "_busy",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
+from traceback import walk_tb
 from typing import Protocol, Self
 from weakref import ref
 
@@ -27,14 +28,12 @@ class OpenRequest:
 
     __slots__ = (
         "_replier",
-        "client",
         "id",
         "message",
         "read",
         "replied",
         "scope",
         "sender",
-        "task",
         "until",
     )
 
@@ -46,11 +45,9 @@ class OpenRequest:
         self.scope = scope
         self.sender = sender
         self.until = until
-        self.client = ""
         self.read = False  # a reader may have it, so no other member may be asked
         self.replied = False
         self.message: ref[RequestMessage] | None = None  # while a reply is owed
-        self.task: object = None  # if this task fails, no reply will come
         self._replier = replier
 
     def __deepcopy__(self, _memo: object) -> Self:
@@ -97,6 +94,20 @@ class RequestMessage(CodedMessage):
 
     def reply(self, data: object, *, headers: Mapping[str, str] | None = None) -> Replied:
         return self.request.reply(data, headers)
+
+
+def requests_held_by(error: BaseException) -> list[OpenRequest]:
+    """Return the requests in the local variables, also lists, that tracebacks of `error` keep."""
+    errors, values = [error], list[object]()
+    for each in errors:
+        inner = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for other in (each.__cause__, each.__context__, *inner):
+            if other is not None and not any(other is known for known in errors):
+                errors.append(other)
+        for frame, _ in walk_tb(each.__traceback__):
+            for value in [*frame.f_locals.values()]:
+                values += value if type(value) is list or type(value) is tuple else (value,)
+    return [value.request for value in values if type(value) is RequestMessage]
 
 
 def mark_read(items: Iterable[object], *, read: bool) -> None:

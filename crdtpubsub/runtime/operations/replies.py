@@ -15,7 +15,7 @@ from crdtpubsub.errors import ClosedError, ConfigError, QueueFullError
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.mailbox import Inbox, Mailbox
 from crdtpubsub.runtime.clients.message import Replied, is_fresh
-from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage
+from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage, requests_held_by
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.delivery import offer, set_age
 from crdtpubsub.runtime.receipts import Ticket
@@ -33,7 +33,8 @@ class Replies:
         """`take_reply` passes a reply to a caller on this node."""
         self._core = core
         self._take_reply = take_reply
-        self._open: dict[OpenRequest, None] = {}
+        # The mailbox of a closed client can still be read, but must not be kept alive.
+        self._open: dict[OpenRequest, ref[Mailbox]] = {}
 
     def accept(
         self, record: Request, sender: NodeId, clients: Iterable[str], age: Age | None = None
@@ -42,23 +43,22 @@ class Replies:
         core = self._core
         until = monotonic() + record.within_ms / 1000
         request = OpenRequest(record.id, record.scope, sender, until, self)
-        request.client = record.client
         hook = None if core.codec is None else core.codec.object_hook
         content = record.channel, record.payload, sender, record.headers
         message = RequestMessage(hook, *content, request)
         if age is not None:
             set_age(core, message, age)
-        request.message = ref(message, partial(self._on_collected, request))
-        self._open[request] = None
+        if (mailbox := core.mailbox_of(record.client)) is not None:
+            request.message = ref(message, partial(self._on_collected, request))
+            self._open[request] = ref(mailbox)
         took, full = offer(core, message, clients)
         if not took:
             self._close(request)
         return took, full
 
     def _close(self, request: OpenRequest) -> None:
-        request.message = None  # also cancels `_on_collected`
-        request.task = None
         self._open.pop(request, None)
+        request.message = None  # also cancels `_on_collected`
 
     def _is_awaited(self, request: OpenRequest) -> bool:
         return request.wants_reply and self._core.engine.is_visible(request.sender)
@@ -132,17 +132,20 @@ class Replies:
 
     def _on_collected(self, request: OpenRequest, _message: object) -> None:
         """Discard a request that was evicted, or dropped by its reader. Runs like a finalizer."""
-        self._discard_soon(lambda: [request])
+        self._discard_soon([request])
 
-    def _on_task_failed(self, task: object) -> None:
-        self._discard_soon(lambda: [request for request in self._open if request.task is task])
+    def _on_task_failed(self, error: BaseException) -> None:
+        self._discard_soon(requests_held_by(error))
 
-    def _discard_soon(self, select: Callable[[], list[OpenRequest]]) -> None:
+    def _discard_soon(self, requests: list[OpenRequest]) -> None:
         """Leave the discarding to the I/O thread. Takes no lock."""
         core = self._core
+
+        def discard() -> None:
+            self._discard([request for request in requests if request in self._open])
+
         if not (core.status.closing or core.status.forked):
-            discard = partial(core.run_locked, lambda: self._discard(select()))
-            core.call_soon("requests", discard, wake=True)
+            core.call_soon("requests", partial(core.run_locked, discard), wake=True)
 
     def _withdraw(self, mailbox: Mailbox, *, expired_only: bool = False) -> int:
         """Remove unread requests from a queue, so that their callers ask another member."""
@@ -156,8 +159,8 @@ class Replies:
         return len(requests)
 
     def _unread_in(self) -> list[Mailbox]:
-        clients = dict.fromkeys([request.client for request in self._open if not request.read])
-        return [x for x in map(self._core.mailbox_of, clients) if x is not None]
+        mailboxes = [mailbox() for request, mailbox in self._open.items() if not request.read]
+        return [mailbox for mailbox in dict.fromkeys(mailboxes) if mailbox is not None]
 
     def withdraw_expired(self) -> None:
         """Withdraw the requests beyond `max_age_s`, which a busy reader would find too late."""
@@ -179,18 +182,10 @@ class Replies:
     def on_reader_failed(self, inbox: Inbox) -> None:
         """Handle an exception that has closed a client. Its traceback keeps the requests alive.
 
-        Unread requests are withdrawn. The others may still be answered, in an `except` block say,
-        unless the exception ends the task too.
+        Unread requests are withdrawn. The others may still be answered, in an `except` block or by
+        another task. If the exception ends the task too, those in its traceback are discarded.
         """
-
-        def operation(task: object) -> None:
-            assert isinstance(inbox, Mailbox)
-            self._withdraw(inbox)
-            for request in self._open:
-                if request.read and request.client == inbox.client:
-                    request.task = task
-
         if self._open and isinstance(inbox, Mailbox):
-            action = partial(operation, watch_task(self._on_task_failed))
+            watch_task(self._on_task_failed)
             with suppress(ClosedError):
-                self._core.submit(action, lambda: None, while_draining=True)
+                self._core.submit(partial(self._withdraw, inbox), int, while_draining=True)
