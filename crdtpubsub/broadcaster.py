@@ -98,7 +98,7 @@ class Backend(BroadcastBackend):
         """Send a message to all processes that have subscribed to the channel."""
         receipt = await self._scope.publish(quote(channel), message)
         self._unheard = not (receipt.members or receipt.held or self._has_met)
-        if not is_discovering(self._scope):
+        if self._unheard and not is_discovering(self._scope):
             self._check_isolation()
 
     def _check_isolation(self) -> None:
@@ -109,8 +109,12 @@ class Backend(BroadcastBackend):
         scope = self._scope
         if not any(scope.name in scopes for scopes in scopes_of_peers(scope).values()):
             self._warned_of_isolation = True
-            finding = "a message reached nobody, and this process reaches no other backend"
-            warn_of_setup(_log, f"{scope.node.name}: {finding}. {causes_of_isolation(scope)}")
+            warn_of_setup(
+                _log,
+                f"{scope.node.name}: a message reached nobody, and this process reaches no other "
+                "backend. That is expected only if it is the only process, and has had no "
+                f"subscriber yet. {causes_of_isolation(scope)}",
+            )
 
     async def next_published(self) -> Event:
         """Wait for the next message."""

@@ -67,6 +67,10 @@ class Inbox:
             self._reading -= 1
             self._idle_since = monotonic()
 
+    def note_use(self) -> None:
+        """Restart the time after which the inbox is closed."""
+        self._idle_since = monotonic()
+
     def idle_s(self) -> float:
         """Return for how many seconds nobody has been reading; 0 while somebody is."""
         reader = self._reader()
@@ -83,8 +87,8 @@ class Inbox:
             follows_reader and _runs(reader) and not _is_receive(reader)
         )
         if not self.idle_s():
-            if running or not _is_receive(reader) or getattr(reader, "_callbacks", True):
-                self._idle_since = monotonic()  # somebody awaits the call
+            if running or not _is_forgotten(reader):
+                self.note_use()
                 return False
         elif running and self._last_read != "cancelled":
             return False  # the consumer handles a message, or has not begun to read
@@ -94,7 +98,7 @@ class Inbox:
     def end_reads(self) -> None:
         """Cancel a call of `get` that nobody waits for any more."""
         reader = self._reader()
-        if self._reading and reader is not None:
+        if self._reading and reader is not None and _is_forgotten(reader):  # not one just begun
             with suppress(RuntimeError):  # its loop is closed, which can happen at any moment
                 reader.get_loop().call_soon_threadsafe(reader.cancel)
 
@@ -117,6 +121,11 @@ def _dispatches(creator: asyncio.Task[Any] | None, reader: asyncio.Task[Any] | N
             return reader in frame.f_locals.get("tasks", ())
         awaited = awaited.cr_await
     return False
+
+
+def _is_forgotten(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether the task runs a single `receive` that nobody awaits."""
+    return _is_receive(task) and not getattr(task, "_callbacks", True)
 
 
 def _is_receive(task: asyncio.Task[Any] | None) -> bool:

@@ -46,6 +46,7 @@ class Inboxes:
         """Return the inbox of that name; create it if there is none."""
         with self._lock:
             if (inbox := self.by_name.get(channel)) is not None:
+                inbox.note_use()  # or it could be closed before the caller has joined with it
                 return inbox
             inbox = self.by_name[channel] = self._create(channel, capacity)
             groups = self._rejoin(channel, inbox.client)
@@ -108,6 +109,12 @@ class Inboxes:
                 if len(self._lapsed) > LAPSED_MAX:
                     run(self._lapsed.pop(next(iter(self._lapsed))).close())
             self.close(channel)
+
+    def close_if_idle(self, channel: str, limit_s: float) -> list[Kept]:
+        """Close an inbox that nobody has used for so long, and return its unread messages."""
+        with self._lock:
+            inbox = self.by_name.get(channel)
+            return [] if inbox is None or inbox.idle_s() <= limit_s else self.close(channel)
 
     def close(self, channel: str) -> list[Kept]:
         """Close an inbox, and return its unread messages."""

@@ -43,9 +43,9 @@ READER_IDLE_S: Final = 1.0
 class LocalLayer:
     """A node and its scope, the inboxes of this process, and a maintenance thread.
 
-    The thread runs only while there is an inbox or a kept message. It has its own event loop,
-    because the application may close its loop after each call. It is a native thread: the loop of
-    a greenlet would count as the running loop of all other greenlets.
+    The thread runs only while there is an inbox, a kept message or a normal channel in a group. It
+    has its own event loop, because the application may close its loop after each call. It is a
+    native thread: the loop of a greenlet would count as the running loop of all other greenlets.
     """
 
     def __init__(self, scope: Scope, suffix: str, expiry_s: float) -> None:
@@ -121,10 +121,12 @@ class LocalLayer:
             await self._load_members()
             if channel in self.normal_channels(group):
                 return
-            client = self._listed.get(channel)
-            if client is None:
-                client = self._listed[channel] = self.scope.client(max_pending=0)
-            await self.peers.join(GROUP_OF_NORMAL + group, client, meta=channel)
+            with self._lock:
+                if channel not in self._listed:
+                    self._listed[channel] = self.scope.client(max_pending=0)
+                run(self._listed[channel].join(GROUP_OF_NORMAL + group, meta=channel))
+            self._start_maintenance()
+            await self.peers.synced()
 
     async def discard(self, group: str, channel: str) -> None:
         """End that membership, if there is one."""
@@ -297,18 +299,20 @@ class LocalLayer:
         self._warn_of_dropped(self.kept.take_expired(), "they have expired")
 
     def _sweep(self) -> None:
-        # `[*items()]` is not atomic: its tuples can start a collection, and so switch threads.
-        for channel, inbox in self.inboxes.by_name.copy().items():
-            self._attempt(self._close_if_unused, channel, inbox)
+        for channel in self.inboxes.by_name.copy():  # other threads change it
+            self._attempt(self._close_if_unused, channel)
+        with self._lock:
+            for channel in [name for name, client in self._listed.items() if not client.channels]:
+                run(self._listed.pop(channel).close())
 
-    def _close_if_unused(self, channel: str, inbox: Inbox) -> None:
+    def _close_if_unused(self, channel: str) -> None:
         if "!" in channel:
             self.inboxes.close_if_abandoned(channel)
             return
         # The only reader stays: senders would keep their messages, and lose them at exit.
         is_alone = self.scope.count(READERS + channel) <= 1
-        if inbox.idle_s() > (self._expiry_s if is_alone else READER_IDLE_S):
-            self.kept.put_back(channel, self.inboxes.close(channel))
+        limit_s = self._expiry_s if is_alone else READER_IDLE_S
+        self.kept.put_back(channel, self.inboxes.close_if_idle(channel, limit_s))
 
 
 _dropped: Final = set[LocalLayer]()

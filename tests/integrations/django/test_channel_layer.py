@@ -200,7 +200,7 @@ async def test_a_consumer_that_joined_is_reached_by_every_process() -> None:
 
 
 @async_test
-async def test_no_message_is_lost_during_churn() -> None:
+async def test_no_message_is_lost_during_churn(caplog: pytest.LogCaptureFixture) -> None:
     here, there = server(0, capacity=1000), server(1)
     channel = await joined(here, "room")
     done = asyncio.Event()
@@ -223,6 +223,7 @@ async def test_no_message_is_lost_during_churn() -> None:
     done.set()
     await asyncio.gather(*others)
     assert [(await got(here, channel))["number"] for _ in range(300)] == [*range(300)]
+    assert "maintenance" not in caplog.text
 
 
 @async_test

@@ -481,3 +481,52 @@ async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
         await layer.send(f"reply-{number}", HELLO)
     await layer.close()
     assert len(caplog.messages) == 2 * SUBJECTS_MAX  # of the absent worker, and of the drop
+
+
+@pytest.mark.parametrize("call", ["group_add", "receive"])
+@async_test
+async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypatch) -> None:
+    monkeypatch.setattr(local, "SWEEP_S", DAY_S)
+    layer = server()
+    channel = await asyncio.create_task(layer.new_channel())
+    assert layer._local is not None
+    layer._local.inbox("jobs", 1)  # as after a first `receive` that was cancelled
+    join = layer._local.peers.join
+
+    async def sweep_and_join(*arguments: Any, **options: Any) -> None:
+        await swept(layer)
+        await join(*arguments, **options)
+
+    monkeypatch.setattr(layer._local.peers, "join", sweep_and_join)
+    later(EXPIRY_S + 1)
+    if call == "group_add":
+        await layer.group_add("room", channel)
+        await layer.group_send("room", HELLO)
+    else:
+        await layer.send(channel := "jobs", HELLO)
+    assert await got(layer, channel) == HELLO
+
+
+@async_test
+async def test_sweep_does_not_cancel_a_receive_that_has_just_begun(monkeypatch) -> None:
+    monkeypatch.setattr(local, "SWEEP_S", DAY_S)
+    layer = server()
+    channel = await joined(layer, "room")
+    receiving = asyncio.create_task(got(layer, channel))
+    await until(lambda: asyncio.sleep(0, layer._inboxes[channel]._reading))
+    layer._inboxes[channel].is_abandoned = lambda _: True  # type: ignore[assignment]
+    await swept(layer)  # its verdict is from the moment before
+    await until(lambda: layer.group_channels("room"))
+    await layer.group_send("room", HELLO)
+    assert await receiving == HELLO
+
+
+@async_test
+async def test_normal_channel_that_left_all_groups_is_forgotten() -> None:
+    layer = server()
+    for channel in ("stays", "leaves"):
+        await layer.group_add("room", channel)
+    await layer.group_discard("room", "leaves")
+    await swept(layer)
+    assert layer._local is not None
+    assert [*layer._local._listed] == await layer.group_channels("room") == ["stays"]
