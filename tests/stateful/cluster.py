@@ -57,6 +57,8 @@ class Reader:
             while self.client.pending or (self.client.dropped and not self.gaps):
                 if self.client.pending > 1:
                     items += await source.get_many(timeout=0)
+                elif self.client.pending and not self.subscription:
+                    items.append(await anext(self.client))
                 else:
                     items.append(await source.get(timeout=0))
         return items + exits[known:]
@@ -147,7 +149,7 @@ class Cluster:
 
     async def cut(self, number: int) -> None:
         """Break the links of a node, until the next `sync`."""
-        self.cut_off = number
+        self.cut_off, self.model.partitioned = number, True
         await self._network.cut([str(number)], [str(other) for other in NODES if other != number])
 
     async def meet(self) -> None:
@@ -204,7 +206,6 @@ class Cluster:
     def listing(self, *members: Member) -> Listing:
         found = {(m.channel, self._numbers[m.node], m.id): (m.meta, m.group) for m in members}
         assert len(found) == len(members), members
-        assert all(m.node == self.nodes[self._numbers[m.node]].id for m in members), members
         return found
 
     async def check(self) -> None:
@@ -254,6 +255,7 @@ class Cluster:
             assert self.listing(*members) == right, place
             assert scope.count(channel) == len(right), place
             found += members
+        assert {member.node for member in found} <= {node.id for node in self.nodes.values()}, place
         return found
 
     async def _check_mirror(self, mirror: Mirror) -> None:

@@ -105,6 +105,11 @@ def raises_if(condition: object, error: type[Exception]) -> AbstractContextManag
     return pytest.raises(error) if condition else nullcontext()
 
 
+def group_for(client: Client, group: str | None) -> str | None:
+    """Keep a client out of queue groups if the documentation leaves open what it would get."""
+    return None if client.patterns or client.max_pending is not None else group
+
+
 class Machine(RuleBasedStateMachine):
     """Three nodes. Each has its default scope, and the scope `games`, which is of this `kind`."""
 
@@ -247,7 +252,7 @@ class Machine(RuleBasedStateMachine):
         scope = await self.change_at(place)
         client = Client(place, id, id == REPLACING, limit, overflow)
         names = names if names or pattern else ["a.1"]
-        meta, group = None if hidden else meta, None if pattern or limit else group
+        meta, group = None if hidden else meta, None if pattern else group_for(client, group)
 
         async def create(gaps: list[None], **options: Any) -> Reader:
             options["pattern"] = pattern[0] if len(pattern) == 1 else pattern or None
@@ -287,12 +292,6 @@ class Machine(RuleBasedStateMachine):
 
     # ---------------------------------------------------------------- memberships
 
-    @staticmethod
-    def _may_join(client: Client, channel: str, group: str | None) -> bool:
-        """Leave out what the documentation does not define, such as a group beside a pattern."""
-        plain = not client.patterns and client.max_pending is None
-        return channel not in client.patterns and (plain or group is None)
-
     @step(
         client=clients,
         channel=channels,
@@ -329,7 +328,7 @@ class Machine(RuleBasedStateMachine):
         hidden: bool,
         wait: Any,
     ) -> None:
-        meta, group = None if hidden else meta, group if self._may_join(client, "", group) else None
+        meta, group = None if hidden else meta, group_for(client, group)
         if channel in client.patterns:
             await self.turn_of(client.place)
             with pytest.raises(ConfigError):
@@ -354,7 +353,8 @@ class Machine(RuleBasedStateMachine):
     async def join_many(self, client: Client, names: list[str], meta: Any, group: Any) -> None:
         scope = await self.change_at(client.place)
         here = [c for c in self.model.clients if c.place == client.place and not c.closed]
-        pairs = [(name, c) for c in here for name in names if self._may_join(c, name, group)]
+        here = [each for each in here if group_for(each, group) == group]
+        pairs = [(name, each) for each in here for name in names]
         real = ((name, self.cluster.readers[each].client) for name, each in pairs)
         new = sum([self.model.join(each, name, meta, group, True) for name, each in pairs])
         assert await scope.join_many(real, meta=meta, queue=group) == new
@@ -408,7 +408,8 @@ class Machine(RuleBasedStateMachine):
         """Join a channel, or leave it."""
         await self.change_at(client.place)
         real = self.cluster.readers[client].client
-        if channel in client.names or not self._may_join(client, channel, group):
+        group = group_for(client, group)
+        if channel in client.names:
             assert await real.leave(channel) == client.leave(channel)
         else:
             await real.join(channel, queue=group)

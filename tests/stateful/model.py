@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -118,6 +119,8 @@ class Model:
         self.kept: set[tuple[Place, str]] = set()
         self.shares: list[tuple[Sent, list[Client]]] = []
         """Messages that exactly one of these clients must have."""
+        self.partitioned = False
+        """Whether links were cut since the last check. `Exit.replaced` is not promised then."""
 
     def clients_in(self, scope: str) -> list[Client]:
         return [each for each in self.clients if each.place.scope == scope and not each.closed]
@@ -222,9 +225,12 @@ class Model:
             takers = [client for client in group if message in received[client][0]]
             assert len(takers) == 1, f"{takers} of the queue group {group} got {message}"
             takers[0].messages.append(message)
-        self.shares = []
+        fields = slice(2 if self.partitioned else 3)
+        self.shares, self.partitioned = [], False
         for client in self.clients:
             messages, exits = received[client]
             assert messages == sorted(client.messages), client
-            assert sorted(exits) == sorted(client.exits), client
+            assert Counter(x[fields] for x in exits) == Counter(x[fields] for x in client.exits), (
+                client
+            )
             client.messages, client.exits = [], []

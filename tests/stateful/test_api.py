@@ -46,7 +46,6 @@ def test_seeded_sequences_agree_with_the_model_and_reach_every_rule() -> None:
             )
         if not (missed := [name for name in RULES if not reached[name]]):
             break
-    print(number, reached.total(), reached)
     assert missed == []
 
 
