@@ -220,6 +220,7 @@ def values(
     assert_type((message.headers, message.age_s), tuple[Mapping[str, str], float])
     assert_type(ended.channel, str)
     assert_type(ended.reason, Literal["removed", "closed"])
+    assert_type(ended.replaced, bool)
     address = Address.parse(str(Address(member.node, member.id)))
     assert_type(address, Address)
     assert_type((address.node, address.client), tuple[NodeId, str])
