@@ -8,17 +8,19 @@ Setup     One server process with all default limits and a cap on its memory. 10
           seconds, are also in the topic of the abusers. First they run alone, then beside one
           abuser of each kind in `harness/abusers.py`, which start during the first half.
 Measures  The time from a push to each delivery; lost messages; browsers that were disconnected or
-          got an error; the peak growth of the server's memory.
+          got an error; the server's CPU time, and the peak growth of its memory.
 Excludes  Abusers that connect again after they were closed: a proxy has to limit that. Traffic
           within the limits into the large topic, which costs a delivery for each of its browsers.
-Compares  The same browsers on the same server without the abusers.
-Run       python -m benchmarks.abusive_browsers --seconds 25
+Compares  The same browsers on the same server without the abusers. A flood happens once, so its
+          share of the delays depends on `--seconds`: Daphne itself parses 8,000 frames in 0.2 s.
+Run       python -m benchmarks.abusive_browsers --servers uvicorn --seconds 55
 Prints    A JSON line for each server: both delays, `ratio_p99`, and what each abuser was told.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import resource
 import subprocess
@@ -31,7 +33,7 @@ from typing import Any, Final
 
 from benchmarks.harness.abusers import ABUSERS, SHARED, abuse
 from benchmarks.harness.output import ROOT, emit, parser
-from benchmarks.harness.processes import Child, Children
+from benchmarks.harness.processes import Child, Children, cpu_seconds
 from benchmarks.harness.stats import spread_us
 from benchmarks.harness.web_socket import WAIT_S, WebSocket
 from crdtpubsub.testing import private_cluster
@@ -83,8 +85,10 @@ class Room:
             self.sent_at.append(monotonic())
             self.lines[n % len(self.lines)].push("lobby", "message", {"n": n, "text": "x" * 100})
         ends_at = monotonic() + WAIT_S / 2
-        while self.lost() and monotonic() < ends_at:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        while monotonic() < ends_at:
+            await asyncio.sleep(0.1)  # first: counting would delay the last message
+            if not self.lost():
+                break
         timed = self.received[:-1]
         return [at - self.sent_at[n] for received in timed for n, at in received if n >= first]
 
@@ -118,11 +122,18 @@ async def wait_for_server(port: int) -> None:
             await asyncio.sleep(0.05)
 
 
+async def timed(room: Room, pid: int, seconds: float, prefix: str) -> dict[str, float]:
+    before_s = cpu_seconds(pid)
+    spread = spread_us(await room.talk(seconds), prefix)
+    return {**spread, f"{prefix}cores": round((cpu_seconds(pid) - before_s) / seconds, 3)}
+
+
 async def compare(
     port: int, pid: int, abusers: Child, browsers: int, alone_s: float, abused_s: float
 ) -> dict[str, Any]:
     room = Room()
     await wait_for_server(port)
+    gc.disable()  # a collection in this process would count as a delay
     try:
         for n in range(browsers + 1):
             await room.connect(port, "lobby", *([SHARED] if n >= browsers - 2 else []))
@@ -131,9 +142,9 @@ async def compare(
         before = memory_bytes(pid, "VmRSS")
         cap = memory_bytes(pid, "VmData") + CAP_BYTES
         resource.prlimit(pid, resource.RLIMIT_DATA, (cap, cap))
-        alone = spread_us(await room.talk(alone_s), "alone_")
+        alone = await timed(room, pid, alone_s, "alone_")
         abusers.send("start")
-        abused = spread_us(await room.talk(abused_s), "abused_")
+        abused = await timed(room, pid, abused_s, "abused_")
         abusers.send("stop")
         return {
             **alone,
@@ -146,6 +157,7 @@ async def compare(
             "abusers": await abusers.receive_async(),
         }
     finally:
+        gc.enable()
         for line in room.lines:
             line.transport.abort()
         await asyncio.sleep(0)  # aborted connections close in the next turn
@@ -164,7 +176,7 @@ def main() -> None:
     cli = parser(__doc__)
     cli.add_argument("--servers", nargs="+", choices=SERVERS, default=[*SERVERS])
     cli.add_argument("--browsers", type=int, default=100)
-    cli.add_argument("--seconds", type=float, default=25, help="alone, and again beside abusers")
+    cli.add_argument("--seconds", type=float, default=55, help="alone, and again beside abusers")
     options = cli.parse_args()
     for name in options.servers:
         seconds = {"alone_s": options.seconds, "abused_s": options.seconds}

@@ -94,7 +94,7 @@ class Channels:
             events_per_s: how many frames of a connection are handled in a second. More wait for up
                 to half a second, or else get the error `too many events`. A connection that stays
                 above twice the rate is closed with the code 1008.
-            bytes_per_s: the same for the size of these frames; each JSON value counts 16 bytes
+            bytes_per_s: the same for the size of these frames; each JSON value counts 32 bytes
                 more. None: a sixteenth of `max_pending_bytes`, and at least four of the longest
                 frames.
             max_pending_bytes: how much can wait for a browser that reads too slowly. Above that it

@@ -29,8 +29,8 @@ REF_LENGTH_MAX: Final = 255
 HEARTBEATS: Final = "phoenix"
 """The topic of heartbeats, which nobody can join."""
 
-VALUE_BYTES: Final = 16
-"""The weight of a JSON value: `1e15` grows to 18 characters, and each value takes time to parse."""
+VALUE_BYTES: Final = 32
+"""The weight of a JSON value: `1e15` grows to 18 characters, and relaying it takes about 1 us."""
 
 _SHORT_CHARS: Final = 256
 _HEAD_CHARS_MAX: Final = 4096

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Generator, MutableMapping
 from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from types import coroutine
 from typing import Any, Final
 
 from crdtpubsub.asgi.frames import Outgoing
@@ -22,19 +25,27 @@ TURN_BYTES: Final = 2 * 1024 * 1024
 SEND_BYTES: Final = 4096
 """A call of `send` costs as much time as this many bytes in its frame."""
 
+_DONE: Final = object()
+"""The default for `next`, which avoids a `StopIteration` for each frame."""
+
+_ready: Final[dict[asyncio.AbstractEventLoop, list[Outbox]]] = {}
+"""The outboxes that have got a frame in this turn of each event loop."""
+
 
 class Outbox:
-    """Frames for one browser, which a task of that connection sends in their order.
+    """Frames for one browser, sent in their order.
 
-    No other task may call `send`, not even while it need not wait: a timeout or a cancel scope of
-    middleware belongs to the task that enters it.
+    A timeout or a cancel scope of middleware belongs to the task that calls `send`. So a `send`
+    that waits has a task to itself, and `put` never calls it.
     """
 
     __slots__ = (
+        "_busy",
+        "_context",
         "_failed",
         "_full",
-        "_idle",
         "_limit_bytes",
+        "_loop",
         "_pending_bytes",
         "_send",
         "_sending",
@@ -46,16 +57,17 @@ class Outbox:
     def __init__(
         self, send: Send, limit_bytes: int, full: Callable[[], object], failed: Callable[[], object]
     ) -> None:
-        """Start the writer. Call `full` above `limit_bytes`, or `failed` if `send` raises."""
+        """Call `full` above `limit_bytes`, or `failed` if `send` raises."""
         self._send = send
         self._limit_bytes = limit_bytes
         self._full = full
         self._failed = failed
         self._waiting: deque[Outgoing] = deque()
         self._pending_bytes = 0
-        self._sending = self._stopped = False
-        self._idle: asyncio.Future[None] | None = None  # the writer waits for it
-        self._writer = asyncio.create_task(self._write())
+        self._busy = self._sending = self._stopped = False
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # of this connection: middleware may keep something there
+        self._writer: asyncio.Task[None] | None = None
 
     def put(self, frame: Outgoing) -> None:
         """Send a frame, after those that wait."""
@@ -63,50 +75,99 @@ class Outbox:
             return
         self._waiting.append(frame)
         self._pending_bytes += frame.size_bytes
-        if (idle := self._idle) is not None:
-            self._idle = None
-            if not idle.done():  # else the event loop has cancelled the writer
-                idle.set_result(None)
+        if not self._busy:
+            self._busy = True
+            if (ready := _ready.get(self._loop)) is None:
+                ready = _ready[self._loop] = []
+                task = self._loop.create_task(_write_ready(self._loop))
+                task.add_done_callback(partial(_forget_ready, self._loop, ready))
+            ready.append(self)
         elif self._sending and self._pending_bytes > self._limit_bytes:
             self.stop()
             self._full()
 
+    def write_at_once(self) -> Awaitable[None] | None:
+        """Send the frames in this task. If `send` waits, return the rest for it to await."""
+        steps = self._write().__await__()
+        if (pause := self._context.run(next, steps, _DONE)) is _DONE:
+            return None  # nearly always
+        self._writer = asyncio.current_task()
+        return _finish(steps, pause, self._context)
+
+    def write_in_task(self) -> None:
+        """Send the frames in a new task."""
+        self._writer = self._loop.create_task(self._write(), context=self._context)
+
     async def _write(self) -> None:
-        loop, waiting, send = asyncio.get_running_loop(), self._waiting, self._send
+        turn_bytes = 0
         try:
-            while True:
-                turn_bytes = 0
-                while waiting and turn_bytes < TURN_BYTES:
-                    event, size_bytes = waiting.popleft()
-                    self._pending_bytes -= size_bytes
-                    turn_bytes += SEND_BYTES + size_bytes
-                    self._sending = True
-                    await send(event)
-                    self._sending = False
-                    del event  # or an idle connection would keep its last frame
-                if self._stopped:
-                    return  # middleware has swallowed the cancellation
-                if waiting:
+            while self._waiting:
+                event, size_bytes = self._waiting.popleft()
+                self._pending_bytes -= size_bytes
+                self._sending = True
+                await self._send(event)
+                self._sending = False
+                turn_bytes += SEND_BYTES + size_bytes
+                if turn_bytes >= TURN_BYTES:
+                    turn_bytes = 0
                     await asyncio.sleep(0)
-                else:
-                    self._idle = loop.create_future()
-                    await self._idle
-        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
-            self.stop()
-            self._failed()
+        except (Exception, asyncio.CancelledError):  # noqa: BLE001  (each server has its own error)
+            if not self._stopped:
+                self.stop()
+                self._failed()
+        self._busy, self._writer = False, None
 
     def stop(self) -> None:
         """Drop the queued frames, and accept no more."""
         self._stopped = True
         self._waiting.clear()
-        self._writer.cancel()
+        if self._writer is not None:
+            self._writer.cancel()
 
     async def close(self, code: int) -> None:
         """Drop the queued frames, and close the web socket with that code."""
         self.stop()
-        await asyncio.wait([self._writer])
+        if self._writer is not None:
+            await asyncio.wait([self._writer])
         for allowed in (code, code + 3000):  # Daphne refuses codes below 3000, except 1000
             with suppress(Exception):  # the web socket may be closed already
                 async with asyncio.timeout(CLOSE_S):
                     await self._send({"type": "websocket.close", "code": allowed})
                 return
+
+
+async def _write_ready(loop: asyncio.AbstractEventLoop) -> None:
+    """Write all outboxes in one task, until one has to wait: that one keeps the task.
+
+    A server that need not wait has written the frame when its `send` returns. A task for each
+    browser would make a delivery in a room of 100 cost 40 % more.
+    """
+    ready = iter(_ready.pop(loop))
+    for outbox in ready:
+        if (rest := outbox.write_at_once()) is not None:
+            for other in ready:
+                other.write_in_task()
+            await rest
+
+
+def _forget_ready(loop: asyncio.AbstractEventLoop, ready: list[Outbox], _: object) -> None:
+    if _ready.get(loop) is ready:  # the task was cancelled before it ran: the event loop ends
+        del _ready[loop]
+
+
+@coroutine
+def _finish(
+    steps: Generator[Any, None, None], pause: Any, context: Context
+) -> Generator[Any, None, None]:
+    """Run the rest of an awaitable that has paused in its first step."""
+    while True:
+        try:
+            yield pause
+        except BaseException as error:  # noqa: BLE001  (the task was cancelled)
+            resume = partial(steps.throw, error)
+        else:
+            resume = partial(next, steps)
+        try:
+            pause = context.run(resume)
+        except StopIteration:
+            return

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter
 from contextlib import AsyncExitStack
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -111,11 +112,9 @@ async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock: Clock) 
 async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock: Clock) -> None:
     async with site(latest=["message"]) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
-        for _ in range(2):
-            ann.send("room", "message")
-            ann.send("room", "message", NUMBERS)
-            await ann.receive("room")
-            clock.now += 0.1
+        ann.send("room", "message")
+        ann.send("room", "message", NUMBERS)
+        assert "a" in await ann.receive("room")
         with pytest.raises(PushError, match="too many events"):
             await ann.join("other")
 
@@ -243,20 +242,24 @@ async def test_a_malformed_payload_of_a_long_frame_closes_the_connection() -> No
         assert ann.close_code == 1007
 
 
-@pytest.mark.parametrize("failure", ["timeout", "error"])
+@pytest.mark.parametrize("failure", [None, RuntimeError, asyncio.CancelledError])
 @async_test
-async def test_middleware_around_send_ends_only_its_connection(failure: str) -> None:
+async def test_middleware_around_send_ends_only_its_connection(failure: Any) -> None:
+    tenant = ContextVar[str]("tenant")
     async with site() as (sockets, node):
 
         async def guarded(scope: Any, receive: Any, send: Any) -> None:
             async def guarded_send(event: Any) -> None:
                 if "stuck" in event.get("text", ""):
-                    if failure == "error":
-                        raise RuntimeError
+                    if failure is not None:
+                        raise failure
                     async with asyncio.timeout(0):
                         await asyncio.Event().wait()
+                await asyncio.sleep(0)
+                assert tenant.get() == "shop"
                 await send(event)
 
+            tenant.set("shop")
             await sockets(scope, receive, guarded_send)
 
         async with Raw(guarded, "ann") as ann, Raw(sockets, "bob") as bob:
