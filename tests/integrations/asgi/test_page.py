@@ -70,7 +70,7 @@ async def test_handlers_on_leave_and_the_number_of_users(here: Path) -> None:
 async def test_a_job_that_ends_without_cleanup_loses_nothing(here: Path) -> None:
     async with TestClient(import_module("chat").sockets, token="ann") as ann:
         await ann.join("room:1")
-        script = "import job, os; job.notify('done'); os._exit(0)"
+        script = (here / "job.py").read_text("utf-8") + "notify('done'); import os; os._exit(0)"
         process = await asyncio.create_subprocess_exec(sys.executable, "-c", script, cwd=here)
         assert await process.wait() == 0
         assert await ann.receive("room:1") == {"text": "done"}
