@@ -64,6 +64,17 @@ def warn_of_setup(logger: logging.Logger, text: str) -> None:
         logging.lastResort.handle(record)
 
 
+def unmute_errors(logger: logging.Logger) -> None:
+    """Without a log handler, write the errors of this logger to stderr; see `warn_of_setup`."""
+
+    def copy_to_stderr(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.ERROR and logging.lastResort and _is_muted(logger):
+            logging.lastResort.handle(record)
+        return True
+
+    logger.addFilter(copy_to_stderr)
+
+
 def _is_muted(logger: logging.Logger) -> bool:
     """Return whether the package's `NullHandler` is the only handler of this logger's records."""
     package = logging.getLogger("crdtpubsub")

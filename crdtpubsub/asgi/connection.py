@@ -30,6 +30,10 @@ EXCESS_S: Final = 10.0
 """Frames that only get a reply have a rate limit of their own, with a burst of so many seconds.
 Above it the connection is closed: to read more slowly would only fill the server's buffer."""
 
+JOINS_S: Final = 60.0
+"""In this time, `topics_max` joins count only with their size. A page joins all its topics at once,
+and repeats refused joins: under a low `events_per_s` it would be closed after each reconnect."""
+
 SUPERSEDED_SHARE: Final = 0.1
 """What a superseded frame counts towards that limit: a mouse may be faster than twice the rate."""
 
@@ -62,6 +66,7 @@ class Connection:
         "_deadline",
         "_excess",
         "_inbox",
+        "_joins",
         "_leaving",
         "_outbox",
         "_query",
@@ -86,6 +91,7 @@ class Connection:
         self._context = copy_context()  # middleware may keep something there
         self._inbox = Inbox(service.latest, self._handle)
         self._excess = Bucket(EXCESS_S)
+        self._joins = Bucket(JOINS_S)
         self._outbox = Outbox(
             send,
             service.limits.max_pending_bytes,
@@ -172,7 +178,11 @@ class Connection:
             if session is None and self._count_topics() >= service.limits.topics_max:
                 self._fail(frame, "too many topics")
                 return 1
-        cost_s = service.limits.cost_s(size_bytes + frames.values_bytes(data))
+        events = 1
+        if frame.event == frames.JOIN and self._joins.debt_s(now) < 0:
+            self._joins.spend(now, JOINS_S / service.limits.topics_max)
+            events = 0
+        cost_s = service.limits.cost_s(size_bytes + frames.values_bytes(data), events)
         if session is not None and frame.event in service.relay:
             cost_s *= max(1, session.room.holders / READERS_FREE)
         if (dropped := self._inbox.put(frame, cost_s, now)) is None:

@@ -49,7 +49,7 @@ class _Queue:
 class Inbox:
     """A queue for each topic that has frames to handle. A slow one holds up no other."""
 
-    __slots__ = ("_handle", "_latest", "_rate", "queues")
+    __slots__ = ("_handle", "_latest", "_latest_rate", "_rate", "queues")
 
     def __init__(
         self, latest: Container[str], handle: Callable[[Incoming], Awaitable[None]]
@@ -58,19 +58,22 @@ class Inbox:
         self._latest = latest
         self._handle = handle
         self._rate = Bucket(BURST_S)
+        # These frames are never refused, so in one bucket they would crowd out all others.
+        self._latest_rate = Bucket(BURST_S)
         self.queues: dict[str, _Queue] = {}
 
     def put(self, frame: Incoming, cost_s: float, now: float) -> tuple[Incoming, str] | None:
         """Queue a frame. Return the frame that is dropped, this or an older one, and the reason."""
-        queue, delay_s = self.queues.get(frame.topic), self._rate.debt_s(now)
+        is_latest = frame.event in self._latest
+        rate = self._latest_rate if is_latest else self._rate
+        queue, delay_s = self.queues.get(frame.topic), rate.debt_s(now)
         if queue is not None and (older := queue.latest.get(frame.event)) is not None:
             dropped, older.frame = older.frame, frame
             if (more_s := cost_s - older.cost_s) > 0:
-                self._rate.spend(now, more_s)
+                rate.spend(now, more_s)
                 queue.cost_s += more_s
                 older.cost_s = cost_s
             return dropped, SUPERSEDED
-        is_latest = frame.event in self._latest
         if not is_latest and not _is_first_leave(frame, queue):
             if queue is not None and queue.cost_s >= BACKLOG_S:
                 return frame, BUSY
@@ -78,7 +81,7 @@ class Inbox:
                 return frame, TOO_FAST
         if queue is None:
             queue = self.queues[frame.topic] = _Queue(asyncio.create_task(self._work(frame.topic)))
-        self._rate.spend(now, cost_s)
+        rate.spend(now, cost_s)
         queue.cost_s += cost_s
         queue.waiting.append(_Waiting(frame, cost_s, now + delay_s))
         if is_latest:

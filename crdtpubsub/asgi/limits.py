@@ -30,11 +30,11 @@ class Limits:
                 kind = "a whole number of at least 1" if whole else "a positive number"
                 raise ConfigError(f"{field.name} must be {kind}, got {short_repr(limit)}")
 
-    def cost_s(self, size_bytes: int) -> float:
+    def cost_s(self, size_bytes: int, events: int = 1) -> float:
         """Return the time that a frame takes at the rate limits of a connection."""
         # A burst of one sender is a small part of the queue of a reader.
         bytes_per_s = self.bytes_per_s or max(self.max_pending_bytes / 16, self.frame_bytes_max * 4)
-        return max(1 / self.events_per_s, size_bytes / bytes_per_s)
+        return max(events / self.events_per_s, size_bytes / bytes_per_s)
 
 
 class Bucket:

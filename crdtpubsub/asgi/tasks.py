@@ -7,7 +7,10 @@ import logging
 from collections.abc import Coroutine
 from typing import Any, Final
 
+from crdtpubsub.api.undelivered import unmute_errors
+
 log: Final = logging.getLogger("crdtpubsub.asgi")
+unmute_errors(log)  # they are the tracebacks of the application's own functions
 
 
 class Tasks:

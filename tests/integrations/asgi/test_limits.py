@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections import Counter
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
@@ -97,15 +98,48 @@ async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock: Clock) 
     options = {"relay": ["message", "cursor"], "latest": ["cursor"], "events_per_s": 8}
     async with site(**options) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
-        for _ in range(14):  # the last one is refused
-            ann.send("room", "message")
+        for x in range(9):  # the burst
+            await ann.push("room", "cursor", {"x": x})
+            await ann.receive("room", "cursor")
         for x in range(100):
             ann.send("room", "cursor", {"x": x})
         await all_read(ann)
         clock.now += 5 / 8
         assert await ann.receive("room", "cursor") == {"x": 99, "from": "ann"}
-        assert Counter(ann.replies()) == {"ok": 14, "too many events": 1, "superseded": 99}
-        assert len(ann.events("cursor")) == 1
+        assert Counter(ann.replies()) == {"ok": 1, "superseded": 99}
+        assert len(ann.events("cursor")) == 10
+
+
+@async_test
+async def test_latest_events_do_not_crowd_out_others(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "READERS_FREE", 1 / 60)  # as in a room of 6,000
+    options = {"relay": ["message", "typing"], "latest": ["typing"]}
+    async with site(**options) as (sockets, _), Raw(sockets, "ann") as ann:
+        await joined(ann, clock, "room")
+        for _ in range(2):
+            await ann.push("room", "typing")
+        for event in ("typing", "message"):
+            ann.send("room", event)
+        await all_read(ann)
+        clock.now += 1
+        await until(lambda: len(ann.replies()) == 2)
+        assert ann.replies() == ["ok", "ok"]
+
+
+@async_test
+async def test_a_page_joins_all_its_topics_at_once_under_a_low_rate(clock: Clock) -> None:
+    async with site(events_per_s=2, topics_max=30) as (sockets, _), Raw(sockets, "ann") as ann:
+        for n in range(30):
+            ann.send(f"room:{n}", "phx_join")
+        await until(lambda: len(ann.replies()) == 30)
+        assert ann.replies() == ["ok"] * 30
+        for _ in range(10):
+            ann.send("room:0", "phx_join")
+        await all_read(ann)
+        assert "too many events" in ann.replies()
+        clock.now += 1
 
 
 @async_test
@@ -115,8 +149,11 @@ async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock: Clock)
         ann.send("room", "message")
         ann.send("room", "message", NUMBERS)
         assert "a" in await ann.receive("room")
-        with pytest.raises(PushError, match="too many events"):
-            await ann.join("other")
+        for _ in range(2):  # the first still waits when the second arrives
+            ann.send("room", "message")
+            await all_read(ann)
+        assert ann.replies() == ["superseded", "ok", "superseded"]
+        clock.now += 64
 
 
 @async_test
@@ -271,6 +308,20 @@ async def test_middleware_around_send_ends_only_its_connection(failure: Any) -> 
             await sockets.publish("room", {"text": "next"})
             assert [(await bob.receive("room"))["text"] for _ in range(2)] == ["stuck", "next"]
             assert bob.events("phx_error") == []
+
+
+@async_test
+async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch, capsys) -> None:
+    async def authorize(_: object) -> None:
+        raise LookupError("no such table")
+
+    async with site(authorize=authorize) as (sockets, _), Raw(sockets, "ann") as ann:
+        for handlers, count in ((logging.root.handlers, 0), ([], 1)):
+            with monkeypatch.context() as patch:
+                patch.setattr(logging.root, "handlers", handlers)
+                with pytest.raises(PushError, match="internal error"):
+                    await ann.join("room")
+            assert capsys.readouterr().err.count("LookupError: no such table") == count
 
 
 @async_test
