@@ -58,6 +58,7 @@ SCOPE: Final[dict[str, tuple[Call, object]]] = {
 NODE: Final = {
     **SCOPE,
     "drain": (lambda o, _: o.drain(), CLOSED),
+    "draining": (lambda o, _: o.draining, True),
     "endpoint": (lambda o, _: bool(o.endpoint), True),
     "flush": (lambda o, _: o.flush(), CLOSED),
     "from_env": (lambda o, _: type(o).from_env() is not None, True),  # makes another one

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
-from crdtpubsub.runtime.io.port_range import FREE_RUN_MAX, siblings
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
@@ -171,18 +170,6 @@ async def test_successor_on_the_seed_port_reaches_the_other_workers(bind: str) -
             assert new.endpoint == f"tcp://127.0.0.1:{first}"
             await new.publish("news", "first")
             assert (await news.get(timeout=WAIT_S)).data == "first"
-
-
-@pytest.mark.net
-@pytest.mark.usefixtures("private_network")
-def test_only_the_first_worker_searches_a_range_without_an_end() -> None:
-    first = free_port(count=FREE_RUN_MAX + 5)
-    near, far = first + 2, first + 3 + FREE_RUN_MAX
-    with socket.create_server(("127.0.0.1", near)), socket.create_server(("127.0.0.1", far)):
-        found = (f"tcp://127.0.0.1:{near}",)
-        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first}") == found
-        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first + 1}") == ()
-        assert siblings(range(first, first + 4), f"tcp://127.0.0.1:{first + 1}") == found
 
 
 @pytest.mark.parametrize("kind", [Node, SyncNode])

@@ -13,9 +13,7 @@ from functools import partial
 import pytest
 
 from crdtpubsub import Client, Message, Node, SyncNode, UnreachableError
-from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_RESUME
 from tests.support.coroutines import async_test
-from tests.support.internals import engine_of
 from tests.support.nodes import WAIT_S, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -235,19 +233,6 @@ async def test_requests_can_be_answered_after_their_client_has_closed() -> None:
         await worker.close()
         assert (await message(worker)).reply("late")
         assert (await asking).data == "late"
-
-
-@async_test
-async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
-    async with cluster(2) as (caller, node):
-        engine_of(node).handshake.own_capabilities = KNOWS_AGE | KNOWS_RESUME
-        worker = await joined(node, "ann", "work")
-        asking = await ask(caller, worker)
-        with pytest.raises(LookupError):
-            async with worker:
-                raise LookupError
-        assert (await message(worker)).reply("still mine")
-        assert (await asking).data == "still mine"
 
 
 # ---------------------------------------------------------------- drain

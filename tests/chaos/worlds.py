@@ -89,7 +89,7 @@ class Recorded(World):
         if more.get("scope", DEFAULT_SCOPE) != DEFAULT_SCOPE:
             return super().leave(i, channel, client, **more)
         owner = self.slots[i].node
-        seen, began = self._seen(i, channel, owner, client), self._at()
+        seen, began = self._seen(i, channel, owner, client, patterns=True), self._at()
         done = super().leave(i, channel, client, **more)
         self._removed(began, i, channel, seen, own=True)
         return done
@@ -111,10 +111,17 @@ class Recorded(World):
         return done
 
     def _seen(
-        self, i: int, channel: str, owner: NodeId | None = None, client: str | None = None
+        self,
+        i: int,
+        channel: str,
+        owner: NodeId | None = None,
+        client: str | None = None,
+        *,
+        patterns: bool = False,
     ) -> tuple[int, ...]:
-        """What node `i` holds of a channel: of one client, or all."""
-        by_owner = self.slots[i].engine.member_set(DEFAULT_SCOPE).by_owner(channel)
+        """What node `i` holds of a channel: of one client, or all. Others end no pattern."""
+        members = self.slots[i].engine.member_set(DEFAULT_SCOPE)
+        by_owner = members.by_owner(channel) if patterns else members.observed(channel)
         return tuple(
             self._serial(node_id, seq)
             for node_id, clients in sorted(by_owner.items())

@@ -111,9 +111,9 @@ threading.excepthook = lambda failed: (print(failed.exc_value, flush=True), os._
 local.SWEEP_S = local.FORWARD_S = 0.001
 maintain, rounds = local.LocalLayer._maintain, []
 
-async def slow_maintain(self):
-    await asyncio.sleep(0.002)
-    await maintain(self)
+def slow_maintain(self):
+    asyncio.run(asyncio.sleep(0.002))  # as it does to forward messages
+    maintain(self)
     rounds.append(None)
 
 local.LocalLayer._maintain = slow_maintain

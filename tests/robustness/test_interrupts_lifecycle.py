@@ -37,6 +37,7 @@ def safe_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_interrupt_anywhere_in_start_or_close_ends_the_node(what: str) -> None:
     """A thread that is recorded but not started would make `close` wait forever."""
     spared = SPARED | {"start_unharmed"}
+    others = set(held()[0])  # such as the shared node of an earlier test
     for place in count(0, EVERY[what]):
         node = SyncNode("tcp://127.0.0.1:*")
         calls: dict[str, Callable[[], Coroutine[Any, Any, object]]] = {
@@ -51,7 +52,7 @@ def test_interrupt_anywhere_in_start_or_close_ends_the_node(what: str) -> None:
         broken = interrupted(place, lambda: run(call), spared=spared)  # noqa: B023
         call.close()
         node.close()
-        wait_until(lambda: not held()[0])
+        wait_until(lambda: others.issuperset(held()[0]))
         with pytest.raises(ClosedError):
             node.members("room")
         if not broken:

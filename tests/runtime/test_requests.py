@@ -26,7 +26,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.operations import requests
 from crdtpubsub.runtime.receipts import PendingRequest
-from crdtpubsub.wire.messages import Counted
+from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_RESUME, Counted
 from tests.api.test_invited import ann_of
 from tests.api.test_requests import answering
 from tests.robustness.test_interrupts import PLACES_MIN, SPARED
@@ -34,7 +34,7 @@ from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.internals import confirmed_sender_of, core_of, engine_of, runtime_of
 from tests.support.interrupts import interrupted
-from tests.support.nodes import WAIT_S, at_once, message, nodes, until
+from tests.support.nodes import WAIT_S, at_once, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -332,3 +332,17 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
             place += 1
         assert place > PLACES_MIN
         worker.cancel()
+
+
+@async_test
+async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
+    async with nodes(2) as (caller, node):
+        engine_of(node).handshake.own_capabilities = KNOWS_AGE | KNOWS_RESUME
+        worker = await joined(node, "ann", "work")
+        asking = asyncio.create_task(caller.request("work", 1, timeout=WAIT_S))
+        await until(lambda: worker.pending)
+        with pytest.raises(LookupError):
+            async with worker:
+                raise LookupError
+        assert (await message(worker)).reply("still mine")
+        assert (await asking).data == "still mine"
