@@ -28,6 +28,7 @@ def holds(transport: str, *, seed: int, seconds: float) -> None:
     assert verdict.gaps.delivered >= 200
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(120)
 def test_chaos_by_proxies() -> None:
     holds("proxy", seed=7, seconds=10.0)

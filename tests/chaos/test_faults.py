@@ -53,6 +53,7 @@ async def listed(process: Process) -> set[int]:
     return {number for _, _, _, number in said["listed"]}
 
 
+@pytest.mark.nightly
 @async_test
 async def test_two_halves_and_a_bridge_do_not_flap() -> None:
     """One of ten nodes reaches both halves, and all members stay visible through it: behind a
@@ -91,6 +92,7 @@ async def test_two_halves_and_a_bridge_do_not_flap() -> None:
             await visibility_changes(processes)
 
 
+@pytest.mark.nightly
 @async_test
 async def test_ten_percent_packet_loss_causes_no_false_failure() -> None:
     """Ten percent lost, some swapped and doubled, 20 to 30 ms each way."""
@@ -197,6 +199,7 @@ async def longest_call_during_a_failure(a: Process, b: Process, owner: Process) 
     return longest_s
 
 
+@pytest.mark.nightly
 @async_test
 async def test_fifty_thousand_members_of_a_dying_node() -> None:
     """What its end costs by itself, it costs each time; a busy machine may hold one up once."""

@@ -116,6 +116,7 @@ async def test_stopped_process(seconds: int, config: dict[str, float]) -> None:
 # -------------------------------------------------------------------- no needless gap
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("how", ["close", "kill"])
 @async_test

@@ -40,6 +40,7 @@ class Reader:
         return {number for _, _, _, number in said["listed"]}
 
 
+@pytest.mark.nightly
 @async_test
 async def test_node_with_a_tenth_of_a_core_stays_visible() -> None:
     """Four nodes join members and publish to it: its members are late, and that is all."""

@@ -52,6 +52,7 @@ def test_checker_alone_accepts_a_world_without_a_planted_bug() -> None:
         assert judge_world(1).valid
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("story", CAUGHT)
 def test_a_planted_bug_shows_in_calls_and_reads(story: str) -> None:
     """In one of a few worlds, whatever a change of the engine made of the first."""

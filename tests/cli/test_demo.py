@@ -119,6 +119,7 @@ def test_demo_passes_every_step() -> None:
     wait_gone(list(by_name["start"]["pids"].values()))
 
 
+@pytest.mark.nightly
 @net
 @pytest.mark.parametrize(
     ("fault", "failed_step", "wrong"),

@@ -36,6 +36,7 @@ async def start_churning(process: Process, seed: int) -> None:
     await process.ask("churn", seed=seed, clients=CLIENTS, channels=CHANNELS)
 
 
+@pytest.mark.nightly
 @async_test
 async def test_churn_with_a_kill_and_a_restart_ends_in_equal_views() -> None:
     async with Cluster(flags=("-W", "error")) as cluster:  # `-X dev` would halve the steps

@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections import Counter
 
+import pytest
+
 from tests.cluster.cluster import Cluster
 from tests.support.coroutines import async_test
 
@@ -15,6 +17,7 @@ RESET_EVERY_S = 2.0
 RESETS_MIN = 2
 
 
+@pytest.mark.nightly
 @async_test
 async def test_receipts_are_true_while_links_break_every_two_seconds() -> None:
     async with Cluster() as cluster:

@@ -179,6 +179,7 @@ async def _until_forgotten(process: Process, *nodes: str) -> None:
     await until(holds_none, timeout=40.0)
 
 
+@pytest.mark.nightly
 @async_test
 async def test_two_halves_merge_after_their_seed_died() -> None:
     """The nodes reconnect to addresses that they kept, without a call of the application."""

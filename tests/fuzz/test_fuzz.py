@@ -29,6 +29,7 @@ def test_node_survives_hostile_messages(
         assert path in output, f"the fuzzer does not reach {path} any more"
 
 
+@pytest.mark.nightly
 def test_fuzzing_with_one_seed_is_repeatable() -> None:
     assert handler.run(5, 3, 150) == handler.run(5, 3, 150)
     assert decoder.run(5, 3, 500) == decoder.run(5, 3, 500)
@@ -55,6 +56,7 @@ def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:
     return ()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "bug",
     [

@@ -9,7 +9,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import CutMode, World
-from tests.conftest import scaled
+from tests.conftest import NIGHTLY, scaled
 from tests.sim.confirmed import Confirmed, storm
 from tests.support.internals import confirmed_receiver_of
 
@@ -43,7 +43,7 @@ def storms(seeds: range) -> None:
         assert seen[path], f"{path} never happened in these worlds: {seen}"
 
 
-@pytest.mark.parametrize("block", range(3))
+@pytest.mark.parametrize("block", range(3 if NIGHTLY else 1))
 def test_confirmations_are_true_during_random_faults(block: int) -> None:
     storms(range(7 * block, 7 * block + 7))
 

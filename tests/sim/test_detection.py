@@ -8,6 +8,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
+from tests.conftest import NIGHTLY
 from tests.sim.overload import deaths
 
 
@@ -43,7 +44,7 @@ def test_earlier_accusations_confirm_a_later_suspicion() -> None:
     assert took[len(took) // 2] < 4.0
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(3 if NIGHTLY else 1))
 def test_ten_percent_of_loss_causes_no_failure(seed: int) -> None:
     world = World(seed, nodes=8, settle=True)
     world.network.weather = Weather(delay_s=0.005, jitter_s=0.01, loss=0.1)
@@ -162,6 +163,7 @@ def test_redials_of_dead_addresses_back_off() -> None:
     assert world.counters()["redialled"] < 20
 
 
+@pytest.mark.nightly
 def test_indirectly_discovered_peers_cause_no_redials() -> None:
     """A late answer through another peer must not make a working link look dead."""
     world = World(seed=1, nodes=60, config=Config(candidates_max=15), settle=True)

@@ -9,6 +9,7 @@ import pytest
 
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import CutMode, World
+from tests.conftest import NIGHTLY
 from tests.sim.helpers import (
     QUICK,
     assert_no_more_transfers,
@@ -156,7 +157,7 @@ def test_random_history_matches_a_model(seed: int) -> None:
 
 
 # P31 of Erlang's pg
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(12 if NIGHTLY else 4))
 def test_members_are_visible_over_any_path(seed: int) -> None:
     """After any cuts each node lists the members of all nodes that it reaches over others."""
     rng = Random(seed)
@@ -188,6 +189,7 @@ def test_members_are_visible_over_any_path(seed: int) -> None:
 
 
 # P31 of Erlang's pg
+@pytest.mark.nightly
 def test_members_are_visible_along_a_chain_of_twelve() -> None:
     """Ten nodes forward each probe. When the far end dies, its member disappears everywhere."""
     world = World(31, nodes=12, settle=True)

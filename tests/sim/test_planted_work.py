@@ -120,6 +120,7 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("plant", "failure"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
 def test_planted_bug_is_noticed_by_simulated_work(
     plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch

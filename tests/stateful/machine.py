@@ -747,6 +747,9 @@ class Machine(RuleBasedStateMachine):
         await self.cluster.start(node, **options)
         self._open_games(node, prefer_sharded=sharded)
         place = Place(node, "games")
+        if id == REPLACING:  # if not, a slow start replaces later, and no call waits for that
+            await self.cluster.meet()
+            await self.cluster.scopes[place].converged(timeout=WAIT_S)
         await self._subscribe(place, id, ["a.1"], ())
         await self._publish_first(place, first)
         await self.cluster.meet()
