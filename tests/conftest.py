@@ -77,9 +77,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Keep all tests off the machine's network, before any of them opens a socket."""
-    isolate()
+    # The workers of xdist must inherit the machine's network, or they could not return to it.
+    if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
+        isolate()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -21,7 +21,8 @@ def read_patterns(pattern: Any) -> tuple[str, ...]:
     """Return the valid patterns in `pattern`, which is None, one pattern or a collection."""
     if pattern is None:
         return ()
-    several = isinstance(pattern, Collection) and not isinstance(pattern, str | bytes)
+    several = isinstance(pattern, Collection) and not isinstance(pattern, str | bytes | dict)
+    several = several and all(isinstance(each, str) for each in pattern)
     return tuple(dict.fromkeys(map(check_channel, pattern if several else [pattern])))
 
 

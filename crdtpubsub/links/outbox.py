@@ -92,6 +92,7 @@ class Outbox:
         "_best_rtt_s",
         "_chunk_id",
         "_chunk_offset",
+        "_drawing",
         "_encode_age",
         "_greetings",
         "_records",
@@ -153,6 +154,7 @@ class Outbox:
         self.window_bytes = WINDOW_MIN_BYTES
         self._best_rtt_s = inf
         self._shrink_at = float("-inf")
+        self._drawing: Sequence[Entry] = ()  # taken from the queue for an unfinished frame
         self._chunk_offset = 0  # bytes of the first record already sent as chunks
         self._chunk_id = 0
         self._greetings: deque[tuple[NodeId, bytes]] = deque(maxlen=16)
@@ -314,6 +316,7 @@ class Outbox:
         size = publications = 0
         confirmed = False
         retained: list[Entry] = []
+        self._drawing = retained
         queue, budget, stream = self._records, self.budget, self.stream
         announced_age = age = (0, 0)
         aged = NO_STAMP
@@ -352,31 +355,32 @@ class Outbox:
                 self._end_chunking()
             else:
                 records.append(record)
-            queue.popleft()
+            del queue[0]
+            if kind > 0:
+                publications += kind
+                retained += (entry,)  # no signal handler runs between the `del` and here
+            elif kind == CONFIRMED_KIND:
+                confirmed = True
             # `Budget.release` inlined: runs hundreds of times a frame.
             if record_bytes < SHARED_BYTES:
                 budget.bytes -= record_bytes + budget.entry_bytes
             else:
                 budget.release(record)
             size += left
-            if kind > 0:
-                publications += kind
-                retained.append(entry)
-            elif kind == CONFIRMED_KIND:
-                confirmed = True
         if not records:
             return None
         if confirmed and (terms := self._terms(self.node_id)) is not None:
             records.insert(0, terms)
         before, flags = stream.published, _flags(stream)
+        self._drawing = ()  # no calls from here on, so an interrupt finds all counted or nothing
         self.queued_bytes -= size
         if size:  # the next `next_seq()` gives this frame `self.seq`
-            self._unacked.append((self.seq, size, retained, publications, now))
+            self._unacked += ((self.seq, size, retained, publications, now),)
             self.in_flight_bytes += size
         if publications:
             stream.in_flight += publications
             stream.published += publications
-            fresh = max(stream.published - stream.sent_max, 0)
+            fresh = stream.published - stream.sent_max if stream.published > stream.sent_max else 0
             stream.sent_max += fresh
             self.sent.publications += fresh
             self.sent.resent += publications - fresh
@@ -411,7 +415,7 @@ class Outbox:
         before, flags = stream.published, stream.flags
         if flags and stream.in_flight:
             flags |= RETAINED
-        self._unacked.append((seq, size_bytes, (entry,), 1, now))
+        self._unacked += ((seq, size_bytes, (entry,), 1, now),)  # a call could be interrupted
         self.in_flight_bytes += size_bytes
         stream.in_flight += 1
         stream.published = stream.sent_max = before + 1
@@ -532,10 +536,12 @@ class Outbox:
         return self.stream.in_flight + sum([max(kind, 0) for _, kind, _ in self._records])
 
     def recount(self) -> None:
-        """Recount the queued bytes: an interrupt may have left the queue and its count unequal.
+        """After an interrupt: put back what a half-drawn frame had taken, and recount the bytes.
 
         The caller clears the budget first, once for all outboxes.
         """
+        drawn, self._drawing = self._drawing[::-1], ()
+        self._records.extendleft(drawn)
         self.queued_bytes = sum(len(entry[0]) for entry in self._records) - self._chunk_offset
         for record, _, _ in self._records:
             self.budget.charge(record)

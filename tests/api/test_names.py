@@ -19,7 +19,7 @@ TEXT = st.text(st.characters(codec=None, exclude_categories=()))
 def test_quote_round_trip(text: str) -> None:
     name = quote(text)
     assert check_channel(name) == name
-    assert unquote(name) == text
+    assert unquote(name) == (name if "%#" in name else text)  # a hash cannot be reversed
 
 
 @given(TEXT, TEXT)

@@ -237,7 +237,7 @@ async def test_publication_that_waits_for_room_was_queued() -> None:
             nonlocal sent
             # All was read, and is perhaps not acknowledged yet: to a link that stalled a publisher
             # nothing is given before.
-            await until(lambda: room_at(other.endpoint) is None)
+            await until(lambda: room_at(other.endpoint) is None and not line.stalled)
             async with stalled(other):
                 while room_at(other.endpoint) is None:
                     while room_at(other.endpoint) is None:

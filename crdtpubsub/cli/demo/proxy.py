@@ -87,8 +87,11 @@ class Proxy:
     async def listen(self) -> None:
         """Take connections, at the same port as before."""
         if self._server is None:
-            self._server = await asyncio.start_server(self._accepted, HOST, self.port, backlog=256)
-            self.port = self._server.sockets[0].getsockname()[1]
+            self._server = server = await asyncio.start_server(
+                self._accepted, HOST, self.port, backlog=256, start_serving=False
+            )
+            self.port = server.sockets[0].getsockname()[1]
+            await server.start_serving()  # if Ctrl-C cancels this, `refuse` finds the server
 
     def refuse(self) -> None:
         """Refuse new connections, as a host does for a process that is gone. Links stay."""

@@ -486,7 +486,7 @@ async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
 @pytest.mark.parametrize("call", ["group_add", "receive"])
 @async_test
 async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypatch) -> None:
-    monkeypatch.setattr(local, "SWEEP_S", DAY_S)
+    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
     layer = server()
     channel = await asyncio.create_task(layer.new_channel())
     assert layer._local is not None
@@ -509,7 +509,7 @@ async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypa
 
 @async_test
 async def test_sweep_does_not_cancel_a_receive_that_has_just_begun(monkeypatch) -> None:
-    monkeypatch.setattr(local, "SWEEP_S", DAY_S)
+    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
     layer = server()
     channel = await joined(layer, "room")
     receiving = asyncio.create_task(got(layer, channel))
