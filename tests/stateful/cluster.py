@@ -242,7 +242,9 @@ class Cluster:
         scope, sharded = self.scopes[place], self.model.sharded[place]
         expected, found = self.model.members(place.scope), []
         assert scope.local_channels() == self.model.channels(place.scope, place.node), place
-        assert sharded or scope.channels() == self.model.channels(place.scope), place
+        if not sharded:
+            listed, right_channels = scope.channels(), self.model.channels(place.scope)
+            assert listed == right_channels, (place, listed, right_channels, self.model.kept)
         for channel in CHANNELS:
             right = {key: value for key, value in expected.items() if key[0] == channel}
             own = {key: value for key, value in right.items() if key[1] == place.node}
