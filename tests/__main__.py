@@ -1,6 +1,6 @@
 """Run every check that must pass before a change lands: `python -m tests [pytest arguments]`.
 
-`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: about 20 minutes on two
+`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: under an hour on two
 cores. `--scale N` multiplies their counts by N, for example 20 or 0.1.
 
 The linters print one line each on success. The main run of pytest is last, so its summary is the
