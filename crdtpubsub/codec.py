@@ -7,22 +7,33 @@ nothing changes on the wire, and nodes with and without one understand each othe
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from copy import copy
+from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache, reduce
 from importlib import import_module
+from operator import getitem
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 
 __all__ = ["Codec"]
 
 TYPE: Final = "$type"
-"""The key that tells what a map stands for."""
+"""The first key of a dict that stands for another type."""
+
+_TUPLES: Final = "$tuples"
+"""The key for the paths to the lists in a dataclass that were tuples."""
+
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_CONTAINERS: Final = (dict, list, tuple)
+
+Table = dict[Any, Any]
 
 
 def _refuse(value: Any) -> Any:
@@ -58,14 +69,28 @@ class Codec:
             if not callable(function := getattr(self, name)):
                 raise ConfigError(f"{name} must be a function, got {short_repr(function)}")
 
+    def _escaper(self, packed: bytes, converted: list[Any]) -> _Escaper | None:
+        """Return an escaper if `packed` has a `$type` that is not from the `converted` values."""
+        standard = getattr(self.object_hook, "__self__", None)
+        if not isinstance(standard, _Standard):
+            return None
+        tags = sum([isinstance(plain, dict) and TYPE in plain for plain in converted])
+        has_more = packed.count(TYPE.encode()) > tags
+        return _Escaper(standard.claims, self.default) if has_more else None
+
     @staticmethod
     def standard(*types: type) -> Codec:
         """Return a codec for datetime, Decimal, UUID, Enum, dataclasses and numpy.
 
-        It also converts date, time and timedelta. A value is sent as a dict with the key `$type`,
-        such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as further
-        keys. A numpy array arrives read-only, and a numpy number as a Python number. An `IntEnum`
-        or `StrEnum` is plain data, and arrives as its value.
+        It also converts date, time and timedelta. A value is sent as a dict whose first key is
+        `$type`, such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as
+        further keys, and `$tuples` if they contain tuples. It arrives equal, or the publisher gets
+        a `PayloadError`. To check that, the publisher calls the constructor of a dataclass in
+        `types` that has a `__post_init__` or a field with `init=False`.
+
+        A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
+        a numpy number as a Python number, and a numpy array read-only. A time zone other than a
+        `ZoneInfo` arrives as its UTC offset.
 
         Args:
             types: the dataclasses and enums that this node creates from received data. All others
@@ -92,23 +117,34 @@ def _standard(types: tuple[type, ...]) -> Codec:
     return Codec(functions.default, functions.object_hook)
 
 
-class _Plain(NamedTuple):
-    """How values of a type are written as plain data, and read."""
+class _Escaper:
+    """Moves `$type` to the end of plain dicts that would otherwise be decoded.
 
-    write: Callable[[Any], Any]
-    read: Callable[[Any], Any]
+    The dict stays equal, so nodes without a codec need not know of this.
+    """
 
+    def __init__(self, claims: Callable[[Table], bool], default: Callable[[Any], Any]) -> None:
+        self._claims = claims
+        self._default = default
 
-_PLAIN: Final[Mapping[type, _Plain]] = {
-    datetime: _Plain(datetime.isoformat, datetime.fromisoformat),  # first: it is a date, too
-    date: _Plain(date.isoformat, date.fromisoformat),
-    time: _Plain(time.isoformat, time.fromisoformat),
-    timedelta: _Plain(lambda it: [it.days, it.seconds, it.microseconds], lambda it: timedelta(*it)),
-    Decimal: _Plain(str, Decimal),
-    UUID: _Plain(str, UUID),
-}
-_ARRAY: Final = "ndarray"
-_READERS: Final = {cls.__name__: plain.read for cls, plain in _PLAIN.items()}
+    def default(self, value: Any) -> Any:
+        plain = self._default(value)
+        return self._in_values(plain) if isinstance(plain, dict) else self.escape(plain)
+
+    def _in_values(self, table: Table) -> Table:
+        return {key: self.escape(value) for key, value in table.items()}
+
+    def escape(self, data: Any) -> Any:
+        if isinstance(data, list | tuple):
+            return [*map(self.escape, data)]
+        if not isinstance(data, dict):
+            return data
+        table = self._in_values(data)
+        if self._claims(table):
+            if len(table) == 1:
+                raise PayloadError(f"cannot pack {table}: it would arrive as a {table[TYPE]}")
+            table[TYPE] = table.pop(TYPE)
+        return table
 
 
 class _Standard:
@@ -122,49 +158,240 @@ class _Standard:
 
     def default(self, value: Any) -> Any:
         """Convert `value` to plain data."""
-        for cls, plain in _PLAIN.items():
-            if isinstance(value, cls):
-                return {TYPE: cls.__name__, "value": plain.write(value)}
+        if isinstance(value, _FORM_TYPES):
+            return self._write_form(value)
+        if not isinstance(value, Enum) and not _is_dataclass_value(value):
+            return _write_numpy(value)
+        name = _name(type(value))
+        if self._types.get(name, type(value)) is not type(value):
+            raise TypeError(f"the codec has another class of the name {name}")
         if isinstance(value, Enum):
-            return {TYPE: _name(type(value)), "value": value.value}
-        if is_dataclass(value) and not isinstance(value, type):
-            names = [field.name for field in fields(value) if field.init]
-            return {TYPE: _name(type(value)), **{name: getattr(value, name) for name in names}}
-        return _write_numpy(value)
+            by_name = {} if _is_literal(value.value) else {"name": value.name}
+            return {TYPE: name, "value": value.value, **by_name}
+        return {TYPE: name, **self._write_dataclass(value, is_known=name in self._types)}
 
-    def object_hook(self, table: dict[Any, Any]) -> Any:
-        """Decode a tagged map; return the map unchanged if its type is unknown."""
+    def claims(self, table: Table) -> bool:
+        """Return whether `table` has the form of a value that this codec decodes."""
         name = table.get(TYPE)
-        if not isinstance(name, str):
-            return table
-        if (read := _READERS.get(name)) is not None:
-            return read(table["value"])
-        if name == _ARRAY:
-            return _read_array(table)
-        if (cls := self._types.get(name)) is None:
-            return table
-        if issubclass(cls, Enum):
-            return cls(_as_tuple(table["value"]))
-        # A newer release of the program may have more fields, or fewer.
-        known = [field.name for field in fields(cls) if field.init]  # type: ignore[arg-type]
-        return cls(**{name: table[name] for name in known if name in table})
+        if not isinstance(name, str) or next(iter(table)) != TYPE:
+            return False
+        if name in _BY_NAME:
+            keys = _BY_NAME[name].keys
+        elif issubclass(self._types.get(name, object), Enum):
+            keys = frozenset({"value", "name"})
+        else:
+            return name in self._types
+        return len(table) > 1 and keys.issuperset([*table][1:])
 
+    def object_hook(self, table: Table) -> Any:
+        """Decode a dict that stands for another type; return any other dict unchanged."""
+        if TYPE not in table or not self.claims(table):
+            return table
+        if (cls := self._types.get(table[TYPE])) is None:
+            with suppress(TypeError, ValueError, LookupError, ArithmeticError, AttributeError):
+                return _BY_NAME[table[TYPE]].read(table)
+            return table  # plain data from a node without a codec
+        if not issubclass(cls, Enum):
+            return _read_dataclass(cls, table)
+        if "name" in table:
+            return cls[table["name"]]
+        return cls(_as_tuple(table["value"]))
 
-def _as_tuple(value: Any) -> Any:
-    """Turn lists back into tuples, which can be enum values."""
-    return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
+    def _write_form(self, value: Any) -> Table:
+        for cls in _FORM_TYPES:
+            if isinstance(value, cls):
+                break
+        table = {TYPE: cls.__name__, **_FORMS[cls].write(value)}
+        if type(value) is not cls and not _is_equal(_naive(self.object_hook(table)), _naive(value)):
+            raise TypeError(f"{short_repr(value)} would change as a {cls.__name__}")
+        return table
+
+    def _write_dataclass(self, value: Any, *, is_known: bool) -> Table:
+        cls: type = type(value)
+        layout = _layout(cls)
+        table = {name: getattr(value, name) for name in layout.arguments}
+        rebuilt = _rebuild(cls, table) if is_known and layout.has_init_code else value
+        for field in layout.derived:
+            if (item := getattr(value, field.name, MISSING)) is MISSING:
+                continue
+            is_rebuilt = not field.compare or _is_equal(getattr(rebuilt, field.name, MISSING), item)
+            if not is_rebuilt or self._can_pack(item, (id(value),)):
+                table[field.name] = item  # a lock, a cache or a link to the parent stays behind
+        if paths := [*_tuple_paths(table, [])]:
+            table[_TUPLES] = paths
+        return table
+
+    def _can_pack(self, value: Any, outer: tuple[int, ...]) -> bool:
+        """Return whether all of `value` can be packed. `outer` has the ids of its containers."""
+        if value is None or isinstance(value, int | float | str | bytes):
+            return True
+        if id(value) in outer or (isinstance(value, dict) and not all(map(_is_literal, value))):
+            return False
+        try:
+            if _is_dataclass_value(value):
+                items = [getattr(value, x.name, None) for x in fields(value)]
+            elif isinstance(value, _CONTAINERS):
+                items = [*_values(value)]
+            else:
+                items = [self.default(value)]
+            path = (*outer, id(value))
+            return _is_flat(items) or all(self._can_pack(item, path) for item in items)
+        except (TypeError, RecursionError):
+            return False
 
 
 def _name(cls: type) -> str:
     """Return the `$type` tag of a class."""
     name = cls.__qualname__.rpartition("<locals>.")[2]
-    if name in _READERS or name == _ARRAY:
+    if name in _BY_NAME:
         raise ConfigError(f"a type must have a name that is not taken, got {name!r}")
     return name
 
 
+def _is_equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other)
+    except (ValueError, ArithmeticError):  # arrays, a signalling NaN
+        if not (hasattr(one, "dtype") and hasattr(other, "dtype")):
+            return False
+        return (one.dtype, one.shape) == (other.dtype, other.shape) and bool((one == other).all())
+
+
+def _values(container: Any) -> Any:
+    return container.values() if isinstance(container, dict) else container
+
+
+def _is_flat(container: Any) -> bool:
+    """Return whether a dict, list or tuple has only scalars. Ten times as fast as a loop."""
+    return _SCALARS.issuperset(map(type, _values(container)))
+
+
+def _is_literal(value: Any) -> bool:
+    """Return whether `_as_tuple` restores `value` from its plain data."""
+    if isinstance(value, tuple):
+        return all(map(_is_literal, value))
+    return value is None or (isinstance(value, int | float | str | bytes) and value == value)  # noqa: PLR0124  (NaN)
+
+
+def _as_tuple(value: Any) -> Any:
+    return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
+
+
+# ---------------------------------------------------------------- dataclasses
+
+
+class _Layout(NamedTuple):
+    arguments: tuple[str, ...]
+    derived: tuple[Field[Any], ...]  # with `init=False`
+    has_init_code: bool  # the constructor may do more than store its arguments in the fields
+
+
+@lru_cache(maxsize=1024)
+def _layout(cls: Any) -> _Layout:
+    code = getattr(cls.__init__, "__code__", None)
+    is_plain = (
+        code is not None
+        and code.co_filename == "<string>"
+        and not hasattr(cls, "__post_init__")
+        and {*code.co_varnames[1:]} == {x.name for x in fields(cls)}  # no `InitVar` or `init=False`
+    )
+    arguments = tuple([x.name for x in fields(cls) if x.init])
+    return _Layout(arguments, tuple([x for x in fields(cls) if not x.init]), not is_plain)
+
+
+def _is_dataclass_value(value: Any) -> bool:
+    return is_dataclass(value) and not isinstance(value, type | Enum)
+
+
+def _rebuild(cls: type, arguments: Table) -> Any:
+    """Call the constructor as a reader will; raise `TypeError` if it changes an argument."""
+    rebuilt = cls(**_copy(arguments))
+    for name, item in arguments.items():
+        other = getattr(rebuilt, name)
+        if other is not item and not _is_equal(other, item) and repr(other) != repr(item):
+            raise TypeError(f"the constructor of {cls.__name__} would change its field {name!r}")
+    return rebuilt
+
+
+def _copy(value: Any) -> Any:
+    """Copy what a constructor may change. `deepcopy` fails at locks, and follows back links."""
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, dict):
+        return dict(value) if _is_flat(value) else {key: _copy(x) for key, x in value.items()}
+    if isinstance(value, list | tuple):
+        items = value if _is_flat(value) else map(_copy, value)
+        return list(items) if isinstance(value, list) else tuple(items)
+    if not _is_dataclass_value(value):
+        return copy(value) if isinstance(value, bytearray) or hasattr(value, "dtype") else value
+    clone = copy(value)
+    for field in fields(value):
+        item = getattr(value, field.name, None)
+        if field.init or isinstance(item, dict | list | set):
+            object.__setattr__(clone, field.name, _copy(item) if field.init else copy(item))
+    return clone
+
+
+def _tuple_paths(container: Any, path: list[Any]) -> Iterator[list[Any]]:
+    """Yield the keys and indexes that lead to each tuple, the innermost first."""
+    if not _is_flat(container):
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if isinstance(item, _CONTAINERS):
+                yield from _tuple_paths(item, [*path, key])
+    if isinstance(container, tuple):
+        yield path
+
+
+def _read_dataclass(cls: Any, table: Table) -> Any:
+    for path in table.get(_TUPLES, ()):
+        *outer, key = map(_as_tuple, path)
+        container = reduce(getitem, outer, table)
+        container[key] = tuple(container[key])
+    known = [x for x in fields(cls) if x.name in table]  # another release may have more, or fewer
+    value = cls(**{x.name: table[x.name] for x in known if x.init})
+    for field in known:
+        item = table[field.name]
+        if not field.init and not _is_equal(getattr(value, field.name, MISSING), item):
+            object.__setattr__(value, field.name, item)  # also if frozen
+    return value
+
+
+# ---------------------------------------------------------------- times
+
+
+def _write_time(value: datetime | time) -> Table:
+    is_datetime = isinstance(value, datetime)
+    table: Table = {"value": (datetime if is_datetime else time).isoformat(value)}  # type: ignore[arg-type]
+    zoneinfo = sys.modules.get("zoneinfo")  # already imported if `value` has such a zone
+    if zoneinfo and isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
+        table["zone"] = value.tzinfo.key
+    elif value.tzinfo is not None and value.utcoffset() is None:
+        raise TypeError(f"the time zone of {short_repr(value)} has no UTC offset, and no ZoneInfo")
+    if value.fold:
+        table["fold"] = 1
+    return table
+
+
+def _naive(value: Any) -> Any:
+    """Drop the time zone: in the hour that repeats, datetimes of two zone objects are unequal."""
+    return value.replace(tzinfo=None) if isinstance(value, datetime) else value
+
+
+def _read_time(table: Table) -> datetime | time:
+    cls = datetime if table[TYPE] == "datetime" else time
+    value = cls.fromisoformat(table["value"]).replace(fold=table.get("fold", 0))
+    if "zone" not in table:
+        return value
+    with suppress(LookupError, OSError, ValueError):  # this host lacks the zone: keep the offset
+        zoned = value.replace(tzinfo=import_module("zoneinfo").ZoneInfo(table["zone"]))
+        if zoned.utcoffset() == value.utcoffset():  # its rules may differ between hosts
+            return zoned
+    return value
+
+
 # ---------------------------------------------------------------- numpy, if it is there
 
+_ARRAY: Final = "ndarray"
 _KINDS: Final = "biufcSUmM"
 """The kinds of numpy's types whose bytes say everything: numbers, texts and times."""
 
@@ -172,6 +399,13 @@ _KINDS: Final = "biufcSUmM"
 def _write_numpy(value: Any) -> Any:
     numpy: Any = sys.modules.get("numpy")  # already imported if `value` is a numpy object
     if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in _KINDS:
+        if hasattr(value, "mask"):
+            has_more = value.mask.any()
+        else:  # a unit, for example
+            is_numpys = isinstance(value, numpy.memmap | numpy.matrix)
+            has_more = not is_numpys and getattr(value, "__dict__", None)
+        if has_more:
+            raise TypeError(f"a {type(value).__name__} would lose its mask or its attributes")
         shape, data = list(value.shape), value.tobytes()
         return {TYPE: _ARRAY, "dtype": value.dtype.str, "shape": shape, "data": data}
     if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf":
@@ -179,10 +413,40 @@ def _write_numpy(value: Any) -> Any:
     return _refuse(value)
 
 
-def _read_array(table: dict[Any, Any]) -> Any:
+def _read_array(table: Table) -> Any:
     try:
         numpy = import_module("numpy")
     except ImportError:
         return table
     array = numpy.frombuffer(table["data"], numpy.dtype(table["dtype"]))
     return array.reshape(table["shape"])
+
+
+# ---------------------------------------------------------------- the built-in types
+
+
+class _Form(NamedTuple):
+    """How values of a type are written as a dict, and read."""
+
+    write: Callable[[Any], Table]
+    read: Callable[[Table], Any]
+    keys: frozenset[str] = frozenset({"value"})
+
+
+def _single(write: Callable[[Any], Any], read: Callable[[Any], Any]) -> _Form:
+    return _Form(lambda value: {"value": write(value)}, lambda table: read(table["value"]))
+
+
+_TIMES: Final = _Form(_write_time, _read_time, frozenset({"value", "zone", "fold"}))
+_FORMS: Final[Mapping[type, _Form]] = {
+    datetime: _TIMES,  # first: it is a date, too
+    date: _single(date.isoformat, date.fromisoformat),
+    time: _TIMES,
+    timedelta: _single(lambda x: [x.days, x.seconds, x.microseconds], lambda x: timedelta(*x)),
+    Decimal: _single(Decimal.__str__, Decimal),
+    UUID: _single(UUID.__str__, UUID),
+}
+_FORM_TYPES: Final = tuple(_FORMS)
+_BY_NAME: Final = {cls.__name__: form for cls, form in _FORMS.items()} | {
+    _ARRAY: _Form(_write_numpy, _read_array, frozenset({"dtype", "shape", "data"}))
+}

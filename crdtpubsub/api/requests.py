@@ -13,6 +13,7 @@ from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.waits import wait_for_members, wait_for_outcome
 from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.crdt.delta import UNLISTED
 from crdtpubsub.errors import (
     ClosedError,
     ConfigError,
@@ -31,6 +32,10 @@ from crdtpubsub.runtime.runtime import Runtime
 _INVITE_S: Final = 10.0
 
 _MAYBE_HANDLED: Final = "the request may have been carried out"
+
+
+class _UnansweredError(UnreachableError, TimeoutError):
+    """Also a `TimeoutError`, which callers expect from a member that ignores a request."""
 
 
 class Requester:
@@ -68,8 +73,8 @@ class Requester:
             if pending.reply is not None:
                 return pending.reply
             self._raise_if_over(pending, timeout)
-            assert pending.outcome is not None
-            refusals[pending.client, pending.owner] = pending.outcome.reason
+            reason = pending.outcome.reason if pending.outcome else ""
+            refusals[pending.client, pending.owner] = reason or "discarded unread"
             skip.add((pending.client, pending.owner))
             if not isinstance(to, str):
                 raise UnreachableError(self._describe_refusals(refusals))
@@ -131,7 +136,9 @@ class Requester:
         who = f"{pending.client!r} on {self._name_of(pending.owner)}"
         if pending.ended:
             raise ClosedError(f"this node was closed before {who} answered; {_MAYBE_HANDLED}")
-        if pending.outcome is not None and pending.outcome.refused:
+        if pending.discard is not None and pending.discard.read:
+            raise _UnansweredError(f"{who} read the request, and will not answer; {_MAYBE_HANDLED}")
+        if pending.discard is not None or (pending.outcome is not None and pending.outcome.refused):
             return
         if pending.gone:
             raise UnreachableError(f"{who} went away before it answered; {_MAYBE_HANDLED}")
@@ -171,7 +178,8 @@ class Requester:
             now = membership()
             if now is None:
                 return False
-            if group in ("", now[2]) and meta in (None, now[3]):
+            is_fixed = not UNLISTED.isdisjoint((meta, now[3]))  # a second join keeps the visibility
+            if group in ("", now[2]) and (is_fixed or meta in (None, now[3])):
                 return True
             return before is None or now[:2] != before[:2]  # a later change replaced this one
 

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, MutableMapping
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from types import coroutine
 from typing import Any, Final
@@ -19,87 +19,108 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 CLOSE_S: Final = 5.0
 """The longest wait to send the close frame to a browser that does not read."""
 
+TURN_BYTES: Final = 2 * 1024 * 1024
+"""A writer yields to other tasks after this much: twice what the fan-out gives it in a turn."""
+
+SEND_BYTES: Final = 4096
+"""A call of `send` costs as much time as this many bytes in its frame."""
 
 _DONE: Final = object()
 """The default for `next`, which avoids a `StopIteration` for each frame."""
 
+_ready: Final[dict[asyncio.AbstractEventLoop, list[Outbox]]] = {}
+"""The outboxes that have got a frame in this turn of each event loop."""
+
 
 class Outbox:
-    """Frames for one browser, sent in their order and at once while the browser keeps up.
+    """Frames for one browser, sent in their order.
 
-    A server that need not wait has written the frame when its `send` returns. Then no task is
-    made: in a room of 100 that would cost half as much again as the delivery itself.
+    A timeout or a cancel scope of middleware belongs to the task that calls `send`. So a `send`
+    that waits has a task to itself, and `put` never calls it.
     """
 
     __slots__ = (
         "_busy",
         "_context",
+        "_failed",
         "_full",
         "_limit_bytes",
-        "_run",
+        "_loop",
+        "_pending_bytes",
         "_send",
+        "_sending",
+        "_stopped",
         "_waiting",
         "_writer",
-        "pending_bytes",
     )
 
-    def __init__(self, send: Send, limit_bytes: int, full: Callable[[], object]) -> None:
-        """Create an outbox that calls `full` once, when more than `limit_bytes` wait."""
+    def __init__(
+        self, send: Send, limit_bytes: int, full: Callable[[], object], failed: Callable[[], object]
+    ) -> None:
+        """Call `full` above `limit_bytes`, or `failed` if `send` raises."""
         self._send = send
         self._limit_bytes = limit_bytes
         self._full = full
+        self._failed = failed
+        self._waiting: deque[Outgoing] = deque()
+        self._pending_bytes = 0
+        self._busy = self._sending = self._stopped = False
+        self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # of this connection: middleware may keep something there
-        self._run = self._context.run
-        self._writer: asyncio.Task[None] | None = None  # while the browser is slow
-        self._waiting: deque[Outgoing] | None = None
-        self._busy = False  # something waits, or the browser is gone
-        self.pending_bytes = 0
+        self._writer: asyncio.Task[None] | None = None
 
     def put(self, frame: Outgoing) -> None:
         """Send a frame, after those that wait."""
-        if self._busy:
-            self._queue(frame)
+        if self._stopped:
             return
-        steps = self._send(frame.event).__await__()
-        try:
-            pause = self._run(next, steps, _DONE)
-        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
-            self.stop()
-            return
-        if pause is _DONE:
-            return  # nearly always
-        self._busy = True
-        self._waiting = deque()
-        self._writer = asyncio.create_task(self._write(steps, pause), context=self._context)
-
-    def _queue(self, frame: Outgoing) -> None:
-        if self._waiting is None:
-            return  # the outbox is stopped
         self._waiting.append(frame)
-        self.pending_bytes += frame.size_bytes
-        if self.pending_bytes > self._limit_bytes:
+        self._pending_bytes += frame.size_bytes
+        if not self._busy:
+            self._busy = True
+            if (ready := _ready.get(self._loop)) is None:
+                ready = _ready[self._loop] = []
+                task = self._loop.create_task(_write_ready(self._loop))
+                task.add_done_callback(partial(_forget_ready, self._loop, ready))
+            ready.append(self)
+        elif self._sending and self._pending_bytes > self._limit_bytes:
             self.stop()
             self._full()
 
-    async def _write(self, steps: Generator[Any, None, None], pause: Any) -> None:
-        """Finish the frame that the server holds back, and then send those that wait."""
+    def write_at_once(self) -> Awaitable[None] | None:
+        """Send the frames in this task. If `send` waits, return the rest for it to await."""
+        steps = self._write().__await__()
+        if (pause := self._context.run(next, steps, _DONE)) is _DONE:
+            return None  # nearly always
+        self._writer = asyncio.current_task()
+        return _finish(steps, pause, self._context)
+
+    def write_in_task(self) -> None:
+        """Send the frames in a new task."""
+        self._writer = self._loop.create_task(self._write(), context=self._context)
+
+    async def _write(self) -> None:
+        turn_bytes = 0
         try:
-            await _finish(steps, pause)
             while self._waiting:
-                frame = self._waiting.popleft()
-                self.pending_bytes -= frame.size_bytes
-                await self._send(frame.event)
-        except Exception:  # noqa: BLE001  (each server has its own error for a disconnect)
-            self.stop()
-        else:
-            self._waiting = self._writer = None
-            self._busy = False
+                event, size_bytes = self._waiting.popleft()
+                self._pending_bytes -= size_bytes
+                self._sending = True
+                await self._send(event)
+                self._sending = False
+                turn_bytes += SEND_BYTES + size_bytes
+                if turn_bytes >= TURN_BYTES:
+                    turn_bytes = 0
+                    await asyncio.sleep(0)
+        except (Exception, asyncio.CancelledError):  # noqa: BLE001  (each server has its own error)
+            if not self._stopped:
+                self.stop()
+                self._failed()
+        self._busy, self._writer = False, None
 
     def stop(self) -> None:
         """Drop the queued frames, and accept no more."""
-        self._busy = True
-        self._waiting = None
-        self.pending_bytes = 0
+        self._stopped = True
+        self._waiting.clear()
         if self._writer is not None:
             self._writer.cancel()
 
@@ -115,9 +136,30 @@ class Outbox:
                 return
 
 
+async def _write_ready(loop: asyncio.AbstractEventLoop) -> None:
+    """Write all outboxes in one task, until one has to wait: that one keeps the task.
+
+    A server that need not wait has written the frame when its `send` returns. A task for each
+    browser would make a delivery in a room of 100 cost 40 % more.
+    """
+    ready = iter(_ready.pop(loop))
+    for outbox in ready:
+        if (rest := outbox.write_at_once()) is not None:
+            for other in ready:
+                other.write_in_task()
+            await rest
+
+
+def _forget_ready(loop: asyncio.AbstractEventLoop, ready: list[Outbox], _: object) -> None:
+    if _ready.get(loop) is ready:  # the task was cancelled before it ran: the event loop ends
+        del _ready[loop]
+
+
 @coroutine
-def _finish(steps: Generator[Any, None, None], pause: Any) -> Generator[Any, None, None]:
-    """Run the rest of an awaitable that has paused in its first step, outside of a task."""
+def _finish(
+    steps: Generator[Any, None, None], pause: Any, context: Context
+) -> Generator[Any, None, None]:
+    """Run the rest of an awaitable that has paused in its first step."""
     while True:
         try:
             yield pause
@@ -126,6 +168,6 @@ def _finish(steps: Generator[Any, None, None], pause: Any) -> Generator[Any, Non
         else:
             resume = partial(next, steps)
         try:
-            pause = resume()
+            pause = context.run(resume)
         except StopIteration:
             return

@@ -6,8 +6,10 @@ The API waits only through these functions, so that `threads.run` can make them 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
@@ -48,6 +50,24 @@ async def next_signal(
 def loop_here() -> asyncio.AbstractEventLoop | None:
     """Return the running event loop, or None in a blocking call."""
     return None if blocking.in_blocking_call() else loop_of_task()
+
+
+@dataclass(frozen=True, slots=True)
+class _IfFailed:
+    function: Callable[[BaseException], object]
+
+    def __call__(self, task: asyncio.Task[object]) -> None:
+        # `exception()` would suppress the "never retrieved" log.
+        if (error := getattr(task, "_exception", None)) is not None:
+            self.function(error)
+
+
+def watch_task(on_failure: Callable[[BaseException], object]) -> None:
+    """If the current task, if any, ends with an exception, pass that to `on_failure`."""
+    with contextlib.suppress(RuntimeError):  # no event loop runs
+        if not blocking.in_blocking_call() and (task := asyncio.current_task()) is not None:
+            task.remove_done_callback(_IfFailed(on_failure))  # once for each task
+            task.add_done_callback(_IfFailed(on_failure))
 
 
 async def pause() -> None:

@@ -2,56 +2,150 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable
 from typing import Final
+
+# No name contains these control characters, so they can mark its two ends, and a whole word.
+_START: Final = "\x02"
+_END: Final = "\x03"
+_WHOLE: Final = "\x1f"
+
+_WORD: Final = re.compile(r"[^\W_]+")
+_WHOLE_WORD: Final = re.compile(r"(?<![^\W_])(?<!\*)[^\W_]+(?![^\W_]|\*)")
+"""A word of a pattern that no `*` can extend, so that each matching channel has this word."""
 
 
 class Patterns:
-    """All patterns of one scope. In a pattern `*` is any text, and nothing else is special."""
+    """All patterns of one scope. In a pattern `*` is any text, and nothing else is special.
 
-    CHANNELS_MAX: Final = 65_536
+    Two indexes keep the cost independent of the number of patterns. Each pattern is filed under one
+    of its literal parts or words, its *key*, and a channel is compared only with the patterns whose
+    key it contains. The channels that were looked up are sorted, and listed by their words, so that
+    a changed pattern invalidates only those with its prefix, or with its rarest word.
+    """
+
+    ENTRIES_MAX: Final = 262_144
+    """Limit on the index of channels. Each takes an entry, and one for each word that is rare."""
+
+    AFFECTED_MAX: Final = 1024
+    """A pattern that may match more of the looked-up channels invalidates all of them."""
 
     SWEEP_MIN: Final = 64
 
-    __slots__ = ("_in_use", "_matching", "_parts", "_sweep_at", "changed")
+    __slots__ = (
+        "_by_key",
+        "_by_word",
+        "_channels",
+        "_entries",
+        "_in_use",
+        "_keys",
+        "_shapes",
+        "_sorted",
+        "_sweep_at",
+        "changed",
+    )
 
     def __init__(self, in_use: Callable[[str], bool] = lambda _pattern: True) -> None:
         """Each time the table has doubled, drop the patterns for which `in_use` is false."""
         self._in_use = in_use
         self._sweep_at = self.SWEEP_MIN
-        self._parts: dict[str, list[str]] = {}
-        self._matching: dict[str, list[str]] = {}  # cache: channel -> matching patterns
-        self.changed: Callable[[], object] = lambda: None
-        """Called when a client subscribes to a pattern or unsubscribes."""
+        self._keys: dict[str, str] = {}  # by pattern
+        self._by_key: dict[str, list[str]] = {}
+        self._shapes: dict[tuple[str, int], None] = {}  # of the keys; see `_shape`
+        self._channels: set[str] = set()  # passed to `matching`
+        self._sorted: list[str] = []  # the same
+        self._by_word: dict[str, list[str]] = {}  # the same; a list ends above `AFFECTED_MAX`
+        self._entries = 0
+        self.changed: Callable[[Iterable[str] | None], object] = lambda _channels: None
+        """Called with the channels whose subscribers may have changed; None means all."""
 
     def __len__(self) -> int:
-        return len(self._parts)
+        return len(self._keys)
 
     def touch(self, pattern: str) -> None:
         """Record that a client subscribed to `pattern` or unsubscribed."""
-        if pattern not in self._parts:
-            if len(self._parts) >= self._sweep_at:
-                self._parts = {p: parts for p, parts in self._parts.items() if self._in_use(p)}
-                self._sweep_at = max(self.SWEEP_MIN, 2 * len(self._parts))
-            self._parts[pattern] = pattern.split("*")
-            self._matching.clear()
-        self.changed()
+        affected = self._affected(pattern) if self._keys else None
+        if pattern not in self._keys:
+            self._add(pattern)
+        if affected is None:  # without patterns, callers have not looked up their channels
+            self._invalidate_all()
+        else:
+            self.changed(affected)
 
     def forget(self, pattern: str) -> None:
-        self._parts.pop(pattern, None)
-        self._matching.clear()
+        if (key := self._keys.pop(pattern, None)) is not None:
+            self._by_key[key].remove(pattern)
+            if not self._by_key[key]:
+                del self._by_key[key]
 
     def matching(self, channel: str) -> list[str]:
-        found = self._matching.get(channel)
-        if found is None:
-            if len(self._matching) >= self.CHANNELS_MAX:
-                self._matching.clear()
-            found = self._matching[channel] = [
-                pattern
-                for pattern, parts in self._parts.items()
-                if channel.startswith(parts[0]) and _matches(parts, channel)
-            ]
-        return found
+        """Return the patterns that match `channel`. `changed` reports when to ask again."""
+        if channel not in self._channels:
+            self._record(channel)
+        text, keys = _START + channel + _END, list[str]()
+        for place, length in self._shapes:
+            if place == _WHOLE:
+                keys += [_WHOLE + word for word in _WORD.findall(channel)]
+            elif place:
+                keys.append(text[:length] if place == _START else text[-length:])
+            else:
+                keys += [text[at : at + length] for at in range(1, len(text) - length)]
+        return [
+            pattern
+            for key in dict.fromkeys(keys)
+            for pattern in self._by_key.get(key, ())
+            if _matches(pattern.split("*"), channel)
+        ]
+
+    def _add(self, pattern: str) -> None:
+        """File the pattern under its rarest key; of several, under one that is cheap to find."""
+        if len(self._keys) >= self._sweep_at:
+            for unused in [known for known in self._keys if not self._in_use(known)]:
+                self.forget(unused)
+            self._shapes = dict.fromkeys(map(_shape, self._by_key))
+            self._sweep_at = max(self.SWEEP_MIN, 2 * len(self._keys))
+        words = [_WHOLE + word for word in _WHOLE_WORD.findall(pattern)]
+        keys = [*words, *filter(None, (_START + pattern + _END).split("*"))]
+        key = min(keys, key=lambda x: (len(self._by_key.get(x, ())), not _shape(x)[0], -len(x)))
+        self._shapes[_shape(key)] = None
+        if pattern not in (patterns := self._by_key.setdefault(key, [])):  # after an interrupt
+            patterns.append(pattern)
+        self._keys[pattern] = key
+
+    def _record(self, channel: str) -> None:
+        if self._entries >= self.ENTRIES_MAX:
+            self._invalidate_all()
+        for word in _WORD.findall(channel):
+            if len(channels := self._by_word.setdefault(word, [])) <= self.AFFECTED_MAX:
+                channels.append(channel)
+                self._entries += 1
+        insort(self._sorted, channel)
+        self._entries += 1
+        self._channels.add(channel)
+
+    def _affected(self, pattern: str) -> list[str] | None:
+        """Return looked-up channels among which are all that match; None if they are too many."""
+        names, prefix = self._sorted, pattern.partition("*")[0]
+        first = bisect_left(names, prefix)
+        end = bisect_left(names, True, first, key=lambda name: not name.startswith(prefix))
+        with_prefix = names[first : min(end, first + self.AFFECTED_MAX + 1)]
+        with_word = [self._by_word.get(word, []) for word in _WHOLE_WORD.findall(pattern)]
+        fewest = min([with_prefix, *with_word], key=len)
+        return fewest if len(fewest) <= self.AFFECTED_MAX else None
+
+    def _invalidate_all(self) -> None:
+        self.changed(None)
+        self._channels.clear()
+        self._sorted, self._by_word, self._entries = [], {}, 0
+
+
+def _shape(key: str) -> tuple[str, int]:
+    """Return where in a channel to look for `key`, or '' for anywhere, and for which length."""
+    if key[0] == _WHOLE:
+        return _WHOLE, 0
+    return _START if key[0] == _START else _END if key[-1] == _END else "", len(key)
 
 
 def _matches(parts: list[str], channel: str) -> bool:

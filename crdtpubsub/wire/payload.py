@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from gc import is_tracked
 from struct import Struct
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Protocol
 
 import msgpack  # type: ignore[import-untyped,unused-ignore]
 
@@ -38,6 +38,15 @@ _WITHOUT_EXTENSIONS: Final = bytes(
 _SHORT_LIST_ITEMS: Final = 32
 _LISTS: Final = (list, tuple)
 _EXTENSIONS: Final = (msgpack.ExtType, msgpack.Timestamp)
+
+
+class Converter(Protocol):
+    """What `pack` needs of a `Codec`."""
+
+    @property
+    def default(self) -> Default: ...
+
+    def _escaper(self, packed: bytes, converted: list[Any]) -> Any: ...
 
 
 class PayloadPacker:
@@ -154,18 +163,18 @@ def pack(
     data: object,
     limit_bytes: int = PAYLOAD_BYTES_MAX,
     what: str = "payload",
-    default: Default | None = None,
+    codec: Converter | None = None,
 ) -> bytes:
     """Pack None, bool, int, float, str, bytes, list and dict; a tuple becomes a list.
 
-    `default` converts other types to plain data. It is user code and may itself publish, so a
-    call with it uses a new packer.
+    `codec` converts other types to plain data. It is user code and may itself publish, so a call
+    with it uses a new packer.
 
     Raises:
         PayloadError: `unpack` could not read `data`, because of its types or its depth.
         PayloadTooLargeError: the result exceeds `limit_bytes`. `what` names it in the message.
     """
-    if default is None:
+    if codec is None:
         try:
             packer = _idle_packers.pop()
         except IndexError:
@@ -173,15 +182,16 @@ def pack(
         packed = packer.pack(data, limit_bytes, what)
         _idle_packers.append(packer)
         return packed
-    replaced = False
+    converted: list[Any] = []
 
-    def tracking_default(value: Any) -> Any:
-        nonlocal replaced
-        replaced = True
-        return default(value)
+    def default(value: Any) -> Any:
+        converted.append(codec.default(value))
+        return converted[-1]
 
-    packed = PayloadPacker(tracking_default).pack(data, limit_bytes, what)
-    if replaced:  # the values that `default` returned have not been checked
+    packed = PayloadPacker(default).pack(data, limit_bytes, what)
+    if (escaper := codec._escaper(packed, converted)) is not None:  # noqa: SLF001
+        packed = PayloadPacker(escaper.default).pack(escaper.escape(data), limit_bytes, what)
+    if converted:  # the values that `default` returned have not been checked
         try:
             unpack(packed)
         except PayloadError as error:

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import textwrap
+from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Final
 
@@ -75,6 +76,38 @@ def test_the_fixture_keeps_tests_apart(test: str, tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+IMPORTS: Final = """
+import sys
+
+def test_imports():
+    import crdtpubsub.testing
+
+    modules = [module for name, module in sys.modules.items() if name.startswith("crdtpubsub")]
+    assert len(modules) > 1
+    assert {type(module.__loader__).__name__ for module in modules} == {"SourceFileLoader"}
+"""
+
+
+@pytest.mark.parametrize("before", ["pass", "import crdtpubsub"])
+def test_pytest_neither_rewrites_the_package_nor_warns(before: str, tmp_path: Path) -> None:
+    """pytest rewrites the packages that an installed wheel lists beside its plugin."""
+    wheel = tmp_path / "crdtpubsub-0.dist-info"
+    wheel.mkdir()
+    (wheel / "METADATA").write_text("Name: crdtpubsub\nVersion: 0\n")
+    (wheel / "RECORD").write_text("crdtpubsub/__init__.py,,\npytest_crdtpubsub.py,,\n")
+    (wheel / "entry_points.txt").write_text("[pytest11]\ncrdtpubsub = pytest_crdtpubsub\n")
+    for name in ("crdtpubsub", "pytest_crdtpubsub.py"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    (tmp_path / "test_it.py").write_text(IMPORTS)
+    slow = [f"-pno:{x.name}" for x in entry_points(group="pytest11") if x.name != "crdtpubsub"]
+    program = f"{before}; import pytest; raise SystemExit(pytest.main())"
+    ran = subprocess.run(
+        [sys.executable, "-c", program, "-q", "-Werror", *slow, "test_it.py"],
+        cwd=tmp_path, capture_output=True, text=True, timeout=110, check=False,
+    )  # fmt: skip
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
 def test_nodes_of_a_private_cluster_meet_no_others() -> None:
     async def main() -> None:
         async with Node(name="outside"):
@@ -85,6 +118,17 @@ def test_nodes_of_a_private_cluster_meet_no_others() -> None:
             assert "CRDTPUBSUB_RUNTIME_DIR" not in os.environ
 
     asyncio.run(main())
+
+
+def test_private_cluster_hides_the_addresses_in_the_environment(monkeypatch) -> None:
+    with SyncNode(bind="tcp://127.0.0.1:*") as outside:
+        variables = {"SEEDS": outside.endpoint, "BIND": "tcp://127.0.0.1:*"}
+        for name, value in variables.items():
+            monkeypatch.setenv(f"CRDTPUBSUB_{name}", value)
+        with private_cluster(), SyncNode.from_env() as program, SyncNode() as other:
+            assert [peer.node for peer in other.met(timeout=10)] == [program.id]
+            assert [peer.node for peer in program.met(timeout=10)] == [other.id]
+        assert {name: os.environ[f"CRDTPUBSUB_{name}"] for name in variables} == variables
 
 
 def test_a_private_cluster_has_its_own_shared_nodes() -> None:

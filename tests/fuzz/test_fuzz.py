@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from crdtpubsub.crdt.memberset import MemberSet
@@ -31,13 +29,13 @@ def test_node_survives_hostile_messages(
         assert path in output, f"the fuzzer does not reach {path} any more"
 
 
+@pytest.mark.nightly
 def test_fuzzing_with_one_seed_is_repeatable() -> None:
     assert handler.run(5, 3, 150) == handler.run(5, 3, 150)
     assert decoder.run(5, 3, 500) == decoder.run(5, 3, 500)
 
 
 def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    apply = Replication._apply
     match bug:
         case "a check that lets a list pass":
             monkeypatch.setattr(fields, "number", lambda _what, value, _most: value)
@@ -48,11 +46,7 @@ def _plant(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
             monkeypatch.setattr(Replication, "gap", gap)
         case "a client gets no Exit":
-
-            def silent(self: Replication, state: Any, change: Any, **_kw: object) -> None:
-                apply(self, state, change, by_client=True)
-
-            monkeypatch.setattr(Replication, "_apply", silent)
+            monkeypatch.setattr(Replication, "_exit", lambda *_, **__: None)
         case "own births run away":
             monkeypatch.setattr(MemberSet, "skip", _runaway)
 
@@ -62,6 +56,7 @@ def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:
     return ()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "bug",
     [
