@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from functools import cache
 from importlib import import_module
-from threading import TIMEOUT_MAX
+from math import inf
 from typing import Any, Final, Protocol, TypeVar
 
 from crdtpubsub.concurrency.bell import Bell
@@ -93,6 +93,10 @@ class OneShotEvent(Protocol):
         """Release the event's resources after the wait."""
 
 
+SIGNAL_CHECK_S: Final = 1.0
+"""Python runs no handler for a signal that arrives just before a lock blocks, until it returns."""
+
+
 class _ThreadEvent:
     """An event made of a bare lock.
 
@@ -113,9 +117,12 @@ class _ThreadEvent:
             return
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        if timeout_s is None:
-            return self._lock.acquire()
-        return self._lock.acquire(timeout=min(max(timeout_s, 0.0), TIMEOUT_MAX))
+        left_s = inf if timeout_s is None else max(timeout_s, 0.0)
+        while left_s > SIGNAL_CHECK_S:
+            if self._lock.acquire(timeout=SIGNAL_CHECK_S):
+                return True
+            left_s -= SIGNAL_CHECK_S
+        return self._lock.acquire(timeout=left_s)
 
     def close(self) -> None:
         pass

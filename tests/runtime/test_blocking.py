@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import signal
 import threading
@@ -163,6 +164,16 @@ def test_interrupt_in_a_read_loses_neither_messages_nor_exits() -> None:
             assert messages.exits == [Exit("a", "removed"), Exit("b", "removed")]
             place += 1
         assert place > 10
+
+
+def test_signal_that_does_not_wake_the_thread_still_ends_a_wait() -> None:
+    """`interrupt_main` only marks the signal, as one does that arrives just before the wait."""
+    with SyncNode() as node, node.client() as client:
+        timer = threading.Timer(0.2, _thread.interrupt_main)
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            timer.start()
+            client.get()
+        timer.join()
 
 
 def test_control_c_leaves_a_get_at_once_and_loses_nothing() -> None:
