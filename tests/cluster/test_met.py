@@ -88,4 +88,5 @@ def test_met_timeout_names_a_hung_process(
     )
     assert ran.returncode == code
     assert result in ran.stdout
-    assert "'cat'" in ran.stderr
+    # By its endpoint: the command may end before gossip has brought the name.
+    assert f"at {subscribers['cat'][0]} does not answer" in ran.stderr
