@@ -1,4 +1,4 @@
-"""A web socket client that costs little: one process plays a hundred browsers and measures them."""
+"""A lightweight WebSocket client, so that one process can simulate a hundred browsers."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class WebSocket(asyncio.Protocol):
         return made
 
     def encode(self, text: str) -> bytes:
-        """Return the frame of a text, for `write`."""
+        """Encode a WebSocket text frame for `write`."""
         if not self._compressed:
             return _frame(TEXT, text.encode())
         deflate = zlib.compressobj(wbits=-12)
