@@ -24,7 +24,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.limits import CHUNK, U32_MAX
-from crdtpubsub.wire.messages import ANYBODY, KNOWS_AGE, KNOWS_RESUME, Age
+from crdtpubsub.wire.messages import ANYBODY, HAS_LARGE_QUEUES, KNOWS_AGE, KNOWS_RESUME, Age
 
 TRIM_STEPS: Final = 32
 """Over budget, the longest queues of held publications shrink by one such part at a time."""
@@ -354,10 +354,12 @@ class Queues:
         for node_id, endpoint in batch.receivers:
             if (held := self.held.get(node_id)) is not None:
                 room_bytes = min(room_bytes, self._held_room_bytes(held))
-            elif (link := self.links.get(endpoint)) is None or link.outbox.node_id is None:
+            elif (
+                (link := self.links.get(endpoint)) is None
+                or link.outbox.node_id is None
+                or not self._engine.knows(node_id, HAS_LARGE_QUEUES)
+            ):
                 return False
-            elif not self._engine.knows(node_id, KNOWS_AGE):
-                return False  # its release queues 1,024 messages for a client, less than a batch
             else:
                 batch_bytes = link.outbox.batch_bytes(self.config.frame_bytes)
                 room_bytes = min(room_bytes, batch_bytes, self._room_bytes(link, refusing=True))

@@ -138,6 +138,9 @@ Counted = Addressed | Request | Reply | Discard | Invite
 KNOWS_AGE: Final = 1
 """A bit of `Hello.capabilities`: the sender understands `Age`."""
 
+HAS_LARGE_QUEUES: Final = KNOWS_AGE
+"""Implied by the same bit. Older nodes queue 1,024 messages for a client: less than a batch."""
+
 KNOWS_RESUME: Final = 2
 """A bit of `Hello.capabilities`: the sender understands `Header.flags`, `Header.sent_cs`, `Resend`,
 `Summary`, `Silent`, `Abandoned` and `Rival`."""

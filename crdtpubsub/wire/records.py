@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import pairs
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, numbers
+from crdtpubsub.support import speedups
 from crdtpubsub.wire import fields
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.errors import bad, refuse
@@ -313,7 +314,7 @@ def read_record(record: Any) -> Message | None:
         refuse("a record is no array that starts with its kind")
     if kind == _PLAIN_PUBLICATION and len(record) == 7:  # hundreds in a frame: half the cost
         return _read_publication(record)
-    if kind == _DELTAS and (single := _read_single_change(record)) is not None:
+    if kind == _DELTAS and speedups.enabled and (single := _read_single_change(record)) is not None:
         return single
     if (layout := _LAYOUTS.get(kind)) is None:
         return _read_live(record) if kind == _LIVE else None
