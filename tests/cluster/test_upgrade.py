@@ -128,6 +128,15 @@ def workers() -> Iterator[list[Worker]]:
         worker.kill()
 
 
+@pytest.fixture
+def seeds(released: Path, workers: list[Worker]) -> list[str]:
+    """Start a `LISTENER` of the first release as `workers[0]`, and return its address."""
+    port = free_port()
+    workers.append(Worker(released, port, "old", [], LISTENER))
+    assert workers[0].answer() == "ready"
+    return [f"tcp://127.0.0.1:{port}"]
+
+
 @pytest.mark.parametrize(
     "back", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["upgrade", "downgrade"]
 )
@@ -211,11 +220,7 @@ node.close()
 """
 
 
-def test_released_node_forwards_invisible_members(released: Path, workers: list[Worker]) -> None:
-    port = free_port()
-    workers.append(Worker(released, port, "old", [], LISTENER))
-    assert workers[0].answer() == "ready"
-    seeds = [f"tcp://127.0.0.1:{port}"]
+def test_released_node_forwards_invisible_members(seeds: list[str], workers: list[Worker]) -> None:
     with SyncNode(seeds=seeds) as here, SyncNode(seeds=seeds) as there:
         hidden = here.subscribe("room", id="hidden", visible=False)
         orders = here.subscribe("orders.new", id="orders", pattern="orders.*")
@@ -235,12 +240,9 @@ def test_released_node_forwards_invisible_members(released: Path, workers: list[
         assert there.channels() == ("orders.new", "tabs")
 
 
-def test_client_replaces_one_on_a_released_node(released: Path, workers: list[Worker]) -> None:
-    port = free_port()
-    workers.append(Worker(released, port, "old", [], LISTENER))
-    assert workers[0].answer() == "ready"
+def test_client_replaces_one_on_a_released_node(seeds: list[str], workers: list[Worker]) -> None:
     workers[0].ask("join", "ann", "room")
-    with SyncNode(seeds=[f"tcp://127.0.0.1:{port}"]) as node:
+    with SyncNode(seeds=seeds) as node:
         node.wait_for("room", 1, timeout=30)
         node.client("ann", replace=True).join("room", meta="new")
         assert workers[0].ask("exit") == "removed"
@@ -249,15 +251,10 @@ def test_client_replaces_one_on_a_released_node(released: Path, workers: list[Wo
 
 
 def test_released_node_reads_coded_data_and_acknowledges_a_flush(
-    released: Path, workers: list[Worker]
+    seeds: list[str], workers: list[Worker]
 ) -> None:
-    port = free_port()
-    workers.append(Worker(released, port, "old", [], LISTENER))
-    assert workers[0].answer() == "ready"
     workers[0].ask("join", "ann", "room")
-    with closing(
-        SyncNode.shared(seeds=[f"tcp://127.0.0.1:{port}"], codec=Codec.standard())
-    ) as node:
+    with closing(SyncNode.shared(seeds=seeds, codec=Codec.standard())) as node:
         assert [peer.name for peer in node.met(timeout=30)] == ["old"]
         node.publish("room", Decimal("1.5"))
         node.flush(timeout=30)
@@ -266,12 +263,9 @@ def test_released_node_reads_coded_data_and_acknowledges_a_flush(
         assert ("1.5" in tagged.values(), "$type" in tagged, plain) == (True, True, 2)
 
 
-def test_burst_to_a_released_node_is_not_batched(released: Path, workers: list[Worker]) -> None:
-    port = free_port()
-    workers.append(Worker(released, port, "old", [], LISTENER))
-    assert workers[0].answer() == "ready"
+def test_burst_to_a_released_node_is_not_batched(seeds: list[str], workers: list[Worker]) -> None:
     workers[0].ask("join", "ann", "room")
-    with SyncNode(seeds=[f"tcp://127.0.0.1:{port}"]) as node:
+    with SyncNode(seeds=seeds) as node:
         node.wait_for("room", 1, timeout=30)
         gathered = set()
         for number in range(500):
@@ -282,13 +276,10 @@ def test_burst_to_a_released_node_is_not_batched(released: Path, workers: list[W
 
 
 def test_message_ages_are_not_sent_to_a_released_node(
-    released: Path, workers: list[Worker]
+    seeds: list[str], workers: list[Worker]
 ) -> None:
-    port = free_port()
-    workers.append(Worker(released, port, "old", [], LISTENER))
-    assert workers[0].answer() == "ready"
     workers[0].ask("join", "ann", "room")
-    with SyncNode(seeds=[f"tcp://127.0.0.1:{port}"]) as node:
+    with SyncNode(seeds=seeds) as node:
         node.wait_for("room", 1, timeout=30)
         node.publish("room", 1, max_age_s=60)
         node.publish("room", 2, max_age_s=60, confirm=30)
