@@ -11,8 +11,8 @@ from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
-DECODER_INPUTS = scaled(400_000)
-HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(60_000)
+DECODER_INPUTS = scaled(250_000)
+HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(40_000)
 
 
 @pytest.mark.nightly

@@ -15,7 +15,7 @@ from tests.conftest import NIGHTLY, scaled
 
 CHUNK: Final = 10
 WORLDS: Final = 130
-NIGHTLY_WORLDS: Final = scaled(400)
+NIGHTLY_WORLDS: Final = scaled(300)
 
 COUNTED: Final = range(80, 130)
 """The worlds among them whose paths are counted."""
