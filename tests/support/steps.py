@@ -20,7 +20,8 @@ if sys.version_info >= (3, 12):
 
         def on_step(_code: CodeType, _offset: int) -> None:
             nonlocal taken
-            taken += threading.get_ident() == thread and counts()
+            if threading.get_ident() == thread and counts():  # other threads must not write
+                taken += 1
 
         monitoring, step = sys.monitoring, sys.monitoring.events.INSTRUCTION
         monitoring.use_tool_id(TOOL, __name__)
