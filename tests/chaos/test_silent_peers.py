@@ -9,6 +9,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Config
+from crdtpubsub.support.speedups import FREE_THREADED
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE, streaming_arena
 from tests.chaos.test_resume import QUICK, assert_read_all, heard, subscribed
@@ -18,9 +19,9 @@ from tests.support.coroutines import async_test
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
 
 MIB: Final = 1024 * 1024
-SLACK_BYTES: Final = 2 * Config().link_credit_bytes + 10 * MIB
+SLACK_BYTES: Final = 2 * Config().link_credit_bytes + (26 if FREE_THREADED else 10) * MIB
 """What is in flight to the healthy peer and its copy inside ZeroMQ; the message in the making, and
-what the allocator keeps."""
+what the allocator keeps. That of free-threaded CPython keeps 14 MiB more for the same objects."""
 NODES_PER_PROCESS: Final = 10
 
 
