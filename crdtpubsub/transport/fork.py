@@ -49,6 +49,7 @@ def connected(fd: int, is_ours: Callable[[socket.socket], bool]) -> None:
     """Register a connection of ZeroMQ, unless `is_ours` finds that `fd` was reused meanwhile."""
     if not system.LISTS_EPOLLS and (identity := _identity(fd)) is not None:
         with contextlib.suppress(OSError), _borrowed(fd) as connection:
+            connection.getpeername()  # fails after a reset, when `identity` may equal a listener's
             if is_ours(connection):
                 _sockets[fd] = identity
 
@@ -72,14 +73,15 @@ def _identity(fd: int) -> Identity | None:
 
 @contextlib.contextmanager
 def _borrowed(fd: int) -> Iterator[socket.socket]:
-    # `socket.setdefaulttimeout` would make the socket non-blocking. Windows never gets here.
+    """Wrap a descriptor that may be the application's by now. Windows never gets here."""
     blocking = os.get_blocking(fd)  # type: ignore[attr-defined, unused-ignore]
     borrowed = socket.socket(fileno=fd)
     try:
         yield borrowed
     finally:
         borrowed.detach()
-        os.set_blocking(fd, blocking)  # type: ignore[attr-defined, unused-ignore]
+        if blocking and borrowed.gettimeout() is not None:  # `socket.setdefaulttimeout` changed it
+            os.set_blocking(fd, blocking)  # type: ignore[attr-defined, unused-ignore]
 
 
 def _epolls() -> Iterator[dict[int, Identity]]:

@@ -107,6 +107,39 @@ def test_forked_child_closes_the_connections_of_its_nodes_and_no_other() -> None
     assert child == "True"
 
 
+def test_connection_that_was_reset_is_not_mistaken_for_a_later_listener() -> None:
+    """Without its peer, an accepted connection has the address of the listener."""
+    assert on_macos("""
+        import select, struct
+        from crdtpubsub.transport import fork
+
+        listener = socket.create_server(("127.0.0.1", 0))
+        with socket.create_connection(listener.getsockname()) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            fd = listener.accept()[0].detach()
+        select.select([fd], [], [], 30)
+        fork.connected(fd, lambda _: True)
+        os.dup2(listener.fileno(), fd)
+        in_child(lambda: is_open(fd))
+    """) == ["True"]
+
+
+def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected() -> None:
+    """It may have the descriptor of a connection that ZeroMQ has closed."""
+    assert on_macos("""
+        from crdtpubsub.transport import fork
+
+        listener = socket.create_server(("127.0.0.1", 0))
+        mine = socket.create_connection(listener.getsockname())
+        socket.setdefaulttimeout(5)
+        fork.connected(mine.fileno(), lambda _: False)
+        print(os.get_blocking(mine.fileno()))
+        socket.setdefaulttimeout(None)
+        fork.connected(mine.fileno(), lambda _: mine.setblocking(False))  # as another thread may
+        print(os.get_blocking(mine.fileno()))
+    """) == ["True", "False"]
+
+
 def test_forked_child_closes_the_selector_before_its_descriptor_is_reused() -> None:
     assert on_macos("""
         with SyncNode() as node:
