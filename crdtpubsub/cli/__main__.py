@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except OSError as error:
-        if error.errno not in (*system.BROKEN_PIPE_ERRORS, errno.ENOSPC):
+        if not system.is_broken_pipe(error) and error.errno != errno.ENOSPC:
             raise
         # Data that is still buffered must not raise another error at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -44,7 +44,8 @@ class LoopbackRendezvous:
 
     def __init__(self, cluster: str, *, uses_key: bool = False) -> None:
         given = os.environ.get(RUNTIME_DIR) or os.environ.get(system.RUNTIME_VARIABLE)
-        parent = given or Path.home() / "AppData" / "Local"
+        # `Path.home` raises without a profile, which a node with `bind` does not need.
+        parent = given or os.path.expanduser("~/AppData/Local")  # noqa: PTH111
         self.cluster = cluster
         self.base = Path(parent, "crdtpubsub").absolute()
         self._directory = self.base / directory_name(cluster)

@@ -77,9 +77,6 @@ SHORT_TMP: Final[str | None] = "/tmp"  # noqa: S108
 
 O_NOFOLLOW: Final[int] = os.O_NOFOLLOW
 
-BROKEN_PIPE_ERRORS: Final[tuple[int, ...]] = (errno.EPIPE,)
-"""The errors of a write to a pipe whose reader has exited."""
-
 END_OF_INPUT: Final[str] = "Ctrl-D"
 """The keys that end the input from a terminal."""
 
@@ -90,6 +87,11 @@ _OPEN_MAX: Final = 10_240
 def read_stdin(size: int) -> bytes:
     """Read up to `size` bytes without the lock of `sys.stdin`."""
     return os.read(0, size)
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """Return whether `error` is that of a write to a pipe whose reader has exited."""
+    return error.errno == errno.EPIPE
 
 
 def file_limit() -> int | None:

@@ -10,6 +10,7 @@ import _socket
 import asyncio
 import errno
 import msvcrt
+import os
 import signal
 import socket
 import subprocess
@@ -55,14 +56,22 @@ def user_id() -> int | str:
 RUNTIME_VARIABLE: Final[str] = "LOCALAPPDATA"
 SHORT_TMP: Final[str | None] = None
 O_NOFOLLOW: Final[int] = 0
-BROKEN_PIPE_ERRORS: Final[tuple[int, ...]] = (errno.EPIPE, errno.EINVAL)
 END_OF_INPUT: Final[str] = "Ctrl-Z"
+
+_LOCKED_BYTE: Final = 2**30
+"""Far beyond the content of any locked file: other processes cannot read a locked byte."""
 
 
 def read_stdin(size: int) -> bytes:
     """From a console, `os.read` would return the bytes of its code page instead of UTF-8."""
     with open(0, "rb", buffering=0, closefd=False) as stdin:
         return stdin.read(size)
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """The C library reports a bare EINVAL, which Python also gives to most errors of Windows."""
+    bare = error.winerror is None and error.filename is None
+    return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and bare)
 
 
 def file_limit() -> int | None:
@@ -75,7 +84,12 @@ def raise_file_limit(wanted: int) -> None:
 
 
 def lock_file(fd: int) -> None:
-    msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+    position = os.lseek(fd, 0, os.SEEK_CUR)
+    os.lseek(fd, _LOCKED_BYTE, os.SEEK_SET)
+    try:
+        msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+    finally:
+        os.lseek(fd, position, os.SEEK_SET)
 
 
 def open_private(path: Path) -> int:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import subprocess
 import sys
 from pathlib import Path
 from typing import Final
@@ -12,7 +14,10 @@ import pytest
 if sys.platform != "win32":
     pytest.skip("these tests are for Windows", allow_module_level=True)
 
+import msvcrt
+
 from crdtpubsub import ConfigError, Node, SyncNode, system
+from crdtpubsub.api.secret_reader import FILE_BYTES_MAX
 from crdtpubsub.discovery import RUNTIME_DIR, rendezvous
 from crdtpubsub.system import win32
 from tests.cli.helpers import run
@@ -39,6 +44,16 @@ from crdtpubsub import SyncNode
 with SyncNode() as node, node.subscribe("room"):
     print("ready", flush=True)
     sys.stdin.read()
+"""
+FAILING_COMMAND: Final = """
+import ctypes, sys
+from crdtpubsub.cli import __main__ as cli
+
+def run(argv):
+    raise ctypes.WinError(1450)  # no system resources
+
+cli._run = run
+sys.exit(cli.main())
 """
 
 
@@ -109,6 +124,47 @@ def test_key_cannot_be_deleted_while_a_node_uses_it() -> None:
         key.unlink()
     key.unlink()
     assert entries() == []
+
+
+def test_key_can_be_read_as_a_secret_file_while_a_starting_node_locks_it() -> None:
+    """Windows refuses to read locked bytes. Wine only refuses to lock them again."""
+    local = rendezvous("default")
+    key = local.key().encode()
+    with (local.base / "key").open("r+b") as held, (local.base / "key").open("rb") as file:
+        system.lock_file(held.fileno())
+        msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 2 * FILE_BYTES_MAX)
+        assert file.read(FILE_BYTES_MAX + 1) == key
+        with pytest.raises(OSError):  # noqa: PT011
+            system.lock_file(file.fileno())
+
+
+def test_only_local_discovery_needs_a_profile_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LOCALAPPDATA", "USERPROFILE", "HOMEPATH"):
+        monkeypatch.delenv(name, raising=False)
+    with pytest.raises(RuntimeError):
+        Path.home()
+    with SyncNode("tcp://127.0.0.1:*") as a, SyncNode(seeds=[a.endpoint]) as b:
+        b.met(timeout=WAIT_S)
+        assert [peer.endpoint for peer in b.peers()] == [a.endpoint]
+    with pytest.raises(ConfigError, match=f"cannot be used.*set {RUNTIME_DIR}"):
+        SyncNode().start()
+
+
+def test_broken_pipe_is_distinguished_from_other_errors_with_its_number() -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb", 0) as pipe, pytest.raises(OSError) as broken:  # noqa: PT011
+        pipe.write(b"!")
+    assert system.is_broken_pipe(broken.value)
+    assert not system.is_broken_pipe(OSError(errno.EINVAL, "Invalid argument", "bad?name"))
+
+
+def test_command_reports_an_error_of_windows_that_python_calls_einval() -> None:
+    assert OSError(None, "", None, 1450).errno == errno.EINVAL
+    ran = subprocess.run(
+        [sys.executable, "-c", FAILING_COMMAND], capture_output=True, timeout=60, check=False
+    )
+    assert b"OSError: [WinError 1450]" in ran.stderr
 
 
 def test_killed_node_is_noticed_and_its_entry_removed(tmp_path: Path) -> None:

@@ -152,7 +152,7 @@ if __name__ == "__main__":
         asyncio.run(_main())
         sys.stdout.flush()
     except OSError as error:
-        if error.errno not in system.BROKEN_PIPE_ERRORS:  # else the parent has exited
+        if not system.is_broken_pipe(error):  # else the parent has exited
             raise
         with contextlib.suppress(OSError):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
