@@ -70,7 +70,7 @@ def read_stdin(size: int) -> bytes:
 
 def is_broken_pipe(error: OSError) -> bool:
     """The C library reports a bare EINVAL, which Python also gives to most errors of Windows."""
-    bare = error.winerror is None and error.filename is None
+    bare = not error.winerror and error.filename is None
     return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and bare)
 
 
