@@ -195,7 +195,7 @@ class Transport(Protocol):
 
 _TCP = re.compile(r"tcp://(?:\[[0-9A-Za-z:.%_-]+\]|([^:\[\]]+)):([0-9]{1,5})", re.ASCII)
 
-IPC_PATH_BYTES_MAX: Final = 107  # sockaddr_un on Linux, less the closing NUL
+ADVERTISED_PATH_BYTES_MAX: Final = 107  # sockaddr_un on Linux, less the closing NUL
 
 
 def is_endpoint(text: object) -> bool:
@@ -207,4 +207,4 @@ def is_endpoint(text: object) -> bool:
         return (host is None or is_host(host)) and 0 < int(port) < 65536
     if not text.startswith("ipc://") or text == "ipc://@":
         return False
-    return 0 < len(text[6:].encode(errors="surrogatepass")) <= IPC_PATH_BYTES_MAX
+    return 0 < len(text[6:].encode(errors="surrogatepass")) <= ADVERTISED_PATH_BYTES_MAX
