@@ -20,7 +20,9 @@ start("Chat", (me) => {
   presence.onJoin((name, before) => synced && !before && showNote(`${name} joined`))
   presence.onLeave((name, { metas }) => metas.length || showNote(`${name} left`))
 
-  showChat((text) => channel.push("message", { text }))
+  showChat((text) => channel.push("message", { text })
+    .receive("error", ({ reason }) => showNote(`not sent (${reason}): ${text}`))
+    .receive("timeout", () => showNote(`not confirmed: ${text}`)))
   channel.on("message", ({ from, text }) => showMessage(from, text, from === me))
 
   const reportAway = () => channel.push("away", { away: document.hidden })

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import mimetypes
 import os
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import parse_qs
@@ -49,17 +50,19 @@ class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc,unused-ignore]
 
     groups: ClassVar = [ROOM]
 
+    async def __call__(self, *args: Any) -> None:
+        """Clean up here: Channels skips `disconnect` after an exception, as for invalid JSON."""
+        async with AsyncExitStack() as self.cleanup:
+            await super().__call__(*args)
+
     async def connect(self) -> None:
         self.name = parse_qs(self.scope["query_string"].decode()).get("name", ["somebody"])[0][:32]
         await self.accept()
         people = (await Node.shared()).scope("django_chat")
-        self.person = people.client(max_pending=0)  # listed, and gets no messages
-        await self.person.join(ROOM, meta={"name": self.name, "worker": os.getpid()})
-        self.showing = asyncio.create_task(self.show(people))
-
-    async def disconnect(self, _: int) -> None:
-        self.showing.cancel()
-        await self.person.close()
+        person = people.client(max_pending=0)  # listed, and gets no messages
+        self.cleanup.push_async_callback(person.close)
+        await person.join(ROOM, meta={"name": self.name, "worker": os.getpid()})
+        self.cleanup.callback(asyncio.create_task(self.show(people)).cancel)
 
     async def show(self, people: Scope) -> None:
         """Tell the browser who is online, now and after each change."""

@@ -34,6 +34,8 @@ people: dict[str, Client] = {}
 async def enter(sid: str, name: object = None) -> int:
     """List a page with its name, on all workers. Return the worker that it is connected to."""
     node = await Node.shared()
+    if not sio.manager.is_connected(sid, "/"):  # handlers are tasks: `disconnect` may have run
+        return os.getpid()
     if sid not in people:
         people[sid] = node.client(max_pending=0)
     person = {"sid": sid, "name": words(name, NAME_MAX) or "somebody", "worker": os.getpid()}

@@ -298,9 +298,7 @@ async def test_a_picture_of_top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     styles = {BOLD: "font-weight: bold", RED: "color: #ff7b72", YELLOW: "color: #e3b341"}
     for escape, style in styles.items():
         text = text.replace(escape, f'<span style="{style}">')
-    program = installed()
-    assert program is not None
-    async with browser(program) as chromium:
+    async with browser() as chromium:
         tab = await chromium.tab("about:blank")
         await tab.size(width=1044, height=32 + 20 * text.count("\n"))
         page = quote(PAGE.format(text.replace(RESET, "</span>")))

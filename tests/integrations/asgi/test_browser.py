@@ -45,7 +45,7 @@ WAIT_S: Final = 60.0
 
 JOIN: Final = """(() => {
   const said = window.said = { messages: [], arrived: [], absent: [], replies: [], closed: 0,
-                               refused: 0 }
+                               refused: 0, handshakes: [] }
   const socket = window.socket = new Socket(URL, { params: PARAMS, reconnectAfterMs: () => 50,
                                    rejoinAfterMs: () => 50 })
   const channel = window.channel = socket.channel("room:1", PARAMS)
@@ -56,6 +56,8 @@ JOIN: Final = """(() => {
   channel.on("file", (bytes) => said.messages.push([...new Uint8Array(bytes)]))
   channel.onClose(() => said.closed++)
   channel.join().receive("error", ({ reason }) => said.refused = reason)
+  socket.onOpen(() => said.handshakes.push("accepted"))
+  socket.onError(() => said.handshakes.push("failed"))
   socket.connect()
 })()"""
 ONLINE: Final = """Object.fromEntries(presence.list((key, { metas }) => [key, metas]))"""
@@ -124,26 +126,26 @@ class Site:
         return await self.join(tab, worker, path, **params)
 
     async def join(self, tab: Tab, worker: Worker, path: str = "/socket", **params: Any) -> Page:
-        """Join from a page that is loading."""
+        """Join from a page that is loading, and wait until its first handshake has ended."""
         deadline = time.monotonic() + WAIT_S
         while await tab.eval("typeof Socket") != "function":
             assert time.monotonic() < deadline
             await asyncio.sleep(0.02)
-        self.front.plan.append(worker)
+        self.front.preferred = worker
         url = f"ws://127.0.0.1:{self.front.port}{path}"
         await tab.eval(JOIN.replace("PARAMS", json.dumps(params)).replace("URL", f"{url!r}"))
-        return Page(tab)
+        page = Page(tab)
+        await page.until(Page.said, lambda said: said["handshakes"])
+        return page
 
 
 @asynccontextmanager
 async def site(command: Sequence[str] = UVICORN) -> AsyncIterator[Site]:
     """Three workers, one port and a browser."""
-    program = installed()
-    assert program is not None
     async with (
         workers(3, command) as servers,
         balancer(servers) as front,
-        browser(program) as chromium,
+        browser() as chromium,
     ):
         yield Site(chromium, servers, front)
 
@@ -190,6 +192,7 @@ async def test_users_on_three_workers_share_a_room() -> None:
         replies = ["ok", "ok", "unknown event", "ok"]
         await ann.until(Page.said, lambda said: said["replies"] == replies)
         assert (await bob.wait_for_messages(4))[3:] == [{"text": "the last", "from": "ann"}]
+        assert set((await stranger.said())["handshakes"]) == {"failed"}
         for page in (nobody, stranger):
             assert (await page.said())["messages"] == []
             assert await page.online() == {}
@@ -199,7 +202,7 @@ async def test_users_on_three_workers_share_a_room() -> None:
 
         # The users of a worker that is killed come back by themselves, and are listed once; and
         # those of one that is stopped.
-        here.front.plan.extend([three] * 10)  # a late redial of the refused page takes one, too
+        here.front.preferred = three
         os.kill(one.pid, signal.SIGKILL)
         people["ann"] = [("Anna", three.pid), ("Ann", three.pid)]
         await bob.sees(people)
@@ -268,10 +271,8 @@ async def test_page_of_the_guide_reloads_what_it_missed(
             db.execute("INSERT INTO messages VALUES (NULL, 'room:1', 'cron', ?)", (text,))
         lines.append(f"cron: {text}")
 
-    program = installed()
-    assert program is not None
     command = ("uvicorn", "--port", "{port}", "rooms:app")
-    async with workers(1, command, tmp_path) as (worker,), browser(program) as chromium, Node():
+    async with workers(1, command, tmp_path) as (worker,), browser() as chromium, Node():
         store("before the page")
         page = Page(await chromium.tab(f"http://127.0.0.1:{worker.port}/?user=ann"))
 

@@ -90,16 +90,16 @@ async def workers(
 
 
 class Balancer:
-    """Forwards connections. Web sockets go to the workers in turn, or as `plan` has it."""
+    """Forwards connections. WebSockets go to `preferred` if it answers, else round robin."""
 
     def __init__(self, workers: list[Worker]) -> None:
         self.port = 0
-        self.plan: deque[Worker] = deque()
+        self.preferred: Worker | None = None
         self._workers = deque(workers)
 
     def _in_turn(self) -> Iterator[Worker]:
-        if self.plan:
-            yield self.plan.popleft()
+        if self.preferred:
+            yield self.preferred
         for _ in range(len(self._workers)):
             self._workers.rotate(-1)
             yield self._workers[0]

@@ -18,6 +18,7 @@ from channels.testing import WebsocketCommunicator
 from django.conf import settings
 from django.test import override_settings
 
+from crdtpubsub import Node
 from crdtpubsub.discovery import RUNTIME_DIR
 from tests.cluster.cluster import STRICT, without_slowness
 from tests.project.test_docs import ROOT, programs
@@ -73,7 +74,13 @@ async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> No
         assert await notify("notify.py", SHOP_SECRET_KEY=settings.SECRET_KEY) == ""
         for browser in browsers:
             assert await browser.receive_json_from(timeout=WAIT_S) == "new prices"
-            await browser.disconnect(timeout=WAIT_S)
+        await browsers[1].send_to("{")
+        with pytest.raises(ValueError, match="Expecting property name"):
+            await browsers[1].wait(timeout=WAIT_S)
+        people = (await Node.shared()).scope("people")
+        assert [member.meta for member in people.members("lobby")] == ["ann"]
+        await browsers[0].disconnect(timeout=WAIT_S)
+        assert not people.members("lobby")
 
 
 def test_systemd_recipe_keeps_the_directory_that_it_names() -> None:

@@ -116,8 +116,10 @@ def door_of(home: str) -> list[str]:
 
 
 @asynccontextmanager
-async def browser(program: str) -> AsyncIterator[Browser]:
+async def browser() -> AsyncIterator[Browser]:
     """Start it, and end it with all its processes."""
+    program = installed()
+    assert program is not None, "chromium is not installed"
     with tempfile.TemporaryDirectory(prefix="browser-", ignore_cleanup_errors=True) as home:
         process = await asyncio.create_subprocess_exec(
             program,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,15 +12,11 @@ import pytest
 
 from tests.project.examples.browser import WAIT_S, Browser, NavigatedError, Tab, installed
 
-PICTURES: Final = os.environ.get("CRDTPUBSUB_PICTURES", "")
 MARKUP: Final = "<img src=x onerror=alert(1)>"
 """A name or a message that must stay text."""
 
 needs_chromium = pytest.mark.skipif(
     not installed(), reason="chromium is not installed: apt-get install chromium"
-)
-takes_picture = pytest.mark.skipif(
-    not (PICTURES and installed()), reason="CRDTPUBSUB_PICTURES names no directory for pictures"
 )
 
 
@@ -82,26 +77,3 @@ async def check_page(tab: Tab) -> None:
         return !width || left < 0 || right > innerWidth || bottom > innerHeight
       }).map((one) => one.outerHTML)"""
     assert await tab.eval(outside) == []
-
-
-WINDOWS: Final = """
-document.body.style.cssText = "display:flex;gap:20px;padding:20px;background:#d9d4c8"
-document.body.innerHTML = ["Ann", "Bob"].map((name) => `<div style="flex:1;height:100%;display:flex;
-  flex-direction:column;border-radius:12px;overflow:hidden;background:#fff;
-  box-shadow:0 8px 30px -12px #0008"><p style="padding:8px 14px;background:#e9e5dc;color:#6b6459;
-  font-size:13px">${name}'s browser</p><iframe src="/?name=${name}" style="flex:1;border:0">
-  </iframe></div>`).join("")"""
-STATES: Final = """[frames[0], frames[1]].map((one) =>
-  one.document.querySelector("#state.connected")?.textContent)"""
-
-
-async def two_windows(chromium: Browser, port: int) -> Tab:
-    """Return a tab that shows the pages of Ann and Bob side by side, on different workers."""
-    tab = await chromium.tab(f"http://127.0.0.1:{port}/")
-    await shows(tab, "#name:focus", bool)
-    await tab.size(width=1560, height=460)
-    await tab.eval(WINDOWS)
-    async with asyncio.timeout(WAIT_S):
-        while len({*await evaluates(tab, STATES, all)}) < 2:
-            await tab.eval("frames[1].document.body.remove(); frames[1].location.reload()")
-    return tab

@@ -21,19 +21,8 @@ from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.client import Browser  # noqa: E402
 from tests.integrations.asgi.client import browser as connected  # noqa: E402
 from tests.integrations.asgi.workers import workers  # noqa: E402
-from tests.project.examples.browser import browser, installed  # noqa: E402
-from tests.project.examples.page import (  # noqa: E402
-    MARKUP,
-    PICTURES,
-    check_page,
-    evaluates,
-    log_in,
-    needs_chromium,
-    shows,
-    takes_picture,
-    two_windows,
-    worker_of,
-)
+from tests.project.examples.browser import browser  # noqa: E402
+from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromium, shows, worker_of  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
 pytestmark = pytest.mark.net
@@ -84,12 +73,13 @@ async def test_workers_of_the_example_share_a_room() -> None:
 @pytest.mark.nightly
 @needs_chromium
 @pytest.mark.skipif(
-    not CLIENT.exists(), reason="phoenix is not installed: see examples/chat/app.py"
+    not CLIENT.exists(),
+    reason="phoenix is not installed: npm install --no-save --prefix examples/chat phoenix",
 )
 @async_test
 async def test_two_browsers_share_presence_and_messages() -> None:
     command = ("examples.chat", "--port", "{port}")
-    async with workers(1, command) as (server,), browser(installed() or "") as chromium:
+    async with workers(1, command) as (server,), browser() as chromium:
         ann, bob = [await log_in(chromium, server.port, name) for name in ("Ann", MARKUP)]
         await shows(ann, "#people b", [MARKUP, "Ann (you)"].__eq__)
         await shows(bob, "#people b", [f"{MARKUP} (you)", "Ann"].__eq__)
@@ -99,6 +89,10 @@ async def test_two_browsers_share_presence_and_messages() -> None:
         await bob.type(MARKUP)
         await shows(ann, ".message:not(.me) p", [MARKUP].__eq__)
         await check_page(ann)
+
+        # The page reports a message that the server rejects.
+        await bob.eval(r"text.value = '\ud800'; compose.requestSubmit()")
+        await shows(bob, ".note:last-child", ["not sent (invalid payload): \ud800"].__eq__)
 
         # If a worker dies, its browsers reconnect to the others.
         killed = await worker_of(bob)
@@ -116,17 +110,3 @@ async def test_two_browsers_share_presence_and_messages() -> None:
         await shows(ann, "#people b", ["Ann (you)"].__eq__)
         assert time.monotonic() - closed_at >= 3
         await shows(ann, ".note:last-child", [f"{MARKUP} left"].__eq__)
-
-
-@pytest.mark.nightly
-@takes_picture
-@async_test
-async def test_a_picture_for_the_readme() -> None:
-    async with workers(1, COMMAND) as (server,), browser(installed() or "") as chromium:
-        tab = await two_windows(chromium, server.port)
-        for number, text in enumerate(("Hello! Who else is here?", "Me, on another worker.")):
-            await tab.eval(f"frames[{number}].focus()")
-            await tab.eval(f"frames[{number}].document.getElementById('text').focus()")
-            await tab.type(text)
-            await evaluates(tab, f"frames[{1 - number}].document.body.innerText.includes({text!r})")
-        await tab.picture(Path(PICTURES, "chat.png"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import time
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -15,17 +14,14 @@ from crdtpubsub import Node
 from tests.integrations.asgi.workers import balancer, workers
 from tests.integrations.django.running import browser as connected
 from tests.integrations.django.running import next_text
-from tests.project.examples.browser import Tab, browser, installed
+from tests.project.examples.browser import Tab, browser
 from tests.project.examples.page import (
     MARKUP,
-    PICTURES,
     check_page,
     evaluates,
     log_in,
     needs_chromium,
     shows,
-    takes_picture,
-    two_windows,
     worker_of,
 )
 from tests.support.coroutines import async_test
@@ -114,12 +110,12 @@ async def test_cursors_follow_their_users_across_workers() -> None:
     async with (
         workers(2, COMMAND) as (one, two),
         balancer([one, two]) as front,
-        browser(installed() or "") as chromium,
+        browser() as chromium,
     ):
         ann = await log_in(chromium, one.port, "Ann")
         point = await point_on_board(ann, 0.25, 0.75)
         await ann.ask("Input.dispatchMouseEvent", type="mouseMoved", **point)
-        front.plan.append(two)
+        front.preferred = two
         bob = await log_in(chromium, front.port, MARKUP)
         assert [await worker_of(ann), await worker_of(bob)] == [one.pid, two.pid]
         await sees_cursor_at(bob, 0.25, 0.75)  # although she has not moved since he joined
@@ -152,25 +148,3 @@ async def test_cursors_follow_their_users_across_workers() -> None:
 
         await bob.ask("Page.close")
         await shows(ann, ".cursor", ["Ann"].__eq__)
-
-
-@takes_picture
-@async_test
-async def test_a_picture_for_the_index() -> None:
-    async with (
-        workers(1, (*COMMAND, "--workers", "4")) as (server,),
-        connected(server.port, "?name=Cleo") as (cleo, _),
-        connected(server.port, "?name=Dev") as (dev, _),
-        browser(installed() or "") as chromium,
-    ):
-        tab = await two_windows(chromium, server.port)
-        for x, y in ((130, 190), (1080, 290)):
-            await tab.ask("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
-        await cleo.send("[0.7, 0.15]")
-        await dev.send("[0.25, 0.7]")
-        at_rest = f"""[frames[0], frames[1]].every((one) => !one.document.getAnimations().length
-          && one.document.querySelectorAll({OTHERS!r}).length === 3)
-          && frames[0].document.querySelector('.cursor[style*="' + frames[1].document
-            .querySelector(".cursor.me").style.cssText + '"]') !== null"""
-        await evaluates(tab, at_rest)
-        await tab.picture(Path(PICTURES, "cursors.png"))

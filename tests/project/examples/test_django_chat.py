@@ -14,7 +14,6 @@ import pytest
 
 from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
 from tests.project.examples.browser import browser as chromium
-from tests.project.examples.browser import installed
 from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromium, shows
 from tests.support.coroutines import async_test
 from tests.support.ports import free_port
@@ -81,13 +80,24 @@ async def test_users_are_listed_on_every_worker_until_theirs_dies() -> None:
 
 
 @pytest.mark.nightly
+@async_test
+async def test_user_whose_consumer_raises_is_removed_from_the_list() -> None:
+    async with served() as port, browser(port, "?name=Ann") as (ann, _):
+        for frame in ("{", b"binary"):
+            async with browser(port, "?name=Bob") as (bob, _):
+                await receive_until(ann, lambda t: len(t["online"]) == 2)
+                await bob.send(frame)
+                await receive_until(ann, lambda t: len(t["online"]) == 1)
+
+
+@pytest.mark.nightly
 @needs_chromium
 @async_test
 async def test_two_browsers_share_presence_and_messages() -> None:
     async with (
         served() as port,
         browser(port, "?name=Cid") as (cid, _),  # waits until the server answers
-        chromium(installed() or "") as opened,
+        chromium() as opened,
     ):
         ann, bob = [await log_in(opened, port, name) for name in ("Ann", MARKUP)]
         await shows(ann, "#people b", [MARKUP, "Ann (you)", "Cid"].__eq__)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -12,11 +13,12 @@ import pytest
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e '.[dev]'")
 
+import aiohttp
 import socketio
 
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.workers import workers
-from tests.project.examples.browser import WAIT_S, browser, installed
+from tests.project.examples.browser import WAIT_S, browser
 from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromium, shows, worker_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -97,12 +99,30 @@ async def test_pages_of_all_workers_share_presence_and_messages() -> None:
 
 
 @pytest.mark.nightly
+@async_test
+async def test_page_that_disconnects_before_its_enter_is_handled_is_not_listed() -> None:
+    command = ("uvicorn", "--port", "{port}", "examples.socketio_chat.app:app")
+    async with workers(1, command) as (server,), aiohttp.ClientSession() as http:
+        url = f"http://127.0.0.1:{server.port}/socket.io/?EIO=4&transport=polling"
+        opened = await (await http.get(url)).text()
+        url += f"&sid={json.loads(opened[1:])['sid']}"
+        for packets in ("40", '42["enter","Bob"]\x1e41'):  # connect; enter and disconnect together
+            assert await (await http.post(url, data=packets)).text() == "OK"
+        ann = Page("Ann")
+        try:
+            await ann.connect(server.port)
+            await ann.sees("Ann")
+        finally:
+            await ann.sio.disconnect()
+
+
+@pytest.mark.nightly
 @needs_chromium
 @pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed: apt-get install npm")
 @pytest.mark.usefixtures("machine_network")
 @async_test
 async def test_one_command_shows_the_chat_in_a_browser() -> None:
-    async with workers(1, COMMAND) as (server,), browser(installed() or "") as chromium:
+    async with workers(1, COMMAND) as (server,), browser() as chromium:
         ann, bob = [await log_in(chromium, server.port, name) for name in ("Ann", MARKUP)]
         await shows(ann, "#people b", [MARKUP, "Ann (you)"].__eq__)
         await bob.type(MARKUP)
