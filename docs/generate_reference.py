@@ -81,7 +81,7 @@ def method_names(cls: object, options: dict[str, Any]) -> list[str]:
         for base in bases
         if base.__module__.startswith("crdtpubsub")
         for name, member in vars(base).items()
-        if inspect.isfunction(member) or isinstance(member, property | classmethod)
+        if inspect.isfunction(member) or isinstance(member, property | classmethod | staticmethod)
         if not (member.__doc__ or "").startswith("See python-socketio")
     }
     return sorted(name for name in names if not name.startswith("_"))

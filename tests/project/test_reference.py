@@ -37,3 +37,9 @@ def test_the_reference_lists_exactly_the_public_names() -> None:
     listed = re.findall(r"^::: (.+)$", pages, re.MULTILINE)
     tables = ["crdtpubsub.Config", "crdtpubsub.LIMITS"]
     assert sorted(listed + tables) == sorted(public)
+
+
+def test_the_summary_lists_each_kind_of_method() -> None:
+    summary = (ROOT / "docs/reference/summary.md").read_text("utf-8")
+    for entry in ("await publish(", "from_env(", "standard(", "endpoint`"):
+        assert f"    - `{entry}" in summary
