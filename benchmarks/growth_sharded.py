@@ -118,30 +118,29 @@ def spread(sizes: Sequence[int]) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _join_costs(nodes: int, *, sharded: bool) -> dict[str, float]:
-    """Return the frames, bytes and CPU time of all nodes together for one join."""
+    """Return the frames, bytes and CPU time of all nodes for one join, minus the idle cost."""
     world = Crowd(1, nodes=nodes)
     world.run_until(world.met, within=120.0, what="all met")
     for process in world.slots:
         process.feed(lambda writer: writer.open_scope(SCOPE, sharded=sharded))
     world.run_for(SPREAD_S)
-    idle = _sent(world)
+    idle = _spent(world)
     world.run_for(SPREAD_S)
-    idle = [after - before for before, after in zip(idle, _sent(world), strict=True)]
+    idle = [after - before for before, after in zip(idle, _spent(world), strict=True)]
     costs: dict[str, float] = {}
     for client in ("first", "second"):
-        before, began_s = _sent(world), process_time()
+        before = _spent(world)
         for process in world.slots:
             rows = [(f"channel {n}", f"{client} {process.index}") for n in range(JOINS)]
             process.feed(lambda writer: writer.join_many(SCOPE, rows))  # noqa: B023
         world.run_for(SPREAD_S)
-        cpu_us, joins = (process_time() - began_s) * 1e6, nodes * JOINS
-        sent = [n - m - i for m, n, i in zip(before, _sent(world), idle, strict=True)]
-        costs[f"{client}_frames_join"] = max(0, sent[0]) / joins
-        costs[f"{client}_bytes_join"] = max(0, sent[1]) / joins
-        costs[f"{client}_cpu_us_join"] = cpu_us / joins
+        spent = [n - m - i for m, n, i in zip(before, _spent(world), idle, strict=True)]
+        for unit, cost in zip(("frames", "bytes", "cpu_us"), spent, strict=True):
+            costs[f"{client}_{unit}_join"] = max(0, cost) / (nodes * JOINS)
     return costs
 
 
-def _sent(world: Crowd) -> list[int]:
-    """Return the frames and bytes that all nodes have sent."""
-    return [sum(process.frames_sent for process in world.slots), world.sent_bytes]
+def _spent(world: Crowd) -> list[float]:
+    """Return the frames and bytes that all nodes have sent, and their CPU time in microseconds."""
+    frames = sum(process.frames_sent for process in world.slots)
+    return [frames, world.sent_bytes, process_time() * 1e6]

@@ -1,8 +1,13 @@
 """Fill the templates of docs/performance.md and of the README with the recorded figures.
 
-The template of a page is `PAGE.in`, beside this file. `{benchmark; case; key}` in it stands for a
-figure of crdtpubsub, with `system.key` for one of another system, and with `key/1000` for a
-thousandth of it. `{name}` stands for a text of `_texts`. What was not recorded becomes a dash.
+The template of a page is `PAGE.in`, beside this file. Its placeholders are:
+
+    {benchmark; case; key}           a figure of crdtpubsub
+    {benchmark; case; system.key}    a figure of another system
+    {benchmark; case; key/1000}      the figure divided by 1,000
+    {name}                           a string from `_texts`
+
+Missing figures are shown as a dash.
 """
 
 from __future__ import annotations
@@ -56,7 +61,8 @@ def filled(page: str, into: Path) -> str:
 def _texts(lines: Lines, peers: Lines) -> dict[str, str]:
     def total(suffix: str) -> str:
         figures = (figure for line in lines for figure in line.get("numbers", line).items())
-        return f"{sum(value for key, value in figures if key.endswith(suffix)):,.0f}"
+        counts = [value for key, value in figures if key.endswith(suffix)]
+        return f"{sum(counts):,.0f}" if counts else ""
 
     def runs(benchmark: str) -> str:
         counts = (len(line.get("runs", ())) for line in peers if line["benchmark"] == benchmark)

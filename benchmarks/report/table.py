@@ -174,7 +174,7 @@ LINES: Final = (
 
 
 def number(value: float) -> str:
-    """Format a value with three significant digits, and thousands as k."""
+    """Format a value: three significant digits below 100, whole thousands as k from 10,000."""
     if value >= 9_950:
         return f"{value / 1000:,.0f} k"
     if value >= 100:
@@ -253,7 +253,8 @@ def markdown(lines: Lines) -> str:
     loads = [fact["load"][0] for fact in facts]
     reasons = dict.fromkeys(
         f"- {line['benchmark']}, {line['system']}: {reason}"
-        for line in lines
+        for of in cases.values()
+        for line in of.values()
         if (reason := line.get("reason") or line.get("unfinished"))
     )
     paragraphs = [
@@ -286,5 +287,5 @@ def _cell(line: Mapping[str, Any], key: str) -> str:
         return "**failed**" if line.get("failed") else "-"
     if numbers[key] is None:
         return "**not done**"
-    lost = numbers.get("lost")
-    return number(numbers[key]) + (f" (**{lost:.0f} lost**)" if lost else "")
+    faults = [f"{numbers[kind]:.0f} {kind}" for kind in ("lost", "disordered") if numbers.get(kind)]
+    return number(numbers[key]) + (f" (**{', '.join(faults)}**)" if faults else "")

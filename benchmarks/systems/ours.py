@@ -13,7 +13,7 @@ from crdtpubsub import Client, Config, Message, Node
 from crdtpubsub.concurrency.waits import wait_until
 
 PATIENT = Config(publish_stall_s=10.0, publish_wait_max_s=20.0)
-"""On a busy machine the default would refuse a receiver that was not scheduled for 0.1 s."""
+"""On a busy machine the default would stop waiting for a receiver that is not scheduled."""
 
 
 class Ours(Driver):

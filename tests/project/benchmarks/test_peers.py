@@ -113,6 +113,12 @@ def test_async_for_is_compared_with_the_throughput_of_the_others() -> None:
     ]
     row = "| 100 B, `async for`, messages/s | 400 | 500 |  | ahead of zenoh | **no** |"
     assert row in markdown(lines)
+    assert "Why a cell has no figure" not in markdown(lines)
+
+
+def test_table_shows_messages_out_of_order() -> None:
+    text = markdown([line(OURS, numbers={"per_s": 400.0, "lost": 0.0, "disordered": 2.0})])
+    assert "| 400 (**2 disordered**) |" in text
 
 
 def test_ratio_is_empty_without_a_baseline() -> None:

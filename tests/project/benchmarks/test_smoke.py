@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from importlib import import_module
+from itertools import count
 from multiprocessing import forkserver
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 
 import benchmarks
-from benchmarks import detection, growth, micro, publish_throughput
+from benchmarks import detection, growth, growth_sharded, micro, publish_throughput
 from benchmarks.harness import namespace
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
@@ -81,6 +82,16 @@ def test_full_and_sharded_scopes_are_compared(run: Run) -> None:
     assert held["sharded_mb"] < held["full_mb"]
     assert spread["sharded_first_bytes_join"] < spread["full_first_bytes_join"]
     assert spread["sharded_second_frames_join"] <= 0.01
+
+
+def test_join_costs_exclude_idle_cpu_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # With this clock, a period with joins costs as much as an idle one.
+    monkeypatch.setattr(growth_sharded, "process_time", count().__next__)
+    ((_, costs),) = growth_sharded.spread([2])
+    assert costs["full_first_cpu_us_join"] == costs["sharded_first_cpu_us_join"] == 0
+    assert costs["full_first_bytes_join"] > 0
 
 
 @pytest.mark.nightly
