@@ -9,8 +9,8 @@ Setup     A publisher and two receivers, each a process, each dialled through a 
           connections for half a second. Beside them unconfirmed messages, in a stream.
 Measures  Confirmed messages that were reported delivered but never received (`lost`), received
           twice by one client (`duplicated`), or received though refused (`unexpected`): all must be
-          0. `unknown` is counted separately. For unconfirmed messages, sent must equal received +
-          reported.
+          0. `unknown` is counted separately. For unconfirmed messages, sent + unsent must equal
+          received + reported. A refused connection ends the hold, so some are lost.
 Excludes  Restarts of processes: tests/sim/test_confirmed.py has them.
 Compares  Nothing: no alternative gives such reports.
 Run       python -m benchmarks.confirmed_under_resets --messages 200000
@@ -281,9 +281,8 @@ async def settled(talker: Child, listeners: list[Child]) -> int:
             accounted += sum(await listener.receive_async())
         talker.send("stats")
         stats = await talker.receive_async()
-        missing = stats["publications_sent"] - accounted
-        if -stats["publications_unsent"] <= missing < 0:  # a receiver reports these as lost, too
-            missing = 0
+        # Unsent messages have numbers too, so the receivers count them as lost.
+        missing = stats["publications_sent"] + stats["publications_unsent"] - accounted
     return missing
 
 
