@@ -63,6 +63,8 @@ def main() -> int:
     cli.add_argument("--pages", action="store_true", help="no run")
     args = cli.parse_args()
     into: Path = args.into.resolve()
+    if args.quick and into == RECORDED:
+        cli.error("--quick needs --into: it would overwrite the recorded run")
     parts = [] if args.pages else args.only or [*PARTS]
     if parts:
         warn_if_busy()

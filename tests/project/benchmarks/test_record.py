@@ -119,3 +119,13 @@ def test_failing_part_does_not_lose_the_others(
     assert re.search(r"a join takes \d+ Python calls", output.out)
     assert "| 50 |" in output.out
     assert "| 50 |" in (tmp_path / "comparison.md").read_text("utf-8")
+
+
+def test_quick_run_does_not_overwrite_the_recorded_one(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    monkeypatch.setattr(record, "RECORDED", tmp_path)
+    monkeypatch.setattr("sys.argv", ["record", "--quick"])
+    with pytest.raises(SystemExit):
+        record.main()
+    assert "--quick needs --into" in capsys.readouterr().err
