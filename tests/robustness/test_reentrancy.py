@@ -26,32 +26,10 @@ from crdtpubsub import (
 )
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, mailbox_of, runtime_of
+from tests.support.interrupts import everywhere
 from tests.support.nodes import WAIT_S, nodes, wait_until
 
 pytestmark = pytest.mark.net
-
-
-def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
-    """Run `act`, call `handler` wherever a signal handler may run, and return the call count.
-
-    Work that `handler` has deferred is exempt, or the run would never end.
-    """
-    places = postponed = 0
-
-    def on_call(frame: FrameType, event: str, _arg: object) -> None:
-        nonlocal places, postponed
-        if frame.f_code.co_name == "_run_postponed" and event in ("call", "return"):
-            postponed += 1 if event == "call" else -1
-        elif event in ("call", "c_return") and not postponed:
-            places += 1
-            handler()  # no event comes of what is called here
-
-    sys.setprofile(on_call)
-    try:
-        act()
-    finally:
-        sys.setprofile(None)
-    return places - 1  # the last is `setprofile` itself
 
 
 @contextmanager

@@ -8,6 +8,7 @@ import tracemalloc
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from typing import Any, get_args
 
 import pytest
@@ -19,7 +20,7 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.runtime.clients.mailbox import Mailbox, Overflow, QueueTotals
 from crdtpubsub.runtime.clients.message import Run
 from crdtpubsub.wire.payload import pack, unpack
-from tests.support.interrupts import interrupted
+from tests.support.interrupts import everywhere, interrupted
 
 SENDER = NodeId("0" * 32)
 
@@ -424,3 +425,30 @@ def test_reading_a_run_in_small_parts_takes_linear_time(
         read += [message.data for message in taken]
     assert (read, mailbox.pending_bytes) == ([*range(1000)], 0)
     assert sum(copied) <= 1000
+
+
+@pytest.mark.parametrize("at_most", [None, 1, 10])
+@pytest.mark.parametrize("batched", [False, True], ids=["single", "batched"])
+def test_client_that_closes_during_a_read_leaves_no_bytes_in_the_totals(
+    at_most: int | None, batched: bool
+) -> None:
+    """Another thread may run `forget` at any call inside the read."""
+
+    def read(*, closed_at: int) -> int:
+        totals, place = QueueTotals(), count()
+        mailbox = Mailbox(fan_out=totals)
+        if batched:
+            mailbox.put_run(Run("room", SENDER, [pack(n) for n in range(3)]))
+        else:
+            mailbox.put(numbered(0))
+        places = everywhere(
+            mailbox.take if at_most is None else partial(mailbox.take_many, at_most),
+            lambda: next(place) == closed_at and mailbox.forget(),
+        )
+        assert totals.queued_bytes == 0 or closed_at < 0, closed_at
+        return places
+
+    places = read(closed_at=-1)
+    assert places > 0
+    for at in range(places):
+        read(closed_at=at)

@@ -75,6 +75,29 @@ def interrupted(
     return broken
 
 
+def everywhere(act: Callable[[], object], handler: Callable[[], object]) -> int:
+    """Run `act`, call `handler` wherever a signal handler may run, and return the call count.
+
+    Work that `handler` has deferred is exempt, or the run would never end.
+    """
+    places = postponed = 0
+
+    def on_call(frame: FrameType, event: str, _arg: object) -> None:
+        nonlocal places, postponed
+        if frame.f_code.co_name == "_run_postponed" and event in ("call", "return"):
+            postponed += 1 if event == "call" else -1
+        elif event in ("call", "c_return") and not postponed:
+            places += 1
+            handler()  # no event comes of what is called here
+
+    sys.setprofile(on_call)
+    try:
+        act()
+    finally:
+        sys.setprofile(None)
+    return places - 1  # the last is `setprofile` itself
+
+
 if sys.version_info >= (3, 13):
 
     @contextmanager

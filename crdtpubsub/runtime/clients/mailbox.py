@@ -303,7 +303,7 @@ class Mailbox(Inbox):
         return -self._removed + self._added + self._exits  # in this order it is never negative
 
     def forget(self) -> None:
-        """Detach from the totals of the node. Queued items stay readable."""
+        """Detach from the totals of the node, possibly during a read. Items stay readable."""
         detached = QueueTotals(lock=self._fan_out.lock)
         detached.expiring = self._fan_out.expiring
         # Atomic from here to the end.
@@ -447,9 +447,8 @@ class Mailbox(Inbox):
                 raise
 
     def _take_one(self) -> Message | Exit | None:
-        fan_out = self._fan_out
         if self.has_batch:
-            fan_out.flush()
+            self._fan_out.flush()
         items = self._items
         # Atomic from here to `return first`, so taking a plain message needs no lock unless the
         # holder of the lock is changing the queue.
@@ -461,7 +460,7 @@ class Mailbox(Inbox):
             self._leading_exits = 0
             self._removed += 1
             self._removed_bytes += size_bytes
-            fan_out.queued_bytes -= size_bytes
+            self._fan_out.queued_bytes -= size_bytes
             return first
         if self._reader_lock._is_owned():  # noqa: SLF001
             raise WouldBlockError(_REENTRANT_READ)
@@ -485,7 +484,7 @@ class Mailbox(Inbox):
                     del items[0]  # atomic from here to the end of the `with` block
                     self._removed += 1
                     self._removed_bytes += size_bytes
-                    fan_out.queued_bytes -= size_bytes
+                    self._fan_out.queued_bytes -= size_bytes
                 self._busy = False
                 taken = item
         except BaseException:
