@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from functools import partial
 
 import pytest
@@ -52,7 +53,10 @@ async def test_publish_after_met_reaches_all_nodes() -> None:
             await client.join("room", wait="all", timeout=WAIT_S)
         for number in range(5):
             async with Node("tcp://127.0.0.1:*", seeds=[all_of_them[0].endpoint]) as script:
+                began_at = time.monotonic()
                 peers = await script.met(timeout=WAIT_S)
+                if time.monotonic() - began_at >= 1:  # `met` waits only a second for a slow node
+                    peers = await script.met(4, timeout=WAIT_S)
                 assert {peer.node for peer in peers} == {node.id for node in all_of_them}
                 assert (await script.publish("room", number, confirm=WAIT_S)).members == 4
         for client in clients:
