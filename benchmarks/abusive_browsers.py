@@ -146,6 +146,7 @@ async def compare(
         abusers.send("start")
         abused = await timed(room, pid, abused_s, "abused_")
         abusers.send("stop")
+        told = await abusers.receive_async(2 * WAIT_S)
         return {
             **alone,
             **abused,
@@ -154,7 +155,7 @@ async def compare(
             "errors": room.errors,
             "disconnected": sum(line.close_code is not None for line in room.lines),
             "growth_mb": round((memory_bytes(pid, "VmHWM") - before) / 1e6, 1),
-            "abusers": await abusers.receive_async(),
+            "abusers": told,
         }
     finally:
         gc.enable()

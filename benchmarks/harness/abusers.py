@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any, Final
 
 from benchmarks.harness.processes import Pipe
-from benchmarks.harness.web_socket import WebSocket
+from benchmarks.harness.web_socket import WAIT_S, WebSocket
 from crdtpubsub.asgi import Channels, Join, Presence, Push
 
 SHARED: Final = "shared"
@@ -145,6 +145,9 @@ ABUSERS: Final[dict[Callable[[WebSocket], Awaitable[None]], dict[str, Any]]] = {
 }
 """What each does, and how it connects."""
 
+FLOODS: Final = (compressed_numbers, long_heartbeats, short_pushes)
+"""The abusers that the server must disconnect."""
+
 
 async def abuse(pipe: Pipe, port: int, apart_s: float) -> None:
     """On request start the abusers, one after the other; on the next, report what each was told."""
@@ -162,11 +165,17 @@ async def abuse(pipe: Pipe, port: int, apart_s: float) -> None:
 
     pipe.send("ready")
     await pipe.receive_async()
-    tasks = [asyncio.create_task(run(abuser, n * apart_s)) for n, abuser in enumerate(ABUSERS)]
+    tasks = {x: asyncio.create_task(run(x, n * apart_s)) for n, x in enumerate(ABUSERS)}
     await pipe.receive_async()
-    for task in tasks:
+    for abuser in tasks.keys() - FLOODS:
+        tasks[abuser].cancel()
+    with suppress(TimeoutError):  # a starved server has read too little to notice a flood yet
+        async with asyncio.timeout(WAIT_S):
+            for abuser in FLOODS:
+                await tasks[abuser]
+                await lines[abuser.__name__].closed.wait()
+    for task in tasks.values():
         task.cancel()
-    for task in tasks:
         with suppress(asyncio.CancelledError):
             await task
     for name, line in lines.items():

@@ -32,6 +32,7 @@ class WebSocket(asyncio.Protocol):
     def __init__(self, on_frame: Callable[[bytes], object]) -> None:
         self.on_frame = on_frame
         self.close_code: int | None = None
+        self.closed = asyncio.Event()
         self.writable = asyncio.Event()
         self._compressed = False
         self._opened = asyncio.Event()
@@ -80,6 +81,7 @@ class WebSocket(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close_code = self.close_code or 1006
+        self.closed.set()
         self.writable.set()
 
     def pause_writing(self) -> None:
@@ -109,6 +111,7 @@ class WebSocket(asyncio.Protocol):
         elif kind == CLOSE:
             self.write(_frame(CLOSE, data[:2]))
             self.close_code = int.from_bytes(data[:2])
+            self.closed.set()
         elif b'"presence_state"' in data[:64]:
             self._listed.set()
         else:

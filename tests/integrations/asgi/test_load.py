@@ -11,6 +11,7 @@ from multiprocessing import forkserver
 import pytest
 
 from benchmarks.abusive_browsers import SERVERS, measure
+from benchmarks.harness.abusers import FLOODS
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
@@ -29,10 +30,10 @@ def test_abusers_do_not_harm_a_hundred_browsers(server: str) -> None:
     assert (result["lost"], result["errors"], result["disconnected"]) == (0, 0, 0)
     assert result["growth_mb"] < 64
     told = result["abusers"]
-    for flood in ("compressed_numbers", "long_heartbeats", "short_pushes"):
-        assert "closed" in told[flood], flood
-    assert "too many events" in told["growing_numbers"]
-    assert "too many events" in told["fast_mouse"]
+    for flood in FLOODS:
+        assert "closed" in told[flood.__name__], flood
+    for too_fast in ("growing_numbers", "fast_mouse"):  # a starved server reaches its backlog first
+        assert told[too_fast].keys() & {"too many events", "topic busy"}, too_fast
     assert told["fast_mouse_latest"].keys() == {"superseded"}
     assert "topic busy" in told["slow_handler"]
     assert told["white_space"] == {}
