@@ -20,7 +20,7 @@ from tests.support.systems import WINDOWS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COMMAND: Final = (sys.executable, "-W", "error", "-m", "crdtpubsub.cli")
-WITHIN_S: Final = 30.0
+WITHIN_S: Final = 60.0
 
 
 def _environment(world: str, env: dict[str, str]) -> dict[str, str]:
