@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from crdtpubsub import Config
 from tests.cluster.cluster import Cluster, Process, until
 from tests.support.coroutines import async_test
 
@@ -24,6 +25,7 @@ class SlowLine:
     def __init__(self, port: int, bytes_per_s: int) -> None:
         self.port = port
         self.bytes_per_s = bytes_per_s
+        self.late_s = 0.0  # the longest stall of this proxy, on a busy machine
         self.server: asyncio.Server
         self.tasks: set[asyncio.Task[None]] = set()
 
@@ -55,6 +57,7 @@ class SlowLine:
         while data := await reader.read(2 * KIB):
             free_at = max(free_at, loop.time()) + len(data) / self.bytes_per_s
             await asyncio.sleep(free_at - loop.time())
+            self.late_s = max(self.late_s, loop.time() - free_at)
             writer.write(data)
             await writer.drain()
         raise ConnectionResetError  # ends the other direction too
@@ -111,11 +114,15 @@ async def send_over_a_slow_line(size_bytes: int, patience_s: float) -> None:
         watching.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await watching
-        print(f"{size_bytes / KIB:.0f} KiB at 1 Mbit took {took_s:.1f} s; states seen: {states}")
-        assert states == {"alive"}
+        late_s = max(line.late_s for line in ends.values())
+        print(f"{size_bytes / KIB:.0f} KiB took {took_s:.1f} s; {states}; stalled {late_s:.2f} s")
+        # A line that stalls for as long as a probe may take justifies a suspicion, but no more.
+        stalled = late_s >= Config().probe_timeout_min_s
+        assert states <= ({"alive", "suspect"} if stalled else {"alive"})
         for process in (a, b):
             counters = await process.ask("stats")
-            assert counters.get("refuted", 0) == counters.get("returned", 0) == 0
+            assert stalled or not counters.get("refuted")
+            assert not counters.get("returned")
             assert not counters.get("dropped_publications")
             assert not counters.get("assemblies_dropped")
             await process.close()
