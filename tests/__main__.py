@@ -1,6 +1,6 @@
 """Run every check that must pass before a change lands: `python -m tests [pytest arguments]`.
 
-`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: over an hour on two
+`python -m tests --nightly` adds soaks, fuzzing and many more random worlds: under an hour on two
 cores. `--scale N` multiplies their counts by N, for example 20 or 0.1.
 
 `python -m tests --portable` runs only the tests that are meant for every system, and no linters.

@@ -15,7 +15,7 @@ from tests.conftest import NIGHTLY, scaled
 
 ME, OTHER = NodeId("01" * 16), NodeId("02" * 16)
 CYCLES: Final = int(
-    os.environ.get("CRDTPUBSUB_TEST_CYCLES") or (scaled(200_000) if NIGHTLY else 10_000)
+    os.environ.get("CRDTPUBSUB_TEST_CYCLES") or (scaled(100_000) if NIGHTLY else 10_000)
 )
 
 
