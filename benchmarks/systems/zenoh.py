@@ -90,8 +90,10 @@ class Zenoh(Driver):
                 self._members.get(channel, {}).pop(name, None)
             self.ring_from_outside()
 
+        # In the network thread, a join is seen sooner. For messages, that halves the throughput.
+        direct = self._zenoh.handlers.Callback(heard, indirect=False)
         live = self._session.liveliness()
-        self._kept.append(live.declare_subscriber("m/**", heard, history=True))
+        self._kept.append(live.declare_subscriber("m/**", direct, history=True))
 
     async def join(self, channel: str, name: str) -> None:
         token = self._session.liveliness().declare_token(f"m/{channel}/{name}")
