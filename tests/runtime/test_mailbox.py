@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 import tracemalloc
@@ -452,3 +453,31 @@ def test_client_that_closes_during_a_read_leaves_no_bytes_in_the_totals(
     assert places > 0
     for at in range(places):
         read(closed_at=at)
+
+
+def test_garbage_collection_never_sees_a_half_changed_queue() -> None:
+    """On CPython 3.11 an allocation can start it, and its finalizers let other readers run."""
+    mailbox, garbage, states = Mailbox(), [], set()
+    mailbox.put(numbered(0))
+    first, second = (Run("room", SENDER, [pack(n) for n in range(9)]) for _ in range(2))
+
+    def inspect(_phase: str, _info: object) -> None:
+        queued = sum(item.count if isinstance(item, Run) else 1 for item in mailbox._items)
+        states.add(queued - len(mailbox))
+        garbage.extend([set(), set(), set()])  # so that the next allocation collects again
+
+    thresholds = gc.get_threshold()
+    gc.callbacks.append(inspect)
+    gc.set_threshold(1, 2**30, 2**30)
+    try:
+        mailbox.put_run(first)
+        mailbox.put_run(second)
+        mailbox.put_exit(Exit("room", "removed"))
+        mailbox.remove_requests(lambda _: True)
+        mailbox.take_many(3)  # splits the first run
+        taken = [mailbox.take() for _ in range(8)]  # expands the second
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(inspect)
+    assert None not in taken
+    assert states <= {0}

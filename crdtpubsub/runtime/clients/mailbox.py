@@ -3,7 +3,9 @@
 A section marked "atomic" contains no calls and no loops, except as its last step. CPython runs
 signal handlers and switches threads only at calls and backward jumps, so neither can split such a
 section. That is why the code uses operators: `items += (x,)` for `append`, `items *= 0` for
-`clear`. For builds without the GIL, see `free_threading.py`.
+`clear`. Only its first step may create a container or an iterator: on CPython 3.11 that can start
+the garbage collector, whose finalizers let other threads run. For builds without the GIL, see
+`free_threading.py`.
 """
 
 from __future__ import annotations
@@ -382,10 +384,10 @@ class Mailbox(Inbox):
             and self._added_bytes - self._removed_bytes + run.size_bytes <= self.max_pending_bytes
         ):
             items = self._items
-            self._added += run.count  # atomic from here to the return
+            items += (run,)  # atomic from here to the return
+            self._added += run.count
             self._added_bytes += run.size_bytes
             self._fan_out.queued_bytes += run.size_bytes
-            items += (run,)
             self.has_batch = False
             return True
         if (
@@ -426,9 +428,9 @@ class Mailbox(Inbox):
         if self._reader_lock is None:
             self._allocate()
         items = self._items
-        self._exits += 1  # atomic from here to the end
+        items += (notice,)  # atomic from here to the end
+        self._exits += 1
         self.exits_total += 1
-        items += (notice,)
 
     @locked_read
     def take(self) -> Message | Exit | None:
@@ -617,7 +619,7 @@ class Mailbox(Inbox):
 
     def _replace_first(self, parts: Sequence[Message | Run]) -> None:
         items = self._items
-        put_back, newest_first = items.extendleft, parts[::-1]
+        put_back, newest_first = items.extendleft, reversed(parts)
         del items[0]
         put_back(newest_first)  # atomic with the previous line
 
@@ -629,7 +631,7 @@ class Mailbox(Inbox):
             items = self._items
             due.update([x for x in items if isinstance(x, RequestMessage) and is_due(x)])
             mark_read(due, read=False)  # an interrupted reader may have given one back
-            kept = [item for item in items if item not in due]
+            kept = iter([item for item in items if item not in due])
             count, size_bytes = len(due), sum([message.size_bytes for message in due])
             items *= 0  # atomic from here to the end
             items += kept
