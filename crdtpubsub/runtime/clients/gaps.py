@@ -47,9 +47,9 @@ class GapMailbox(Mailbox):
         if self._gaps >= GAPS_MAX:
             self._skipped += 1
             return
+        items += (_GAP,)
         self._gaps += 1
         self._exits += 1
-        items += (_GAP,)
 
     def put(self, message: Message, overflow: bool = True) -> bool:
         dropped = self.dropped
@@ -94,11 +94,12 @@ class GapMailbox(Mailbox):
 
     def _requeue(self, items: list[Message | Exit], start: int) -> None:
         """Move `items[start:]` back to the head of the queue. An interrupt moves all or none."""
-        later = items[start:][::-1]
+        later = items[start:]
         sizes = [item.size_bytes for item in later if not isinstance(item, Exit)]
         messages, exits, size_bytes = len(sizes), len(later) - len(sizes), sum(sizes)
         if self._reader_lock is None:
             self._allocate()
+        newest_first = reversed(later)
         with self._reader_lock:
             del items[start:]  # atomic from here to the end
             self._leading_exits = 0
@@ -106,7 +107,7 @@ class GapMailbox(Mailbox):
             self._removed -= messages
             self._removed_bytes -= size_bytes
             self._fan_out.queued_bytes += size_bytes
-            self._items.extendleft(later)
+            self._items.extendleft(newest_first)
 
     def _tell(self, at_head: int) -> None:
         """Call `on_gap`. If an interrupt ends the call, the next read repeats it."""
