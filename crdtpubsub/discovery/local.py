@@ -130,7 +130,7 @@ class Rendezvous:
 
     def others(self) -> tuple[str, ...]:
         """Return the endpoints of the other running nodes, and remove the files of dead ones."""
-        if system.monotonic() >= self._expect_until or not _has_deleted_socket(self._directory):
+        if system.monotonic() >= self._expect_until or not _lacks_socket(self._directory):
             self._expect_until = 0.0
         found = _live_sockets(self._directory, exclude=self._path)
         if self._other_base is not None and _is_private(self._other_base):
@@ -176,6 +176,20 @@ def _cluster_in(directory: Path, sockets: list[Path]) -> str:
         with contextlib.suppress(OSError, UnicodeError):
             names += Path(f"{path}{LOCK_SUFFIX}").read_bytes().decode().split("\n")
     return next((x for x in names if directory_name(x) == directory.name), directory.name)
+
+
+def _lacks_socket(directory: Path) -> bool:
+    """Return whether a running node may be about to restore its socket in `directory`.
+
+    It restores its lock file, closes the deleted socket and listens again, so check in this order.
+    """
+    if _has_deleted_socket(directory):
+        return True
+    try:
+        names = {path.name for path in directory.iterdir()}
+    except OSError:
+        return False
+    return any(name.removesuffix(LOCK_SUFFIX) not in names for name in names)
 
 
 def _has_deleted_socket(directory: Path) -> bool:

@@ -233,6 +233,23 @@ async def test_first_message_after_a_restart_of_the_runtime_directory_arrives(
             await web.close()
 
 
+def test_node_is_expected_between_closing_its_deleted_socket_and_listening_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Then only its restored lock file shows that it runs."""
+    monkeypatch.setattr(local, "RESTORE_WAIT_S", 1000)
+    web, worker = Rendezvous("default"), Rendezvous("default")
+    web.prepare()
+    path = Path(worker.endpoint.removeprefix("ipc://"))
+    Path(f"{path}.lock").touch()
+    web.announce(web.endpoint)
+    assert (web.others(), web.expects_more) == ((), True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(path))
+        listener.listen()
+        assert (web.others(), web.expects_more) == ((worker.endpoint,), False)
+
+
 @async_test
 async def test_other_running_clusters_are_named() -> None:
     assert Rendezvous("default").other_clusters() == []
