@@ -169,7 +169,8 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
                 with pytest.raises(QueueFullError, match="no answer from node 'n0'"):
                     new.publish_nowait("jobs", "refused", key=1)
             await new.publish("jobs", "waits", key=1)
-            monkeypatch.setattr(Followers, "take", lambda *_: None)
+            for method in ("take", "announce"):  # `late` would own the key
+                monkeypatch.setattr(Followers, method, lambda *_: None)
             await other.client("late").join("jobs")
             await until(lambda: new._shard.unanswered("jobs"))
             assert new.publish_nowait("jobs", "at once", key=1) == 1
