@@ -6,6 +6,8 @@ import gc
 import sys
 import threading
 import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
@@ -455,29 +457,49 @@ def test_client_that_closes_during_a_read_leaves_no_bytes_in_the_totals(
         read(closed_at=at)
 
 
-def test_garbage_collection_never_sees_a_half_changed_queue() -> None:
-    """On CPython 3.11 an allocation can start it, and its finalizers let other readers run."""
-    mailbox, garbage, states = Mailbox(), [], set()
-    mailbox.put(numbered(0))
-    first, second = (Run("room", SENDER, [pack(n) for n in range(9)]) for _ in range(2))
+@contextmanager
+def collecting_often(finalizer: Callable[[], object]) -> Iterator[None]:
+    """On CPython 3.11 each allocation now collects garbage, which lets other threads run."""
+    garbage: list[set[None]] = []
 
-    def inspect(_phase: str, _info: object) -> None:
-        queued = sum(item.count if isinstance(item, Run) else 1 for item in mailbox._items)
-        states.add(queued - len(mailbox))
+    def on_collection(_phase: str, _info: object) -> None:
+        finalizer()
         garbage.extend([set(), set(), set()])  # so that the next allocation collects again
 
     thresholds = gc.get_threshold()
-    gc.callbacks.append(inspect)
+    gc.callbacks.append(on_collection)
     gc.set_threshold(1, 2**30, 2**30)
     try:
-        mailbox.put_run(first)
-        mailbox.put_run(second)
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(on_collection)
+
+
+def test_garbage_collection_never_sees_a_half_changed_queue() -> None:
+    """Another reader would find it empty, and take a later message from the pending batch."""
+    mailbox, differences = Mailbox(), set()
+    mailbox.put(numbered(0))
+
+    def compare() -> None:
+        queued = sum(item.count if isinstance(item, Run) else 1 for item in mailbox._items)
+        differences.add(queued - len(mailbox))
+
+    with collecting_often(compare):
+        for _ in range(2):
+            mailbox.put_run(Run("room", SENDER, [pack(n) for n in range(9)]))
         mailbox.put_exit(Exit("room", "removed"))
         mailbox.remove_requests(lambda _: True)
         mailbox.take_many(3)  # splits the first run
-        taken = [mailbox.take() for _ in range(8)]  # expands the second
-    finally:
-        gc.set_threshold(*thresholds)
-        gc.callbacks.remove(inspect)
+        taken = [mailbox.take() for _ in range(10)]  # expands the second
     assert None not in taken
-    assert states <= {0}
+    assert differences <= {0}
+
+
+def test_message_that_arrives_during_a_garbage_collection_does_not_exceed_at_most() -> None:
+    """The `take` of a client with `on_gap` would lose the surplus."""
+    mailbox = Mailbox()
+    mailbox.put(numbered(0))
+    with collecting_often(lambda: mailbox._busy and mailbox.put(numbered(1))):
+        taken = mailbox.take_many(1)
+    assert len(taken) == 1

@@ -530,9 +530,12 @@ class Mailbox(Inbox):
         try:
             with self._reader_lock:
                 self._busy, self._leading_exits = True, 0
-                if self._added - self._removed + self._exits <= at_most:
-                    # Atomic from here to the end of the `with` block.
-                    taken = [*items]
+                if (
+                    self._added - self._removed + self._exits <= at_most
+                    and (everything := [*items])  # atomic from here to the end of the `with` block
+                    and self._added - self._removed + self._exits <= at_most  # after the allocation
+                ):
+                    taken = everything
                     items *= 0
                     self._fan_out.queued_bytes -= self._added_bytes - self._removed_bytes
                     self._removed = self._added
