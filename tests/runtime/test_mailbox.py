@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import threading
+import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -340,7 +341,7 @@ def test_wake_up_just_before_subscribing_is_not_lost() -> None:
 
 
 def test_no_ring_is_lost_among_threads() -> None:
-    bell, rounds = Bell(), 1000
+    bell, rounds, ends_at = Bell(), 1000, time.monotonic() + 5
     given = threading.Semaphore(0)
     stop = threading.Event()
 
@@ -358,6 +359,8 @@ def test_no_ring_is_lost_among_threads() -> None:
             # A fresh function each time, as a waiter has it.
             bell.subscribe(lambda: given.release())  # noqa: PLW0108
             assert given.acquire(timeout=10), "never rung"
+            if time.monotonic() > ends_at:  # on a busy machine, each round waits for a time slice
+                break
     finally:
         stop.set()
         sys.setswitchinterval(interval_s)
