@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, Message, Outcome, SyncNode
-from crdtpubsub.runtime.clients.gaps import GAPS_MAX
+from crdtpubsub.runtime.clients.gaps import GAPS_MAX, GapMailbox
 from tests.api.adapters import KINDS, scopes
 from tests.support.coroutines import async_test
 from tests.support.internals import hide, mailbox_of
@@ -336,3 +336,29 @@ def test_blocking_on_gap_runs_in_the_reader_and_may_call_the_node() -> None:
             assert reader.get(timeout=WAIT_S).data == 2
         assert calls == [(threading.current_thread(), True, 1)]
         assert reloads.get(timeout=WAIT_S).data == "all"
+
+
+def test_second_reader_does_not_overtake_the_messages_behind_a_gap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first reader takes them with the gap, and then returns them to the queue."""
+    with SyncNode() as node, ThreadPoolExecutor(1) as pool:
+        client = node.client(on_gap=lambda: None)
+        client.join("room")
+        node.publish("room", 0)
+        assert client.pending == 1
+        mailbox_of(client).put_gap()
+        node.publish("room", 1)
+        node.publish("room", 2)
+        requeue, second = GapMailbox._requeue, []
+
+        def requeue_late(*arguments: Any) -> None:
+            if not second:
+                second.append(None)
+                second[0] = pool.submit(client.get_many, 10, timeout=WAIT_S)
+                wait(second, timeout=0.2)  # it must wait for the first reader
+            requeue(*arguments)
+
+        monkeypatch.setattr(GapMailbox, "_requeue", requeue_late)
+        assert [item.data for item in client.get_many(3)] == [0]
+        assert [item.data for item in second[0].result(WAIT_S)] == [1, 2]

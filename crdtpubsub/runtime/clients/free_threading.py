@@ -2,7 +2,7 @@
 
 Only the GIL keeps other threads out of the "atomic" sections of `mailbox.py`. A lock for just those
 sections could deadlock: a signal handler may interrupt its holder and wait for the node's lock.
-On a build with the GIL, these decorators return the method unchanged.
+On a build with the GIL, `locked` and `locked_read` return the method unchanged.
 """
 
 from __future__ import annotations
@@ -29,6 +29,11 @@ def locked(method: Method) -> Method:
 
 def locked_read(method: Method) -> Method:
     """Like `locked`, for a method that takes items. An interrupt leaves them queued."""
+    return exclusive_read(method) if FREE_THREADED else method
+
+
+def exclusive_read(method: Method) -> Method:
+    """Like `locked_read`, also on a build with the GIL."""
 
     @wraps(method)
     def read(mailbox: Any, *args: object) -> object:
@@ -43,4 +48,4 @@ def locked_read(method: Method) -> Method:
             raise
         return taken
 
-    return cast("Method", read) if FREE_THREADED else method
+    return cast("Method", read)

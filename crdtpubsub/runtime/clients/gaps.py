@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from crdtpubsub.runtime.clients.free_threading import locked_read
+from crdtpubsub.runtime.clients.free_threading import exclusive_read
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.message import Exit, Message
 
@@ -69,7 +69,7 @@ class GapMailbox(Mailbox):
                 return items
             self._tell(self._at_head)
 
-    @locked_read
+    @exclusive_read  # or another reader could overtake the items that this one requeues
     def _take_until_gap(self, at_most: int) -> list[Message | Exit] | None:
         """Take the items before the next gap, or return None if `on_gap` is due first."""
         items = super().take_many(at_most)
