@@ -69,9 +69,9 @@ def read_stdin(size: int) -> bytes:
 
 
 def is_broken_pipe(error: OSError) -> bool:
-    """The C library reports a bare EINVAL, which Python also gives to most errors of Windows."""
-    bare = not error.winerror and error.filename is None
-    return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and bare)
+    """The C library reports EINVAL. Python also maps most Windows error codes to that errno."""
+    from_c_library = not error.winerror and error.filename is None
+    return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and from_c_library)
 
 
 def file_limit() -> int | None:
