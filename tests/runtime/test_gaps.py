@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -12,11 +13,12 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Exit, Message, Outcome, SyncNode
+from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.runtime.clients.gaps import GAPS_MAX, GapMailbox
 from tests.api.adapters import KINDS, scopes
 from tests.support.coroutines import async_test
 from tests.support.internals import hide, mailbox_of
-from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, in_a_child, message, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -351,14 +353,36 @@ def test_second_reader_does_not_overtake_the_messages_behind_a_gap(
         node.publish("room", 1)
         node.publish("room", 2)
         requeue, second = GapMailbox._requeue, []
+        second_thread = pool.submit(threading.get_ident).result(WAIT_S)
+
+        def second_waits_for_the_lock() -> bool:
+            return sys._current_frames()[second_thread].f_code is FairLock.__enter__.__code__
 
         def requeue_late(*arguments: Any) -> None:
             if not second:
                 second.append(None)
                 second[0] = pool.submit(client.get_many, 10, timeout=WAIT_S)
-                wait(second, timeout=0.2)  # it must wait for the first reader
+                wait_until(lambda: second[0].done() or second_waits_for_the_lock())
             requeue(*arguments)
 
         monkeypatch.setattr(GapMailbox, "_requeue", requeue_late)
         assert [item.data for item in client.get_many(3)] == [0]
         assert [item.data for item in second[0].result(WAIT_S)] == [1, 2]
+
+
+def test_reads_in_a_forked_child_raise_before_they_take_the_lock() -> None:
+    """A thread of the parent may have held the lock at the fork."""
+    with SyncNode() as node, node.subscribe("room", on_gap=lambda: None) as room:
+        node.publish("room", "unread")
+        reads = [
+            read
+            for reader in (room, room.client)
+            for read in (
+                reader.get,
+                reader.get_many,
+                partial(reader.handle, print),
+                partial(next, iter(reader)),
+            )
+        ]
+        assert in_a_child(reads) == ["ForkedError"] * len(reads)
+        assert room.get(timeout=WAIT_S).data == "unread"
