@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from crdtpubsub.runtime.clients.free_threading import exclusive_read
+from crdtpubsub.runtime.clients.locking import exclusive_read
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.message import Exit, Message
 

@@ -5,7 +5,7 @@ signal handlers and switches threads only at calls and backward jumps, so neithe
 section. That is why the code uses operators: `items += (x,)` for `append`, `items *= 0` for
 `clear`. Only its first step may create a container or an iterator: on CPython 3.11 that can start
 the garbage collector, whose finalizers let other threads run. For builds without the GIL, see
-`free_threading.py`.
+`locking.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.errors import WouldBlockError
 from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.runtime.clients.free_threading import locked, locked_read
+from crdtpubsub.runtime.clients.locking import locked, locked_read
 from crdtpubsub.runtime.clients.message import Exit, Message, Run, is_fresh
 from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage, mark_read
 
@@ -530,11 +530,10 @@ class Mailbox(Inbox):
         try:
             with self._reader_lock:
                 self._busy, self._leading_exits = True, 0
-                if (
-                    self._added - self._removed + self._exits <= at_most
-                    and (everything := [*items])  # atomic from here to the end of the `with` block
-                    and self._added - self._removed + self._exits <= at_most  # after the allocation
-                ):
+                # Count after copying: the copy can start the garbage collector, and a writer can
+                # run meanwhile. Atomic from the copy to the end of the `if` block.
+                everything = [*items] if len(items) <= at_most else None
+                if everything and self._added - self._removed + self._exits <= at_most:
                     taken = everything
                     items *= 0
                     self._fan_out.queued_bytes -= self._added_bytes - self._removed_bytes

@@ -1,8 +1,7 @@
-"""Without the GIL, the readers of a mailbox take the node's lock, which its writers hold anyway.
+"""Decorators for mailbox methods that need the node's lock, which writers hold anyway.
 
 Only the GIL keeps other threads out of the "atomic" sections of `mailbox.py`. A lock for just those
 sections could deadlock: a signal handler may interrupt its holder and wait for the node's lock.
-On a build with the GIL, `locked` and `locked_read` return the method unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ Method = TypeVar("Method", bound=Callable[..., object])
 
 
 def locked(method: Method) -> Method:
-    """Run a method of an inbox under the node's lock."""
+    """Run a method of an inbox under the node's lock, on builds without the GIL."""
 
     @wraps(method)
     def call(inbox: Any, *args: object) -> object:
@@ -28,12 +27,12 @@ def locked(method: Method) -> Method:
 
 
 def locked_read(method: Method) -> Method:
-    """Like `locked`, for a method that takes items. An interrupt leaves them queued."""
+    """Apply `exclusive_read` on builds without the GIL."""
     return exclusive_read(method) if FREE_THREADED else method
 
 
 def exclusive_read(method: Method) -> Method:
-    """Like `locked_read`, also on a build with the GIL."""
+    """Run a method that takes items under the node's lock. An interrupt leaves them queued."""
 
     @wraps(method)
     def read(mailbox: Any, *args: object) -> object:
