@@ -14,7 +14,7 @@ Each is a branch in the one path of its operation. Set the switch before a node 
       runtime/io/loop_receiver.py
     receive in one step                     messages or pushes, in order   a fifth of a receive
       engine/engine.py:Engine._accept_in_order, wire/decode.py:PrefixCache
-    push and read a single change           one join or leave at a time    a tenth of its latency
+    push and read a single change           one join or leave at a time    5 % of its latency
       engine/replication/antientropy.py:AntiEntropy.flush, links/slicing.py:slices,
       wire/records.py:_read_single_change
     merge table by table                    new memberships in a row       2.1 to 1 us
