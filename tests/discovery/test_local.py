@@ -25,7 +25,7 @@ from crdtpubsub.discovery.local import Rendezvous
 from crdtpubsub.system import IPC_PATH_BYTES_MAX as PATH_BYTES_MAX
 from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
-from tests.cluster.cluster import ROOT, STRICT, WAIT_S, until
+from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, until
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 
@@ -198,7 +198,11 @@ async def test_deleted_directory_is_recreated() -> None:
         await until(back)
         async with Node(name="c", config=config) as c:
             await linked(a, b, c)
-        assert [p.state for p in a.peers()] == ["alive"]
+
+        async def states() -> list[str]:
+            return [p.state for p in a.peers()]
+
+        await equals(states, ["alive"])  # `close` can return before a peer has read the goodbye
         assert a.stats().counters.get("returned", 0) == 0  # and nobody flapped
         assert a.stats().counters["transport_paths_restored"] == 1
         for gone in (path, Path(f"{path}.lock")):  # one of the two is enough
