@@ -37,6 +37,15 @@ DECLARED: Final = 4
 _PERSONS: Final = {MEMBERS: b"", GROUPS: b"queue group", DECLARED: b"declared"}
 
 
+def marks_scope(scope: str) -> str:
+    """Return the second name of a sharded scope.
+
+    Sharded nodes list this name in their node info and use it in their records. A node therefore
+    knows which peers are sharded before they send marks, and full nodes never get these records.
+    """
+    return f"marks:{blake2b(scope.encode(), digest_size=16).hexdigest()}"
+
+
 def mark_of(channel: str, kind: int = MEMBERS) -> int:
     return int.from_bytes(blake2b(channel.encode(), digest_size=4, person=_PERSONS[kind]).digest())
 

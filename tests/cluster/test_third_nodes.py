@@ -10,7 +10,8 @@ import pytest
 from crdtpubsub import Config, Node, Scope
 from crdtpubsub.cli.demo.proxy import Network
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
+from tests.support.internals import core_of
+from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -29,8 +30,8 @@ class OneBrokenLink(Network):
 
 
 @asynccontextmanager
-async def mixed_scopes(network: Network) -> AsyncIterator[list[Scope]]:
-    """Open a scope on three nodes behind proxies; only the third holds all members."""
+async def mixed_scopes(network: Network, full: str = "third") -> AsyncIterator[list[Scope]]:
+    """Open a scope on three nodes behind proxies; only the node `full` holds all members."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(network.close)
         proxies = [await network.add(name) for name in NAMES]
@@ -46,7 +47,7 @@ async def mixed_scopes(network: Network) -> AsyncIterator[list[Scope]]:
             )
             network.knows(node.id, proxy.name)
             await stack.enter_async_context(node)
-            scopes.append(node.scope("games", sharded=proxy.name != "third"))
+            scopes.append(node.scope("games", sharded=proxy.name != full))
         for scope in scopes:
             await scope.met(2, timeout=WAIT_S)
         yield scopes
@@ -67,6 +68,27 @@ async def test_sharded_node_waits_until_a_full_node_knows_its_removal(wait: str)
         network.broken = False
         await getattr(caller, wait)(timeout=WAIT_S)
         assert third.channels() == ()
+
+
+@pytest.mark.parametrize("wait", ["converged", "synced"])
+@pytest.mark.parametrize("full", ["caller", "none"])
+@async_test
+async def test_caller_waits_until_a_follower_knows_its_removal(full: str, wait: str) -> None:
+    network = OneBrokenLink()
+    async with mixed_scopes(network, full) as (caller, owner, third):
+        await owner.client("ann").join("room", wait="all", timeout=WAIT_S)
+        await third.wait_for("room", timeout=WAIT_S)
+        network.broken = True
+        await network.cut()
+        assert await caller.del_channel("room") == 1
+        if full == "caller":  # equal digests empty its ledger, but do not cover the removal
+            await until(lambda: not core_of(caller.node).engine.replication.scopes["games"].ledger)
+        with pytest.raises(TimeoutError, match="third"):
+            await getattr(caller, wait)(timeout=0.3)
+        assert third.count("room") == 1
+        network.broken = False
+        await getattr(caller, wait)(timeout=WAIT_S)
+        assert third.count("room") == 0
 
 
 @async_test

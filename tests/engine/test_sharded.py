@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from crdtpubsub.crdt.delta import Delta
-from crdtpubsub.crdt.marks import OwnMarks, mark_of, pack_marks
+from crdtpubsub.crdt.marks import OwnMarks, mark_of, marks_scope, pack_marks
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.engine.sharding.state import ShardedState, marks_scope
+from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import ANYBODY, NodeInfo

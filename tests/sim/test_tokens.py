@@ -316,8 +316,8 @@ def many(world: Callable[[int], object], seeds: int) -> None:
 def tokens_with(patch: pytest.MonkeyPatch, **fields: Any) -> None:
     real = Ledger.token
 
-    def token(self: Ledger, me: NodeId, next_seq: int) -> tuple[Writes, ...]:
-        return tuple([replace(part, **fields) for part in real(self, me, next_seq)])
+    def token(self: Ledger, *arguments: Any) -> tuple[Writes, ...]:
+        return tuple([replace(part, **fields) for part in real(self, *arguments)])
 
     patch.setattr(Ledger, "token", token)
 

@@ -122,12 +122,13 @@ class Ledger:
         if not self._waiting:
             self._sealed = _Page()
 
-    def token(self, me: NodeId, next_seq: int) -> tuple[Writes, ...]:
-        """Return the unconfirmed writes, with `next_seq` as the `top` of this node."""
+    def token(self, me: NodeId, next_seq: int, removals: Sequence[Writes]) -> tuple[Writes, ...]:
+        """Return the unconfirmed writes and `removals`; `next_seq` is the `top` of this node."""
         pages = (self._sealed, self._fresh)
+        also_removed = {part.owner: part.removed for part in removals}
         writes: list[Writes] = []
-        for owner in sorted({me}.union(*[page.owners() for page in pages])):
-            written = removed = EMPTY
+        for owner in sorted({me, *self.owners(), *also_removed}):
+            written, removed = EMPTY, also_removed.get(owner, EMPTY)
             updates: dict[int, int] = {}
             for page in pages:
                 if owner in page.written:

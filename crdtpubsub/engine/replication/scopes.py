@@ -9,7 +9,7 @@ from typing import Final
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.delta import Delta
 from crdtpubsub.crdt.intervals import Ranges, difference, from_seqs
-from crdtpubsub.crdt.marks import GROUPS, mark_of, pack_marks
+from crdtpubsub.crdt.marks import GROUPS, mark_of, marks_scope, pack_marks
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.crdt.owner import Listing
 from crdtpubsub.crdt.token import Writes
@@ -20,6 +20,7 @@ from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.ledger import Ledger
+from crdtpubsub.engine.replication.removals import RecentRemovals
 from crdtpubsub.engine.replication.replacements import Replacements
 from crdtpubsub.engine.replication.unsynced import Unsynced
 from crdtpubsub.engine.rng import Rng
@@ -63,6 +64,7 @@ class ScopeState:
         self.router = Router(members, cluster, round_robin, self.unsynced.peers)
         self.groups_requested: set[NodeId] = set()  # peers that `request_groups` waits for
         self.ledger = Ledger()
+        self.removals = RecentRemovals(members, cluster)
         self.replacements = Replacements(scope, members, cluster)
         # Local writes that wait for `record_deferred`: the sequence number of the first join (or
         # 0), and those of the members that left at their own request.
@@ -141,7 +143,8 @@ class ScopeState:
         self.record_deferred()
         if self.ledger.full:
             return None
-        return self.ledger.token(self.members.me, self.raise_version())
+        writes = self.ledger.token(self.members.me, self.raise_version(), self.removals.writes())
+        return writes if tokens.numbers(writes) <= tokens.TOKEN_NUMBERS_MAX else None
 
     def top(self, owner: NodeId) -> int:
         """Return `Writes.top` for a token that names one membership of the owner."""
@@ -157,6 +160,13 @@ class ScopeState:
         if seqs:
             version = 0 if removed else self.members.live(owner, seqs)[1].get(seqs[0], 0)
             self.ledger.wrote(owner, seqs, removed=removed, version=version)
+            if removed and self.needs_removal_query(owner):
+                self.removals.add(owner, seqs)
+
+    def needs_removal_query(self, owner: NodeId) -> bool:
+        """Return whether digests cannot confirm a removal of this owner's member: it is sharded."""
+        peer = self._cluster.peers.get(owner)
+        return peer is not None and marks_scope(self.scope) in peer.info.scopes
 
     def record_deferred(self) -> None:
         """Record the deferred joins and leaves in the gossip and the ledger. This is idempotent.

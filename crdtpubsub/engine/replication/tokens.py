@@ -73,9 +73,9 @@ class SeenTokens:
         return None if writes is None else Token(scope, writes)
 
     def beyond_digests(self) -> list[Token]:
-        """Return the removals in sharded scopes: a digest omits other sharded nodes' members."""
-        states = [state for _, state in sorted(self._replication.sharded.items())]
-        return [Token(state.scope, writes) for state in states if (writes := state.removals())]
+        """Return the recent removals that equal digests do not confirm."""
+        states = [state for _, state in sorted(self._replication.scopes.items())]
+        return [Token(x.scope, writes) for x in states if (writes := x.removals.writes())]
 
     def membership(self, scope: str, channel: str, owner: NodeId, client: str) -> Token:
         """Return a token for the current version of a membership, or an empty token."""

@@ -7,7 +7,6 @@ second scope name, see `marks_scope`.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
@@ -17,14 +16,23 @@ from crdtpubsub.crdt.admission import SEQS_END
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.followed import ShardedMembers
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, top, union
-from crdtpubsub.crdt.marks import DECLARED, GROUPS, MEMBERS, PATTERNS, OwnMarks, mark_of, marks_of
+from crdtpubsub.crdt.marks import (
+    DECLARED,
+    GROUPS,
+    MEMBERS,
+    PATTERNS,
+    OwnMarks,
+    mark_of,
+    marks_of,
+    marks_scope,
+)
 from crdtpubsub.crdt.token import Writes
 from crdtpubsub.engine.effects import Cause, Changed, DigestMatched, Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.engine.rng import Rng
-from crdtpubsub.engine.sharding.follows import REPEAT_S, Followers, Follows
+from crdtpubsub.engine.sharding.follows import Followers, Follows
 from crdtpubsub.engine.sharding.full_nodes import FullNodes
 from crdtpubsub.engine.sharding.interests import Interests, PeerMarks
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
@@ -58,20 +66,8 @@ would delay the acknowledgement that it waits for."""
 SLICE_ENDED: Final = 1000
 """Members of expired follows that are freed per slice."""
 
-REMOVALS_MAX: Final = 64
-"""A token names this many of the latest removals of other nodes' members."""
-
 _NEVER: Final = float("inf")
 _U64: Final = (1 << 64) - 1
-
-
-def marks_scope(scope: str) -> str:
-    """Return the second name of a sharded scope.
-
-    Sharded nodes list this name in their node info and use it in their records. A node therefore
-    knows which peers are sharded before they send marks, and full nodes never get these records.
-    """
-    return f"marks:{blake2b(scope.encode(), digest_size=16).hexdigest()}"
 
 
 class ShardedState(ScopeState):
@@ -102,8 +98,6 @@ class ShardedState(ScopeState):
         self.marks = OwnMarks(members.next_seq)
         self._marking = False  # set while `marks` changes, to detect an interrupt
         self._unversioned = False  # members have changed since the last version of the marks
-        self._removals: deque[tuple[float, NodeId, int]] = deque(maxlen=REMOVALS_MAX)
-        """Until when a token names a removal, and the owner and sequence number of the member."""
         self._announced_version = self.marks.version  # the last version pushed to peers
         self._announce_at = self._now = float("-inf")
         self._unmark_at: dict[
@@ -605,27 +599,14 @@ class ShardedState(ScopeState):
 
     # ---------------------------------------------------------------- tokens
 
-    def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool = False) -> None:
-        super().wrote(owner, seqs, removed=removed)
-        if removed and seqs and owner != self.members.me:
-            self.removing(owner, seqs)
-
-    def removing(self, owner: NodeId, seqs: Ranges) -> None:
-        """Record a removal for tokens, until followers have renewed. Its last number suffices."""
-        self._removals.append((self._cluster.clock.monotonic + 2 * REPEAT_S, owner, top(seqs) - 1))
+    def needs_removal_query(self, owner: NodeId) -> bool:
+        """Include full nodes as owners, because a sharded token does not use the ledger."""
+        return owner != self.members.me
 
     def token(self) -> tuple[Writes, ...]:
         """Return the version of the marks, which covers all local members, and recent removals."""
-        return (Writes(self.members.me, self.raise_version(), EMPTY, EMPTY, ()), *self.removals())
-
-    def removals(self) -> tuple[Writes, ...]:
-        """Return this node's recent removals of other nodes' members."""
-        removed: dict[NodeId, list[int]] = {}
-        for until, owner, seq in self._removals:
-            done = not self.members.any_live(owner, (seq, seq + 1))
-            if done and self._cluster.clock.monotonic < until and self._cluster.is_visible(owner):
-                removed.setdefault(owner, []).append(seq)
-        return tuple([Writes(x, 1, EMPTY, from_seqs(s), ()) for x, s in sorted(removed.items())])
+        own = Writes(self.members.me, self.raise_version(), EMPTY, EMPTY, ())
+        return (own, *self.removals.writes())
 
     def top(self, owner: NodeId) -> int:
         """As `ScopeState.top`: for members of this node, the version with their mark."""

@@ -1,0 +1,40 @@
+"""This node's recent removals of other nodes' members.
+
+A sharded node learns of a third sharded node's members from that node alone, so an equal digest
+does not show that it has seen such a removal. Tokens and `converged` name the removal instead.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, from_seqs, top
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.crdt.token import Writes
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.sharding.follows import REPEAT_S
+from crdtpubsub.names import NodeId
+
+REMOVALS_MAX: Final = 64
+"""A token names this many of the latest removals."""
+
+
+class RecentRemovals:
+    def __init__(self, members: MemberSet, cluster: Cluster) -> None:
+        self._members = members
+        self._cluster = cluster
+        self._kept: deque[tuple[float, NodeId, int]] = deque(maxlen=REMOVALS_MAX)
+        """Until when a token names a removal, and the owner and sequence number of the member."""
+
+    def add(self, owner: NodeId, seqs: Ranges) -> None:
+        """Record a removal until followers have renewed. Its last number suffices."""
+        self._kept.append((self._cluster.clock.monotonic + 2 * REPEAT_S, owner, top(seqs) - 1))
+
+    def writes(self) -> tuple[Writes, ...]:
+        removed: dict[NodeId, list[int]] = {}
+        for until, owner, seq in self._kept:
+            done = not self._members.any_live(owner, (seq, seq + 1))
+            if done and self._cluster.clock.monotonic < until and self._cluster.is_visible(owner):
+                removed.setdefault(owner, []).append(seq)
+        return tuple([Writes(x, 1, EMPTY, from_seqs(s), ()) for x, s in sorted(removed.items())])
