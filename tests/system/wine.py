@@ -33,6 +33,13 @@ PRIORITY: Final = ("nice", "-n", "-5")
 """Each system call waits for Wine's server process, so on a busy machine Python would need half a
 minute to start. Without the right to raise the priority, `nice` only warns."""
 
+POLL_FOR_WAKE_UPS: Final = """
+_select = IocpProactor.select
+IocpProactor.select = lambda self, s=None: _select(self, 0.1 if s is None else min(s, 0.1))
+"""
+"""Appended to asyncio. On a busy machine, Wine 8 can miss the wake-up of `call_soon_threadsafe`: a
+plain loop over `asyncio.to_thread` then hangs after a few thousand calls."""
+
 
 class Wine:
     def __init__(self, directory: Path) -> None:
@@ -52,6 +59,10 @@ class Wine:
 
     def install(self) -> None:
         install_from_conda_forge(self._python, "--platform", "win-64", f"python={PYTHON}")
+        events = self._python / "Lib" / "asyncio" / "windows_events.py"
+        source = events.read_text("utf-8")
+        events.unlink()  # it may be a hard link into the package cache
+        events.write_text(source + POLL_FOR_WAKE_UPS, "utf-8")
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
         needed = [*project["dependencies"], *project["optional-dependencies"]["portable"]]
         with in_machine_network():
