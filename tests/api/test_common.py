@@ -459,7 +459,7 @@ async def test_reads_and_waits_time_out(kind: str) -> None:
         client, began_at = here.client("c"), time.monotonic()
         with pytest.raises(TimeoutError, match=r"no message for client 'c' within 0\.02 s"):
             await client.get(timeout=0.02)
-        assert time.monotonic() - began_at >= 0.02
+        assert time.monotonic() - began_at >= 0.02 - time.get_clock_info("monotonic").resolution
         with pytest.raises(TimeoutError):
             await client.get(timeout=0)
         with pytest.raises(TimeoutError, match="no message for client"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from time import monotonic
+from time import get_clock_info, monotonic
 
 import pytest
 
@@ -41,7 +41,7 @@ async def test_return_on_another_node_is_no_leave_and_a_final_leave_is_late(kind
         left_at = monotonic()
         await ann.close()
         assert await read(brief) == Change((), (new,), (), Cause.OP)
-        assert monotonic() - left_at >= SHORT_S
+        assert monotonic() - left_at >= SHORT_S - get_clock_info("monotonic").resolution
 
 
 @async_test

@@ -70,14 +70,24 @@ async def equals(
 
 
 def assert_fast(measure: Callable[[], float], limit_s: float, tries: int = 10) -> None:
-    """Assert that one of several measurements is below the limit.
+    """Assert that one of several measurements is below the limit, times the machine's slowdown.
 
-    A busy machine only adds time, now and then. A wait in the product adds it to every try.
+    A wait in the product adds time to every try, also on an idle machine.
     """
     took_s: list[float] = []
-    while len(took_s) < tries and min(took_s, default=limit_s) >= limit_s:
+    for _ in range(tries):
         took_s.append(measure())
-    assert min(took_s) < limit_s, took_s
+        if took_s[-1] < limit_s or took_s[-1] < limit_s * _slowdown():
+            return
+    raise AssertionError(f"not below {limit_s} s: {took_s}")
+
+
+def _slowdown(cpu_s: float = 0.1) -> float:
+    """Return how many times longer a computation takes now than on an idle machine."""
+    began_s, until_s = time.monotonic(), time.thread_time() + cpu_s
+    while time.thread_time() < until_s:
+        pass
+    return (time.monotonic() - began_s) / cpu_s
 
 
 def without_slowness(complaints: str) -> str:
