@@ -107,9 +107,9 @@ class Config:
         payload_bytes_max: Maximum size of a payload. Lower it to refuse large messages. At most the
             default, which is the limit of the protocol.
         meta_bytes_max: Maximum size of the metadata of a member. At most the default, too.
-        outbox_bytes_max: Maximum size of the send queue for one peer. Beyond it messages are
-            refused, and membership changes are dropped and repaired later. Raise it to lose nothing
-            during longer pauses of a peer.
+        outbox_bytes_max: Maximum size of the send queue for one peer, which one message may exceed.
+            Beyond it messages are refused, and membership changes are dropped and repaired later.
+            Raise it to lose nothing during longer pauses of a peer.
         outboxes_bytes_max: Maximum total size of all send queues; a long message counts once for
             all of them. Each queue can use the remaining space, and at least 256 KiB, so the share
             per peer shrinks as more peers are slow. Messages for peers that are paused or not

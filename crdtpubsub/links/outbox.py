@@ -242,8 +242,10 @@ class Outbox:
             self.sent.dropped_urgent += 1
             self.sent.report(Report("dropped_urgent", self.node_id, 1))
 
-    def put(self, entry: Entry) -> bool:
+    def put(self, entry: Entry, *, overdraw: bool = False) -> bool:
         """Queue an entry. Return False if the outbox is full or not bound to a node.
+
+        With `overdraw`, an outbox within `bytes_max` takes any record that an empty one would.
 
         Gossip that does not fit marks the link as lagging; a digest exchange repairs the peer once
         the queue has drained. If publications are queued, all queued gossip is dropped too, to free
@@ -253,7 +255,8 @@ class Outbox:
         if self.node_id is None:
             return False
         record, kind, _ = entry
-        if self._fits(record):
+        as_if_empty = overdraw and self.queued_bytes <= self.bytes_max
+        if self._fits(record, 0 if as_if_empty else self.queued_bytes):
             self._append(entry)
             return True
         if kind > 0:
@@ -268,9 +271,8 @@ class Outbox:
             self.sent.report(Report("dropped_gossip", self.node_id, dropped))
         return False
 
-    def _fits(self, record: bytes) -> bool:
+    def _fits(self, record: bytes, queued_bytes: int) -> bool:
         # An empty outbox ignores `bytes_max`, which the longest record exceeds on its own.
-        queued_bytes = self.queued_bytes
         if queued_bytes and queued_bytes + len(record) > self.bytes_max:
             return False
         if self.budget.fits(record, queued_bytes):

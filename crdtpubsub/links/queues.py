@@ -171,6 +171,7 @@ class Queues:
             return
         if held.bytes > 2 * self.config.outbox_high_water_bytes:
             self._stall(link)
+            link.progress_at = self.clock()  # the handshake
         link.outbox.extend(held.take())
         self.to_drain.add(self._bound[node_id])
 
@@ -274,25 +275,21 @@ class Queues:
         endpoint = self._bound.get(node_id, "")
         if (link := self.links.get(endpoint)) is None:
             return False
-        outbox = link.outbox
-        if outbox.queued_bytes > outbox.mark_bytes(self.config.outbox_high_water_bytes):
-            if link.stalled and not outbox.stream.flags:
-                self.sent.dropped_publications += 1
-                return False
-            if self._room_bytes(link) < 0:
-                full.append(endpoint)
-                link.awaited = True
-        self.to_drain.add(endpoint)
-        if not outbox.put(entry):
+        outbox, room_bytes = link.outbox, self._room_bytes(link)
+        if link.stalled and room_bytes < 0 and not outbox.stream.flags:
+            self.sent.dropped_publications += 1
             return False
-        # A few more long records would fill the budget: find out now which peers are silent.
-        long = 4 * len(entry[0]) > self.budget.share_bytes
-        if long and endpoint not in full and self._room_bytes(link) < 0:
+        # Backpressure comes before refusal. A long record can exceed the queue's limit at once,
+        # and other queues can shrink its share of the budget, before a publisher has waited.
+        waiting_failed = room_bytes == inf or (room_bytes < 0 and link.awaited)
+        queued = outbox.put(entry, overdraw=not waiting_failed)
+        self.to_drain.add(endpoint)
+        if self._room_bytes(link) < 0:
             full.append(endpoint)
             link.awaited = True
-        if self.spare.bytes:
+        if queued and self.spare.bytes:
             self._trim()
-        return True
+        return queued
 
     def add_unlimited(self, node_id: NodeId, entry: Entry) -> None:
         """Queue or hold a publication, even if the node's queue is full."""
@@ -306,19 +303,22 @@ class Queues:
 
     def _hold_one(self, held: Held, entry: Entry, full: list[str]) -> bool:
         node_id = held.stream.node_id
-        if held.bytes and self._engine.is_visible(node_id):
-            if held.bytes + len(entry[0]) > self.outbox_bytes_max:
-                self.sent.dropped_publications += 1
-                return False
-            if self.room_at(node_id) is not None:
-                full.append(node_id)
+        if (
+            held.bytes > self.config.outbox_high_water_bytes
+            and held.bytes + len(entry[0]) > self.outbox_bytes_max
+            and self._engine.is_visible(node_id)
+        ):
+            self.sent.dropped_publications += 1
+            return False
         self._add_held(held, entry)
         self._trim()
+        if self.room_at(node_id) is not None:
+            full.append(node_id)
         return True
 
     def _add_held(self, held: Held, entry: Entry) -> None:
         held.add(entry)
-        if held.bytes > self.outbox_bytes_max:
+        if held.bytes > self.outbox_bytes_max and not self._engine.is_visible(held.stream.node_id):
             held.shrink(max(self.outbox_bytes_max, len(entry[0])), self.clock())
 
     def keep_for_replay(self, entry: Entry, audience: Audience, full: list[str]) -> None:
@@ -414,7 +414,7 @@ class Queues:
         if (link := self.links.get(queue)) is not None:
             return link.progress_at if self._room_bytes(link) < 0 else None
         if queue == REPLAY_LOG:
-            full = 2 * self.replay.bytes > self.config.outbox_bytes_max and not self.replay.stalled
+            full = self.replay.full and not self.replay.stalled
             full = full and any(map(self._engine.awaited, self._engine.scopes()))
         else:
             held = self.held.get(NodeId(queue))

@@ -25,7 +25,7 @@ class Audience(NamedTuple):
 
 
 class ReplayLog:
-    """The newest publications, up to `bytes_max`."""
+    """The newest publications, up to `bytes_max`. Publishers wait above half of that."""
 
     def __init__(self, bytes_max: int) -> None:
         self.entries: deque[tuple[Entry, Audience]] = deque()
@@ -35,15 +35,20 @@ class ReplayLog:
         self.stalled = False  # a publisher timed out on the log; others no longer wait for it
         self._bytes_max = bytes_max
 
+    @property
+    def full(self) -> bool:
+        return 2 * self.bytes > self._bytes_max
+
     def add(self, entry: Entry, audience: Audience) -> None:
         """Append an entry. Repeating the last call has no effect."""
         if self.entries and self.entries[-1][0] is entry:
             return
+        had_room = not self.full  # so its publisher has not waited yet
         self.served.setdefault(audience, set())
         self.entries.append((entry, audience))
         self.bytes += len(entry[0])
         self.publications += entry[1]
-        while self.bytes > self._bytes_max and len(self.entries) > 1:
+        while self.bytes > self._bytes_max and len(self.entries) > 1 and not had_room:
             record, publications, _ = self.entries[0][0]
             self.dropped += publications  # first: after an interrupt, rather a gap too many
             self.bytes -= len(record)

@@ -8,6 +8,7 @@ import pickle
 import random
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import msgpack
@@ -25,7 +26,7 @@ from crdtpubsub import (
     PayloadTooLargeError,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -112,15 +113,18 @@ async def test_invalid_payloads_are_rejected() -> None:
 
 
 @async_test
-async def test_largest_payload_arrives_whole() -> None:
-    """With its header it is longer than an outbox may be."""
-    async with nodes(2) as (a, b):
-        client = b.client()
+async def test_longest_payloads_in_a_row_arrive_whole() -> None:
+    """With its header each is longer than an outbox may be, so the publisher must wait between."""
+    config = replace(PATIENT, publish_stall_s=WAIT_S, publish_wait_max_s=WAIT_S)
+    async with nodes(2, config=config) as (a, b):
+        client = b.client(max_pending_bytes=2**26)
         await client.join("room")
         await a.wait_for("room", timeout=WAIT_S)
-        large = random.Random(1).randbytes(16 * 2**20 - 5)
-        await a.publish("room", large)
-        assert (await message(client)).data == large
+        longest = random.Random(1).randbytes(16 * 2**20 - 5)
+        payloads = [bytes(500_000), longest, longest[::-1]]
+        for payload in payloads:
+            await a.publish("room", payload)
+        assert [(await message(client)).data for _ in payloads] == payloads
 
 
 @async_test

@@ -1,0 +1,107 @@
+"""Backpressure: a publisher that waits when it is asked to loses nothing to a peer that reads."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from crdtpubsub.config import Config
+from tests.links.pair import MIB, Peer, Publisher
+
+LONGEST_BYTES = 16 * MIB - 1000
+SIZES = st.sampled_from([10, 500_000, 1_000_000, 3_000_000, 7_000_000, 10_000_000, LONGEST_BYTES])
+
+
+def wait_for_room(publisher: Publisher, reader: Peer) -> None:
+    """Do what `await publish` does. The reader reads no more than ends the wait; others nothing."""
+    sender = publisher.sender
+    while publisher.waits:
+        queue = publisher.waits.pop(0)
+        while sender.room_at(queue) is not None:
+            publisher.drain()
+            if publisher.peers[queue] is not reader:
+                publisher.now += sender.config.publish_stall_s
+                reader.exchange()
+                sender.stall(queue)
+            elif not reader.linked:
+                reader.link()
+            else:
+                reader.receive(reader.frames.popleft())
+                reader.acknowledge()
+
+
+@given(st.lists(SIZES, min_size=2, max_size=3), st.booleans())
+@example([10_000_000, 10_000_000], True)
+@example([10_000_000, 10_000_000], False)
+@example([500_000, LONGEST_BYTES], True)
+@example([500_000, LONGEST_BYTES], False)
+@example([7_000_000, LONGEST_BYTES], False)
+def test_long_messages_in_a_row_are_not_refused(sizes: list[int], linked: bool) -> None:
+    publisher = Publisher(Config())
+    reader = publisher.add_peer()
+    if not linked:
+        reader.unlink(visible=True)
+    for size in sizes:
+        publisher.publish(reader, size=size)
+        wait_for_room(publisher, reader)
+    reader.settle()
+    assert reader.got == [*range(len(sizes))]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("read_count", range(10))
+def test_reader_is_not_refused_when_silent_peers_shrink_its_share(
+    read_count: int, shared: bool
+) -> None:
+    """After `read_count` messages, the I/O thread runs only while the publisher waits."""
+    publisher = Publisher(Config(outboxes_bytes_max=17 * MIB))
+    reader, *silent = [publisher.add_peer() for _ in range(11)]
+    outbox = publisher.sender.links[reader.endpoint].outbox
+    outbox.window_bytes = outbox.credit_bytes
+    receivers = [[reader, x] if i % 2 else [x, reader] for i, x in enumerate(silent)]
+    if not shared:
+        receivers = [[reader]] * 5 + [[peer] for peer in silent]
+    expected = []
+    for to in receivers * 2:
+        numbers = publisher.publish(*to, size=1_000_000)
+        expected += numbers if reader in to else ()
+        if publisher.count <= read_count:
+            reader.exchange()
+        wait_for_room(publisher, reader)
+    reader.settle()
+    assert reader.got == expected
+
+
+@pytest.mark.parametrize("size", [100_000, 7_000_000])
+def test_queue_exceeds_its_limit_by_one_message_at_most(size: int) -> None:
+    """The publisher never waits, and the peer acknowledges one frame between pauses."""
+    config = Config()
+    publisher = Publisher(config)
+    peer = publisher.add_peer()
+    for _ in range(6):
+        for _ in range(config.outbox_bytes_max // size + 1):
+            publisher.publish(peer, size=size)
+        publisher.now += 1
+        publisher.sender.stall(peer.endpoint)
+        publisher.drain()
+        peer.receive(peer.frames.popleft())
+        peer.acknowledge()
+        assert publisher.memory_bytes <= config.outbox_bytes_max + 2 * size  # one is partly sent
+    assert peer.refused
+
+
+@pytest.mark.parametrize("limit_mib", [3, 4, 5, 16])
+def test_publisher_that_waits_loses_nothing_when_the_link_breaks(limit_mib: int) -> None:
+    """What was in flight is held too, and must leave room below `outbox_bytes_max`."""
+    publisher = Publisher(Config(outbox_bytes_max=limit_mib * MIB))
+    peer = publisher.add_peer()
+    outbox = publisher.sender.links[peer.endpoint].outbox
+    outbox.window_bytes = outbox.credit_bytes
+    while not publisher.waits:
+        publisher.publish(peer, size=60_000)
+        publisher.drain()
+    peer.unlink(visible=True)
+    publisher.publish(peer, size=60_000)
+    peer.settle()
+    assert peer.got == [*range(publisher.count)]
