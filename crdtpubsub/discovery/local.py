@@ -179,9 +179,10 @@ def _cluster_in(directory: Path, sockets: list[Path]) -> str:
 
 
 def _lacks_socket(directory: Path) -> bool:
-    """Return whether a running node may be about to restore its socket in `directory`.
+    """Return whether `directory` has a deleted socket, or a lock file without its socket.
 
-    It restores its lock file, closes the deleted socket and listens again, so check in this order.
+    Either means that a running node may be about to restore its socket. It restores its lock file,
+    closes the deleted socket and listens again, so check in this order.
     """
     if _has_deleted_socket(directory):
         return True

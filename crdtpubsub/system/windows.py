@@ -69,7 +69,11 @@ def read_stdin(size: int) -> bytes:
 
 
 def is_broken_pipe(error: OSError) -> bool:
-    """The C library reports EINVAL. Python also maps most Windows error codes to that errno."""
+    """Return whether a write failed because the reader has gone.
+
+    The C library reports that as EINVAL, without `winerror` or a file name. With either of them,
+    EINVAL is another error: Python maps most Windows error codes to it.
+    """
     from_c_library = not error.winerror and error.filename is None
     return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and from_c_library)
 

@@ -70,24 +70,24 @@ async def equals(
 
 
 def assert_fast(measure: Callable[[], float], limit_s: float, tries: int = 10) -> None:
-    """Assert that one of several measurements is below the limit, times the machine's slowdown.
+    """Assert that one of several measurements is below the limit, apart from waits for a CPU.
 
-    A wait in the product adds time to every try, also on an idle machine.
+    A wait in the product adds time to every try. Load stretches only the computation.
     """
     took_s: list[float] = []
     for _ in range(tries):
         took_s.append(measure())
-        if took_s[-1] < limit_s or took_s[-1] < limit_s * _slowdown():
+        if took_s[-1] < limit_s or took_s[-1] - _wait_for_cpu_s() < limit_s:
             return
     raise AssertionError(f"not below {limit_s} s: {took_s}")
 
 
-def _slowdown(cpu_s: float = 0.1) -> float:
-    """Return how many times longer a computation takes now than on an idle machine."""
+def _wait_for_cpu_s(cpu_s: float = 0.15) -> float:
+    """Return how long a computation, as long as the exit of a process, now waits for a CPU."""
     began_s, until_s = time.monotonic(), time.thread_time() + cpu_s
     while time.thread_time() < until_s:
         pass
-    return (time.monotonic() - began_s) / cpu_s
+    return time.monotonic() - began_s - cpu_s
 
 
 def without_slowness(complaints: str) -> str:

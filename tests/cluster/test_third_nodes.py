@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -53,6 +54,17 @@ async def mixed_scopes(network: Network, full: str = "third") -> AsyncIterator[l
         yield scopes
 
 
+async def assert_waits_for_third(wait: Callable[..., Awaitable[object]]) -> None:
+    """On a busy machine, the first timeouts may also be due to the owner."""
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            with pytest.raises(TimeoutError) as raised:
+                await wait(timeout=0.3)
+            if "owner" not in str(raised.value):
+                break
+    assert "third" in str(raised.value)
+
+
 @pytest.mark.parametrize("wait", ["converged", "synced"])
 @async_test
 async def test_sharded_node_waits_until_a_full_node_knows_its_removal(wait: str) -> None:
@@ -62,8 +74,7 @@ async def test_sharded_node_waits_until_a_full_node_knows_its_removal(wait: str)
         network.broken = True
         await network.cut()
         assert await caller.del_channel("room") == 1
-        with pytest.raises(TimeoutError, match="third"):
-            await getattr(caller, wait)(timeout=0.3)
+        await assert_waits_for_third(getattr(caller, wait))
         assert third.channels() == ("room",)
         network.broken = False
         await getattr(caller, wait)(timeout=WAIT_S)
@@ -83,8 +94,7 @@ async def test_caller_waits_until_a_follower_knows_its_removal(full: str, wait: 
         assert await caller.del_channel("room") == 1
         if full == "caller":  # equal digests empty its ledger, but do not cover the removal
             await until(lambda: not core_of(caller.node).engine.replication.scopes["games"].ledger)
-        with pytest.raises(TimeoutError, match="third"):
-            await getattr(caller, wait)(timeout=0.3)
+        await assert_waits_for_third(getattr(caller, wait))
         assert third.count("room") == 1
         network.broken = False
         await getattr(caller, wait)(timeout=WAIT_S)

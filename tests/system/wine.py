@@ -35,7 +35,9 @@ minute to start. Without the right to raise the priority, `nice` only warns."""
 
 POLL_FOR_WAKE_UPS: Final = """
 _select = IocpProactor.select
-IocpProactor.select = lambda self, s=None: _select(self, 0.1 if s is None else min(s, 0.1))
+def _select_briefly(self, timeout=None):
+    return _select(self, 0.1 if timeout is None else min(timeout, 0.1))
+IocpProactor.select = _select_briefly
 """
 """Appended to asyncio. On a busy machine, Wine 8 can miss the wake-up of `call_soon_threadsafe`: a
 plain loop over `asyncio.to_thread` then hangs after a few thousand calls."""
