@@ -298,7 +298,7 @@ from crdtpubsub import SyncNode
 
 port, name, seeds = json.loads(sys.argv[1])
 node = SyncNode(f"tcp://127.0.0.1:{port}", name=name, seeds=seeds).start()
-chat = node.scope("chat", sharded=True) if name.startswith("new") else node.scope("chat")
+chat = node.scope("chat", sharded=True) if name.startswith("sharded") else node.scope("chat")
 room = chat.subscribe("room", id=name)
 room.__enter__()
 print(json.dumps("ready"), flush=True)
@@ -317,6 +317,8 @@ for line in sys.stdin:
         said = node.stats().counters.get("records_unknown", 0)
     elif verb == "delete":
         said = chat.del_channel("room")
+    elif verb == "converged":
+        said = [peer.name for peer in chat.converged(timeout=30)]
     elif verb == "exit":
         said = room.client.get(timeout=30).reason
     print(json.dumps(said), flush=True)
@@ -331,7 +333,7 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
     count, messages = 5, 20
     ports = [free_port() for _ in range(count)]
     seeds = [f"tcp://127.0.0.1:{port}" for port in ports[:2]]
-    names = [f"old{number}" for number in range(count)]
+    names = [f"full{number}" for number in range(count)]
     for port, name in zip(ports, names, strict=True):
         workers.append(Worker(released, port, name, seeds, CHATTER))
         assert workers[-1].answer() == "ready"
@@ -349,7 +351,7 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
             assert sorted(got) == [
                 [name, n] for name in sorted(w.name for w in stayed) for n in range(messages)
             ]
-        names[number] = f"new{number}"
+        names[number] = f"sharded{number}"
         workers[number] = Worker(ROOT, ports[number], names[number], seeds, CHATTER)
         assert workers[number].answer() == "ready"
         for worker in workers:
@@ -361,18 +363,23 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
             assert worker.ask("unknown") == 0
 
 
+@pytest.mark.parametrize("upgraded", ["sharded", "full"])
 def test_full_node_deletes_a_channel_on_sharded_nodes(
-    released: Path, workers: list[Worker]
+    upgraded: str, released: Path, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    packages = released, ROOT, ROOT
+    if upgraded == "full":
+        sharded = unpack_release("a6a80e1", tmp_path_factory)
+        packages = ROOT, sharded, sharded
     ports = [free_port() for _ in range(3)]
     seeds = [f"tcp://127.0.0.1:{ports[0]}"]
-    for port, package, name in zip(
-        ports, (released, ROOT, ROOT), ("old", "new1", "new2"), strict=True
-    ):
+    for port, package, name in zip(ports, packages, ("full", "sharded1", "sharded2"), strict=True):
         workers.append(Worker(package, port, name, seeds, CHATTER))
         assert workers[-1].answer() == "ready"
     for worker in workers:
-        assert worker.ask("wait", 3) == ["new1", "new2", "old"]
+        assert worker.ask("wait", 3) == ["full", "sharded1", "sharded2"]
     assert workers[0].ask("delete") == 3
+    if upgraded == "full":
+        assert workers[0].ask("converged") == [], "it skipped these peers"
     for worker in workers:
         assert worker.ask("exit") == "removed"

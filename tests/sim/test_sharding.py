@@ -548,3 +548,29 @@ def test_groups_of_full_nodes_are_known_before_the_next_gossip_round() -> None:
     world.run_for(0.2)
     route = world.slots[0].engine.route(CHAT, "work")
     assert (route.more_groups, route.members) == (False, 4)
+
+
+def test_removal_by_a_full_node_is_unconfirmed_while_a_follower_lists_the_member() -> None:
+    """Equal digests do not cover it, so `converged` asks for it by name."""
+    world = sharded_world(12, nodes=3, full=1)
+    owner, follower, remover = world.slots
+    state(follower)._is_observed = lambda channel: True
+    join(world, 0, "room", "ann")
+    follow(world, 1)
+    world.run_for(1.0)
+    world.cut(0, 1)
+    tokens = remover.engine.seen_tokens
+    assert world.del_channel(2, "room", scope=CHAT) == 1
+    (token,) = tokens.beyond_digests()
+
+    def unconfirmed() -> list[str]:
+        number = remover.feed(lambda _: tokens.ask(token))
+        world.run_for(0.5)
+        return [*tokens.answers(token, number)[1]]
+
+    listed = partial(follower.engine.member_set(CHAT).clients, owner.node, "room")
+    for _ in range(4):
+        assert (unconfirmed(), [*listed()]) == ([follower.node], ["ann"])
+    world.heal()
+    world.run_until(lambda: not listed(), within=30.0)
+    assert unconfirmed() == []
