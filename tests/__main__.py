@@ -71,6 +71,7 @@ def main(arguments: list[str]) -> int:
     with ThreadPoolExecutor(1) as pool:  # the linters use one core, so tests run beside them
         linted = pool.map(_lint, () if options.portable else LINTERS)
         if all(argument == "--require-tools" for argument in pytest_arguments):
+            _compile_tests()
             plain = {"CRDTPUBSUB_TEST_PLAIN": "1", "HYPOTHESIS_PROFILE": "ci"}
             paths = WITHOUT_SPEEDUPS_NIGHTLY if options.nightly else WITHOUT_SPEEDUPS
             codes.append(_pytest(paths, **plain))
@@ -87,6 +88,12 @@ def _pytest(arguments: tuple[str, ...], **variables: str) -> int:
     return subprocess.run(
         [sys.executable, "-m", *command], cwd=ROOT, env=os.environ | variables, check=False
     ).returncode
+
+
+def _compile_tests() -> None:
+    """Collect once, or all workers compile the same modules. The main run reports any error."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q"]
+    subprocess.run(command, cwd=ROOT, check=False, capture_output=True)
 
 
 def _lint(command: tuple[str, ...]) -> tuple[int, str]:

@@ -63,6 +63,8 @@ if os.environ.get("CRDTPUBSUB_TEST_PLAIN"):
 
 # Hundreds of processes are started here. Each would compile the package anew: half of its cost.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# Most run with `-X dev`. Its checks of C allocations would cost a fifth, and we have no C code.
+os.environ.setdefault("PYTHONMALLOC", "default")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell starts `&` jobs with SIGINT ignored, and their children inherit that.

@@ -5,14 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Sequence
 from itertools import cycle
 from typing import Any
 
 from crdtpubsub import Client, Config, Message, Node
-from tests.chaos.arena import Arena
-from tests.chaos.mesh import Mesh
-from tests.chaos.netns import Namespaces, missing
 from tests.cluster.child import Child, main
 
 MODULE = "tests.chaos.streaming"
@@ -102,13 +98,6 @@ class Streaming(Child):
             await self.stop_stream()
         await asyncio.gather(*(node.close() for node in self.others))
         await super().close()
-
-
-def streaming_arena(names: Sequence[str]) -> Arena:
-    """Return an arena of these children: in network namespaces, or else behind proxies."""
-    arena = Mesh(names) if missing() else Namespaces(names, wiring="veth")
-    arena.module = MODULE
-    return arena
 
 
 if __name__ == "__main__":

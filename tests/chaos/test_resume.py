@@ -14,8 +14,10 @@ from typing import Any, Final
 import pytest
 
 from tests.chaos.arena import Arena
+from tests.chaos.mesh import Mesh
+from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
-from tests.chaos.streaming import streaming_arena
+from tests.chaos.streaming import MODULE
 from tests.cluster.cluster import Process, equals, suspend, until, until_down
 from tests.support.coroutines import async_test
 
@@ -30,6 +32,13 @@ SHORT_AND_FULL: Final = pytest.mark.parametrize(
     [pytest.param(0, QUICK, id="short"), pytest.param(30, {}, marks=pytest.mark.nightly, id="30s")],
 )
 """Either way the fault lasts until the peer is hidden."""
+
+
+def streaming_arena(names: Sequence[str]) -> Arena:
+    """Return an arena of these children: in network namespaces, or else behind proxies."""
+    arena = Mesh(names) if missing() else Namespaces(names, wiring="veth")
+    arena.module = MODULE
+    return arena
 
 
 async def subscribed(processes: Sequence[Process]) -> None:

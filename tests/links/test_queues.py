@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from crdtpubsub.config import Config
+from tests.conftest import NIGHTLY, scaled
 from tests.links.pair import MIB, Peer, Publisher
 
 LONGEST_BYTES = 16 * MIB - 1000
@@ -31,6 +32,7 @@ def wait_for_room(publisher: Publisher, reader: Peer) -> None:
                 reader.acknowledge()
 
 
+@settings(max_examples=scaled(100) if NIGHTLY else 5)
 @given(st.lists(SIZES, min_size=2, max_size=3), st.booleans())
 @example([10_000_000, 10_000_000], True)
 @example([10_000_000, 10_000_000], False)

@@ -10,6 +10,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ PACKAGE = Path(__file__).resolve().parents[2] / "crdtpubsub"
 NAMES: Final = sorted(crdtpubsub.__all__)
 
 
+@cache
 def documented_assignments() -> set[str]:
     """Constants and type aliases with a string below them, which is how one documents those."""
     documented: set[str] = set()

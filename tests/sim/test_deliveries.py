@@ -276,13 +276,13 @@ def healthy_world(seed: int) -> None:
 
 
 def test_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(15):
+    for seed in range(6):
         healthy_world(seed)
 
 
 @pytest.mark.nightly
 def test_more_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(15, 15 + scaled(200)):
+    for seed in range(6, 6 + scaled(210)):
         healthy_world(seed)
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
+from tests.conftest import NIGHTLY
 from tests.sim.overload import deaths
 
 
@@ -34,7 +35,8 @@ def _silent_owner(seed: int, nodes: int) -> float:
 
 @pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 7.0)])
 def test_silent_process_is_detected(nodes: int, within_s: float) -> None:
-    assert max(_silent_owner(seed, nodes) for seed in range(20, 20 + 60 // nodes)) <= within_s
+    seeds = range(20, 20 + (60 if NIGHTLY else 20) // nodes)
+    assert max(_silent_owner(seed, nodes) for seed in seeds) <= within_s
 
 
 @pytest.mark.nightly

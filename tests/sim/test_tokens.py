@@ -26,6 +26,7 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process
 from crdtpubsub.wire.messages import Ask
+from tests.conftest import NIGHTLY
 from tests.support.internals import cluster_of
 
 WAIT_S: Final = 60.0
@@ -298,7 +299,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     return delivered
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(4 if NIGHTLY else 2))
 def test_message_after_a_token_arrives_after_its_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

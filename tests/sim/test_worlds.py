@@ -13,7 +13,7 @@ from crdtpubsub.sim import Fault, run_world
 from crdtpubsub.sim.summary import RARE, RareWalks, Summary
 from tests.conftest import NIGHTLY, scaled
 
-CHUNK: Final = 10
+CHUNK: Final = 5
 WORLDS: Final = 130
 NIGHTLY_WORLDS: Final = scaled(300)
 
