@@ -110,11 +110,12 @@ class Config:
         outbox_bytes_max: Maximum size of the send queue for one peer, which one message may exceed.
             Beyond it messages are refused, and membership changes are dropped and repaired later.
             Raise it to lose nothing during longer pauses of a peer.
-        outboxes_bytes_max: Maximum total size of all send queues; a long message counts once for
-            all of them. Each queue can use the remaining space, and at least 256 KiB, so the share
-            per peer shrinks as more peers are slow. Messages for peers that are paused or not
-            connected get only the rest, and are dropped first. Raise it if `LimitReached` reports
-            `outboxes_full`. At least 17 MiB, which the longest message needs.
+        outboxes_bytes_max: Maximum total size of all send queues, which one message may exceed. A
+            long message counts once for all of them. Each queue can use the remaining space, and at
+            least 256 KiB, so the share per peer shrinks as more peers are slow. Messages for peers
+            that are paused or not connected get only the rest, and are dropped first. Raise it if
+            `LimitReached` reports `outboxes_full`. At least 17 MiB, which the longest message
+            needs.
         outbox_high_water_bytes: The backpressure threshold: `await publish()` waits while more than
             this is queued for a healthy peer, beyond what its flow control window can take. Lower
             it for shorter delays, raise it for more throughput to slow peers. At most

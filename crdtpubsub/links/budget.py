@@ -37,11 +37,16 @@ class Budget:
         """The current size limit of a single outbox."""
         return max(self.bytes_max - self.bytes, FLOOR_BYTES)
 
-    def fits(self, record: bytes, queued_bytes: int) -> bool:
-        """Return whether an outbox that holds `queued_bytes` may take `record`; count refusals."""
+    def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
+        """Return whether an outbox that holds `queued_bytes` may take `record`; count refusals.
+
+        With `overdraw` the outbox may exceed its share, and one record may exceed the total.
+        """
         if queued_bytes + len(record) <= max(self.bytes_max - self.bytes, FLOOR_BYTES):
             return True
-        if not queued_bytes and id(record) in self._holders:
+        if overdraw and self.bytes <= self.bytes_max:
+            return True
+        if (overdraw or not queued_bytes) and id(record) in self._holders:
             return True  # already charged for another outbox
         self.refused += 1
         return False
@@ -88,8 +93,8 @@ class SpareBudget(Budget):
         """How much must be dropped, since the live peers need the room."""
         return self.bytes + self._live.bytes - self.bytes_max
 
-    def fits(self, record: bytes, queued_bytes: int) -> bool:
-        del queued_bytes
+    def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
+        del queued_bytes, overdraw
         fits = self.excess_bytes + len(record) <= 0
         self._live.refused += not fits
         return fits

@@ -245,7 +245,7 @@ class Outbox:
     def put(self, entry: Entry, *, overdraw: bool = False) -> bool:
         """Queue an entry. Return False if the outbox is full or not bound to a node.
 
-        With `overdraw`, an outbox within `bytes_max` takes any record that an empty one would.
+        One publication may exceed `bytes_max` and, with `overdraw`, the share of the budget.
 
         Gossip that does not fit marks the link as lagging; a digest exchange repairs the peer once
         the queue has drained. If publications are queued, all queued gossip is dropped too, to free
@@ -255,8 +255,8 @@ class Outbox:
         if self.node_id is None:
             return False
         record, kind, _ = entry
-        as_if_empty = overdraw and self.queued_bytes <= self.bytes_max
-        if self._fits(record, 0 if as_if_empty else self.queued_bytes):
+        limit_bytes = self.bytes_max if kind > 0 else self.bytes_max - len(record)
+        if self._fits(record, limit_bytes, overdraw=overdraw):
             self._append(entry)
             return True
         if kind > 0:
@@ -271,11 +271,12 @@ class Outbox:
             self.sent.report(Report("dropped_gossip", self.node_id, dropped))
         return False
 
-    def _fits(self, record: bytes, queued_bytes: int) -> bool:
-        # An empty outbox ignores `bytes_max`, which the longest record exceeds on its own.
-        if queued_bytes and queued_bytes + len(record) > self.bytes_max:
+    def _fits(self, record: bytes, limit_bytes: int, *, overdraw: bool) -> bool:
+        # An empty outbox has no limit, since the longest record exceeds `bytes_max` on its own.
+        queued_bytes = self.queued_bytes
+        if queued_bytes and queued_bytes > limit_bytes:
             return False
-        if self.budget.fits(record, queued_bytes):
+        if self.budget.fits(record, queued_bytes, overdraw=overdraw):
             return True
         if self.node_id is not None:
             self.sent.report(Report("outboxes_full", self.node_id, 1))
@@ -598,11 +599,13 @@ class Outbox:
         """Return the size above which publishers wait. A nearly full budget lowers it.
 
         What the open window takes waits for the I/O thread and not for the peer, so it is added.
+        The chunks that were sent stay in the budget until the last one, so they are subtracted.
         """
         ahead_bytes = min(
             self.window_bytes - self.in_flight_bytes, self.bytes_max // 2 - high_water_bytes
         )
-        return min(high_water_bytes + max(ahead_bytes, 0), self.budget.share_bytes // 2)
+        half_share_bytes = self.budget.share_bytes // 2 - self._chunk_offset
+        return min(high_water_bytes + max(ahead_bytes, 0), half_share_bytes)
 
     def _drop_gossip(self) -> None:
         if self._records and self._records[0][1] == GOSSIP:

@@ -44,7 +44,7 @@ class LinkSender:
     outbox: Outbox
     parked: bytes | None = None  # a frame the transport did not take yet
     blocked: bool = False
-    progress_at: float = 0.0  # time of the peer's last acknowledgement
+    progress_at: float = 0.0  # time of the peer's last acknowledgement, or of a resumption
     stalled: bool = False  # a publisher timed out on this link; others no longer wait for it
     awaited: bool = False  # a publisher found the outbox above its mark; until there is space
 
@@ -164,14 +164,18 @@ class Queues:
             self._trim()
 
     def resume(self, node_id: NodeId) -> None:
-        """Move the held publications to the node's outbox. Publishers wait for no long backlog."""
+        """Move the held publications to the node's outbox.
+
+        Publishers wait for a long backlog only if it would overflow, as for a stalled link that
+        moves again.
+        """
         self.seal()
         link = self._link_of(node_id)
         if link is None or (held := self.held.pop(node_id, None)) is None:
             return
         if held.bytes > 2 * self.config.outbox_high_water_bytes:
             self._stall(link)
-            link.progress_at = self.clock()  # the handshake
+            link.progress_at = self.clock()
         link.outbox.extend(held.take())
         self.to_drain.add(self._bound[node_id])
 
@@ -275,14 +279,12 @@ class Queues:
         endpoint = self._bound.get(node_id, "")
         if (link := self.links.get(endpoint)) is None:
             return False
-        outbox, room_bytes = link.outbox, self._room_bytes(link)
-        if link.stalled and room_bytes < 0 and not outbox.stream.flags:
+        if link.stalled and not link.outbox.stream.flags and self._room_bytes(link) < 0:
             self.sent.dropped_publications += 1
             return False
-        # Backpressure comes before refusal. A long record can exceed the queue's limit at once,
-        # and other queues can shrink its share of the budget, before a publisher has waited.
-        waiting_failed = room_bytes == inf or (room_bytes < 0 and link.awaited)
-        queued = outbox.put(entry, overdraw=not waiting_failed)
+        # Backpressure comes before refusal. A long record can exceed the queue's share of the
+        # budget at once, and other queues can shrink that share, before a publisher has waited.
+        queued = link.outbox.put(entry, overdraw=not link.awaited or self._room_bytes(link) >= 0)
         self.to_drain.add(endpoint)
         if self._room_bytes(link) < 0:
             full.append(endpoint)
@@ -303,11 +305,7 @@ class Queues:
 
     def _hold_one(self, held: Held, entry: Entry, full: list[str]) -> bool:
         node_id = held.stream.node_id
-        if (
-            held.bytes > self.config.outbox_high_water_bytes
-            and held.bytes + len(entry[0]) > self.outbox_bytes_max
-            and self._engine.is_visible(node_id)
-        ):
+        if held.bytes > self.outbox_bytes_max and self._engine.is_visible(node_id):
             self.sent.dropped_publications += 1
             return False
         self._add_held(held, entry)

@@ -25,7 +25,7 @@ class Audience(NamedTuple):
 
 
 class ReplayLog:
-    """The newest publications, up to `bytes_max`. Publishers wait above half of that."""
+    """The newest publications: `bytes_max`, plus one at most. Publishers wait above half."""
 
     def __init__(self, bytes_max: int) -> None:
         self.entries: deque[tuple[Entry, Audience]] = deque()

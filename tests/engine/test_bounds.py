@@ -1,6 +1,6 @@
 """Limits on the state that a hostile or busy cluster can grow.
 
-docs/dev/architecture.md lists all internal limits.
+docs/dev/invariants.md lists all internal limits.
 """
 
 from __future__ import annotations

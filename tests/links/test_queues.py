@@ -7,9 +7,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from crdtpubsub.config import Config
+from crdtpubsub.links.budget import FLOOR_BYTES
 from tests.conftest import NIGHTLY, scaled
 from tests.links.pair import MIB, Peer, Publisher
 
+SMALL_BUDGET = Config(outboxes_bytes_max=17 * MIB)
 LONGEST_BYTES = 16 * MIB - 1000
 SIZES = st.sampled_from([10, 500_000, 1_000_000, 3_000_000, 7_000_000, 10_000_000, LONGEST_BYTES])
 
@@ -33,16 +35,19 @@ def wait_for_room(publisher: Publisher, reader: Peer) -> None:
 
 
 @settings(max_examples=scaled(100) if NIGHTLY else 5)
-@given(st.lists(SIZES, min_size=2, max_size=3), st.booleans())
-@example([10_000_000, 10_000_000], True)
-@example([10_000_000, 10_000_000], False)
-@example([500_000, LONGEST_BYTES], True)
-@example([500_000, LONGEST_BYTES], False)
-@example([7_000_000, LONGEST_BYTES], False)
-def test_long_messages_in_a_row_are_not_refused(sizes: list[int], linked: bool) -> None:
-    publisher = Publisher(Config())
+@given(
+    st.lists(SIZES, min_size=2, max_size=3), st.sampled_from(["linked", "unlinked", "small budget"])
+)
+@example([10_000_000, 10_000_000], "linked")
+@example([10_000_000, 10_000_000], "unlinked")
+@example([10_000_000, 10_000_000], "small budget")
+@example([500_000, LONGEST_BYTES], "linked")
+@example([500_000, LONGEST_BYTES], "unlinked")
+@example([7_000_000, LONGEST_BYTES], "unlinked")
+def test_long_messages_in_a_row_are_not_refused(sizes: list[int], case: str) -> None:
+    publisher = Publisher(SMALL_BUDGET if case == "small budget" else Config())
     reader = publisher.add_peer()
-    if not linked:
+    if case == "unlinked":
         reader.unlink(visible=True)
     for size in sizes:
         publisher.publish(reader, size=size)
@@ -51,13 +56,38 @@ def test_long_messages_in_a_row_are_not_refused(sizes: list[int], linked: bool) 
     assert reader.got == [*range(len(sizes))]
 
 
+@pytest.mark.parametrize("sizes", [[10_000_000] * 4, [1_000_000] * 8 + [12_000_000]])
+def test_long_messages_to_readers_in_turn_are_not_refused(sizes: list[int]) -> None:
+    """What each reader leaves in its queue after the wait adds up in the budget."""
+    publisher = Publisher(SMALL_BUDGET)
+    readers = [publisher.add_peer() for _ in sizes]
+    for reader, size in zip(readers, sizes, strict=True):
+        publisher.publish(reader, size=size)
+        wait_for_room(publisher, reader)
+    for number, reader in enumerate(readers):
+        reader.settle()
+        assert reader.got == [number]
+
+
+@pytest.mark.parametrize("linked", [True, False])
+def test_queue_refuses_concurrent_messages_only_beyond_its_limit(linked: bool) -> None:
+    publisher = Publisher(Config())
+    reader = publisher.add_peer()
+    if not linked:
+        reader.unlink(visible=True)
+    for _ in range(3):
+        publisher.publish(reader, size=10_000_000)
+    reader.settle()
+    assert (reader.got[:2], reader.refused) == ([0, 1], [2])
+
+
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("read_count", range(10))
 def test_reader_is_not_refused_when_silent_peers_shrink_its_share(
     read_count: int, shared: bool
 ) -> None:
     """After `read_count` messages, the I/O thread runs only while the publisher waits."""
-    publisher = Publisher(Config(outboxes_bytes_max=17 * MIB))
+    publisher = Publisher(SMALL_BUDGET)
     reader, *silent = [publisher.add_peer() for _ in range(11)]
     outbox = publisher.sender.links[reader.endpoint].outbox
     outbox.window_bytes = outbox.credit_bytes
@@ -81,16 +111,27 @@ def test_queue_exceeds_its_limit_by_one_message_at_most(size: int) -> None:
     config = Config()
     publisher = Publisher(config)
     peer = publisher.add_peer()
+    outbox = publisher.sender.links[peer.endpoint].outbox
     for _ in range(6):
         for _ in range(config.outbox_bytes_max // size + 1):
             publisher.publish(peer, size=size)
+        assert outbox.queued_bytes <= config.outbox_bytes_max + size + 100
         publisher.now += 1
         publisher.sender.stall(peer.endpoint)
         publisher.drain()
         peer.receive(peer.frames.popleft())
         peer.acknowledge()
-        assert publisher.memory_bytes <= config.outbox_bytes_max + 2 * size  # one is partly sent
     assert peer.refused
+
+
+def test_queues_exceed_their_total_by_one_message_at_most() -> None:
+    """The first messages fill the budget and stay below each mark, so no wait was requested."""
+    publisher = Publisher(SMALL_BUDGET)
+    peers = [publisher.add_peer() for _ in range(130)]
+    for size in (FLOOR_BYTES // 2 - 1000, FLOOR_BYTES - 1000):
+        for peer in peers:
+            publisher.publish(peer, size=size)
+    assert 0 < publisher.memory_bytes - SMALL_BUDGET.outboxes_bytes_max <= FLOOR_BYTES
 
 
 @pytest.mark.parametrize("limit_mib", [3, 4, 5, 16])
