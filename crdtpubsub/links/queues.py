@@ -34,7 +34,7 @@ CREDIT_FLOOR_BYTES: Final = 1024 * 1024
 
 REPLAY_LOG: Final = "replay log"
 """Names the replay log among the queues that publishers wait for. The others are named by their
-endpoint or, without a link, by their node id."""
+node id, so that a wait goes on when a link breaks or comes up."""
 
 
 @mutable_dataclass
@@ -177,6 +177,7 @@ class Queues:
             self._stall(link)
             link.progress_at = self.clock()
         link.outbox.extend(held.take())
+        link.awaited = self._room_bytes(link) < 0
         self.to_drain.add(self._bound[node_id])
 
     def give_up(self, node_id: NodeId, *, harmless: bool = False) -> None:
@@ -287,7 +288,7 @@ class Queues:
         queued = link.outbox.put(entry, overdraw=not link.awaited or self._room_bytes(link) >= 0)
         self.to_drain.add(endpoint)
         if self._room_bytes(link) < 0:
-            full.append(endpoint)
+            full.append(node_id)
             link.awaited = True
         if queued and self.spare.bytes:
             self._trim()
@@ -409,14 +410,14 @@ class Queues:
 
     def room_at(self, queue: str) -> float | None:
         """Return when a full queue last made progress, or None if publishers need not wait."""
-        if (link := self.links.get(queue)) is not None:
-            return link.progress_at if self._room_bytes(link) < 0 else None
         if queue == REPLAY_LOG:
             full = self.replay.full and not self.replay.stalled
             full = full and any(map(self._engine.awaited, self._engine.scopes()))
+        elif (held := self.held.get(NodeId(queue))) is not None:
+            full = not held.stalled and self._held_room_bytes(held) < 0
         else:
-            held = self.held.get(NodeId(queue))
-            full = held is not None and not held.stalled and self._held_room_bytes(held) < 0
+            link = self._link_of(NodeId(queue))
+            return link.progress_at if link is not None and self._room_bytes(link) < 0 else None
         return 0.0 if full else None
 
     def _room_bytes(self, link: LinkSender, *, refusing: bool = False) -> float:
@@ -448,7 +449,11 @@ class Queues:
 
         Links that have been silent for as long stall too, so that they share one wait.
         """
-        if (link := self.links.get(queue)) is not None:
+        if queue == REPLAY_LOG:
+            self.replay.stalled = True
+        elif (held := self.held.get(NodeId(queue))) is not None:
+            held.stalled = True
+        elif (link := self._link_of(NodeId(queue))) is not None:
             self._stall(link)
             silent_at = self.clock() - self.config.publish_stall_s
             for other in self.links.values():
@@ -457,10 +462,6 @@ class Queues:
                 if max(busy_at, other.progress_at) <= silent_at and not other.stalled:
                     self._stall(other)
             self._trim()
-        elif queue == REPLAY_LOG:
-            self.replay.stalled = True
-        elif (held := self.held.get(NodeId(queue))) is not None:
-            held.stalled = True
 
     def _stall(self, link: LinkSender) -> None:
         link.stalled = True

@@ -170,14 +170,14 @@ class Sender(Queues):
                     if link is not None and not link.blocked:
                         if link.outbox:  # refilled since the last check
                             self.to_drain.add(endpoint)
-                        elif self._has_caught_up(endpoint, link):
+                        elif self._has_caught_up(link):
                             caught_up.append(endpoint)
         self.drained_records = max(self.drained_records, self.sent.publications - before)
         return caught_up
 
-    def _has_caught_up(self, endpoint: str, link: LinkSender) -> bool:
+    def _has_caught_up(self, link: LinkSender) -> bool:
         drained = link.outbox.lagging and not link.outbox.queued_bytes
-        has_room = link.awaited and self.room_at(endpoint) is None
+        has_room = link.awaited and self._room_bytes(link) >= 0
         link.outbox.lagging &= not drained
         link.awaited &= not has_room
         return drained or has_room

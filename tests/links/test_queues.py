@@ -42,7 +42,7 @@ def wait_for_room(publisher: Publisher, reader: Peer) -> None:
 @example([10_000_000, 10_000_000], "unlinked")
 @example([10_000_000, 10_000_000], "small budget")
 @example([500_000, LONGEST_BYTES], "linked")
-@example([500_000, LONGEST_BYTES], "unlinked")
+@example([500_000, LONGEST_BYTES, 10], "unlinked")
 @example([7_000_000, LONGEST_BYTES], "unlinked")
 def test_long_messages_in_a_row_are_not_refused(sizes: list[int], case: str) -> None:
     publisher = Publisher(SMALL_BUDGET if case == "small budget" else Config())
@@ -67,6 +67,18 @@ def test_long_messages_to_readers_in_turn_are_not_refused(sizes: list[int]) -> N
     for number, reader in enumerate(readers):
         reader.settle()
         assert reader.got == [number]
+
+
+def test_wait_goes_on_when_the_link_breaks() -> None:
+    publisher = Publisher(Config())
+    reader = publisher.add_peer()
+    for size in (500_000, LONGEST_BYTES):
+        publisher.publish(reader, size=size)
+    reader.unlink(visible=True)
+    wait_for_room(publisher, reader)
+    publisher.publish(reader)
+    reader.settle()
+    assert reader.got == [0, 1, 2]
 
 
 @pytest.mark.parametrize("linked", [True, False])
@@ -117,7 +129,7 @@ def test_queue_exceeds_its_limit_by_one_message_at_most(size: int) -> None:
             publisher.publish(peer, size=size)
         assert outbox.queued_bytes <= config.outbox_bytes_max + size + 100
         publisher.now += 1
-        publisher.sender.stall(peer.endpoint)
+        publisher.sender.stall(peer.id)
         publisher.drain()
         peer.receive(peer.frames.popleft())
         peer.acknowledge()

@@ -39,7 +39,7 @@ def run_history(seed: int, *, lossy: bool) -> None:
             sender.give_up(peer.id)
 
     def stall() -> None:
-        sender.stall(peer.endpoint)
+        sender.stall(peer.id)
         if lossy and peer.linked and rng.random() < 0.5:
             sender.links[peer.endpoint].outbox.shed(rng.choice((1, 1000, 1 << 30)))
 
@@ -151,7 +151,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
     for peer in idle:
         if stalled:
             publisher.now += 1
-            publisher.sender.stall(peer.endpoint)
+            publisher.sender.stall(peer.id)
         else:
             peer.unlink()
     for to in [idle] * 150 if shared else [[peer] for peer in idle] * 30:
@@ -162,7 +162,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
     for _ in range(70):  # a burst that the live peer has not read yet
         expected += publisher.publish(live, size=100_000)
         assert publisher.memory_bytes <= budget_bytes
-    assert {*publisher.waits} <= {live.endpoint}
+    assert {*publisher.waits} <= {live.id}
     for peer in (live, *idle):
         peer.settle()
     assert live.got == expected

@@ -237,10 +237,10 @@ async def test_publication_that_waits_for_room_was_queued() -> None:
             nonlocal sent
             # All was read, and is perhaps not acknowledged yet: to a link that stalled a publisher
             # nothing is given before.
-            await until(lambda: room_at(other.endpoint) is None and not line.stalled)
+            await until(lambda: room_at(other.id) is None and not line.stalled)
             async with stalled(other):
-                while room_at(other.endpoint) is None:
-                    while room_at(other.endpoint) is None:
+                while room_at(other.id) is None:
+                    while room_at(other.id) is None:
                         sent += node.publish_nowait("room", [sent, b"x" * 4096])
                     await until(lambda: not line.outbox)  # it is all under way
                 outcome = await cancelling(node.publish("room", [sent, b"x"]))
