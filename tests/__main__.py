@@ -48,6 +48,8 @@ PYTEST: Final = (
 WITHOUT_SPEEDUPS: Final = ("tests/api",)
 WITHOUT_SPEEDUPS_NIGHTLY: Final = ("tests/api", "tests/runtime")
 """These also run with `speedups.enabled = False`, unless arguments select tests."""
+WINE: Final = "tests/system/test_wine.py"
+"""Runs alone: Wine needs both cores, and beside other tests both sides run into their timeouts."""
 PORTABLE: Final = ("tests/api", "tests/cli", "tests/integrations/django", "tests/system")
 
 
@@ -67,10 +69,11 @@ def main(arguments: list[str]) -> int:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each worker compiles all modules anew
     if options.portable or sys.platform != "linux":
         pytest_arguments += ["-o", f"testpaths={' '.join(PORTABLE)}"]
+    everything = all(argument == "--require-tools" for argument in pytest_arguments)
     codes = []
     with ThreadPoolExecutor(1) as pool:  # the linters use one core, so tests run beside them
         linted = pool.map(_lint, () if options.portable else LINTERS)
-        if all(argument == "--require-tools" for argument in pytest_arguments):
+        if everything:
             _compile_tests()
             plain = {"CRDTPUBSUB_TEST_PLAIN": "1", "HYPOTHESIS_PROFILE": "ci"}
             paths = WITHOUT_SPEEDUPS_NIGHTLY if options.nightly else WITHOUT_SPEEDUPS
@@ -78,6 +81,9 @@ def main(arguments: list[str]) -> int:
         for code, report in linted:
             print(report, flush=True)
             codes.append(code)
+    if everything and options.nightly:
+        codes.append(_pytest(("--durations=5", "-n", "0", WINE, *pytest_arguments)))
+        pytest_arguments.append(f"--ignore={WINE}")
     codes.append(_pytest(("--durations=20", *pytest_arguments)))
     return next((code if code > 0 else 128 - code for code in codes if code != 0), 0)
 

@@ -56,6 +56,7 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
             pids: list[int] = []
             for line in demo.stdout:
                 record = json.loads(line)
+                assert record["ok"], record
                 pids += record.get("pids", {}).values()
                 if record["step"] == step:
                     break

@@ -13,6 +13,7 @@ for needed in ("broadcaster", "channels", "socketio"):
 
 from benchmarks.first_message import SCRIPTS  # noqa: E402
 from tests.cluster.cluster import ROOT  # noqa: E402
+from tests.conftest import scaled  # noqa: E402
 
 pytestmark = pytest.mark.net
 
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.net
     ("scripts", "options"),
     [
         (1, "--pause 1"),
-        pytest.param(20, "", marks=pytest.mark.nightly),
+        pytest.param(scaled(10), "", marks=pytest.mark.nightly),
         pytest.param(3, "--pause 2", marks=pytest.mark.nightly),
         pytest.param(1, "--memberships 100000", marks=pytest.mark.nightly),
     ],

@@ -29,10 +29,6 @@ DISABLED: Final = "mscoree,mshtml,wbemprox,winedbg.exe,winemenubuilder.exe="
 """Wine would download Mono and Gecko, crash in `platform.system`, wait in a debugger after a
 crash, and write menu entries into the home directory."""
 
-PRIORITY: Final = ("nice", "-n", "-5")
-"""Each system call waits for Wine's server process, so on a busy machine Python would need half a
-minute to start. Without the right to raise the priority, `nice` only warns."""
-
 POLL_FOR_WAKE_UPS: Final = """
 _select = IocpProactor.select
 def _select_briefly(self, timeout=None):
@@ -93,7 +89,7 @@ class Wine:
     def _started(self, *command: str) -> Iterator[subprocess.Popen[bytes]]:
         self._lines = []
         with subprocess.Popen(
-            [*PRIORITY, "wine", *command], cwd=ROOT, env=self._environment,
+            ["wine", *command], cwd=ROOT, env=self._environment,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         ) as process:  # fmt: skip
             # The services of Wine keep the pipe open, so its end is not that of the program.
