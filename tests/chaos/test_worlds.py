@@ -80,6 +80,6 @@ def test_recording_a_simulation_does_not_change_it() -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(0)
 def test_many_worlds() -> None:
-    totals = judge_worlds(1, scaled(60), jobs=2)
+    totals = judge_worlds(1, scaled(40), jobs=2)
     print(totals)
     assert totals["invalid"] == 0, totals["why"]

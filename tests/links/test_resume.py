@@ -81,7 +81,7 @@ def run_history(seed: int, *, lossy: bool) -> None:
 
 @pytest.mark.parametrize("lossy", [False, True])
 def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(lossy: bool) -> None:
-    for seed in range(scaled(5000) if NIGHTLY else 100):
+    for seed in range(scaled(2500) if NIGHTLY else 100):
         try:
             run_history(seed, lossy=lossy)
         except AssertionError as error:

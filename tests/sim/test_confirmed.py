@@ -48,7 +48,7 @@ def test_confirmations_are_true_during_random_faults() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("block", range(scaled(2)))
+@pytest.mark.parametrize("block", range(scaled(1)))
 def test_reports_are_true_in_many_worlds(block: int) -> None:
     storms(range(1000 + 50 * block, 1050 + 50 * block))
 

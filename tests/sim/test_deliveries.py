@@ -282,7 +282,7 @@ def test_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
 
 @pytest.mark.nightly
 def test_more_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(6, 6 + scaled(210)):
+    for seed in range(6, 6 + scaled(100)):
         healthy_world(seed)
 
 

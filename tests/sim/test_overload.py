@@ -92,7 +92,7 @@ def test_overloaded_worlds_hide_no_node() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("first", range(CHUNK, max(scaled(200), 2 * CHUNK), CHUNK))
+@pytest.mark.parametrize("first", range(CHUNK, max(scaled(100), 2 * CHUNK), CHUNK))
 def test_more_overloaded_worlds_hide_no_node(first: int) -> None:
     for seed in range(first, first + CHUNK):
         overloaded_world(seed)

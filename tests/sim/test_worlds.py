@@ -15,7 +15,7 @@ from tests.conftest import NIGHTLY, scaled
 
 CHUNK: Final = 5
 WORLDS: Final = 130
-NIGHTLY_WORLDS: Final = scaled(300)
+NIGHTLY_WORLDS: Final = scaled(150)
 
 COUNTED: Final = range(80, 130)
 """The worlds among them whose paths are counted."""

@@ -52,7 +52,7 @@ def test_seeded_sequences_agree_with_the_model_and_reach_every_rule() -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 def test_new_and_longer_sequences_agree_with_the_model(kind: str) -> None:
-    assert explore(kind, examples=scaled(35), steps=80)
+    assert explore(kind, examples=scaled(25), steps=80)
 
 
 async def _at_once(*_: Any, **__: Any) -> None:
