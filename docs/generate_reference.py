@@ -205,12 +205,12 @@ def limits_page() -> Iterator[str]:
             ),
             (
                 "messages to one node",
-                f"{default.outbox_bytes_max // mib} MiB (`Config.outbox_bytes_max`)",
+                f"{default.outbox_bytes_max // mib} MiB (`Config.outbox_bytes_max`), plus one",
                 "refused in the receipt; `Refused`",
             ),
             (
                 "messages to all nodes",
-                f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`)",
+                f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`), plus one",
                 "refused in the receipt; `Refused`",
             ),
             (

@@ -125,6 +125,6 @@ async def test_silent_peers_stay_within_the_budget(
         await assert_read_all(b, {a.id: count})
         assert await heard(b, "gaps") == 0
         assert burst["waits"] < peers / 2, "silent peers share a wait"
-        assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB
+        assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB + size_bytes
         assert grown <= budget_mib * MIB + SLACK_BYTES
         await asyncio.gather(*(host.kill() for host in hosts))

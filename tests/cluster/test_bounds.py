@@ -78,7 +78,7 @@ async def test_consumer_that_never_reads_costs_bounded_memory() -> None:
             grown_at_a = rss_bytes(a) - before["a"]
         finally:
             c.signal(signal.SIGCONT)
-        assert counters["outbox_bytes"] <= 16 * MIB
+        assert counters["outbox_bytes"] <= 17 * MIB  # one message may exceed the limit
         assert grown_at_a <= 16 * MIB + SLACK_BYTES
         assert flooded["outcomes"].get("refused: lagging", 0) > 0 or (
             flooded["outcomes"].get("refused: no link", 0) > 0
