@@ -133,6 +133,7 @@ async def test_members_of_other_nodes_are_removed_by_their_nodes() -> None:
         for client in clients:
             assert await client.get(timeout=WAIT_S) == Exit("room", "removed")
             assert client.pending == 0
+        await until(lambda: not full.members("room"))  # or it could end the old membership below
         await here.join("room", clients[2].address, timeout=WAIT_S)
         assert clients[2].channels == ("room",)
         # A full node ends members everywhere, too.
