@@ -9,15 +9,15 @@ import logging
 from contextlib import suppress
 from typing import Any, Final
 
-from crdtpubsub import Client, ConfigError, DrainError, Exit, Node, Scope
-from crdtpubsub.api.starting import is_discovering
+from crdtpubsub import Client, DrainError, Exit, Node, Scope
+from crdtpubsub.api.starting import check_node, is_discovering
 from crdtpubsub.api.undelivered import (
+    Reach,
     causes_of_isolation,
     gap_warning,
-    scopes_of_peers,
+    is_open_on_a_peer,
     warn_of_setup,
 )
-from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
 
 try:
@@ -50,16 +50,13 @@ class Backend(BroadcastBackend):
 
     def __init__(self, *, node: Node | Scope | None = None, **options: Any) -> None:
         """Start nothing; `Broadcast.connect` does."""
-        if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
-        if node is not None and options:
-            raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
+        check_node(node, (Node, Scope), options)
         self._given = node
         self._options = options
         self._channels: dict[str, str] = {}  # the name on the node -> the name here
         self._has_subscribed = False
-        self._unheard = False  # a message reached nobody, and `_check_isolation` is yet to decide
-        self._warned_of_isolation = False
+        self._unheard = False  # the last message reached nobody, and that is yet to be checked
+        self._reach = Reach()
         self._scope: Scope
         self._client: Client
 
@@ -78,7 +75,8 @@ class Backend(BroadcastBackend):
         """Wait until the other processes have all messages, and receive no more."""
         with suppress(DrainError):  # the node keeps the rest, and waits again when it closes
             await self._scope.node.flush(timeout=_WAIT_S)
-            self._check_isolation()
+            if self._unheard:
+                self._check_isolation()
         await self._client.close()
 
     async def subscribe(self, channel: str) -> None:
@@ -98,17 +96,13 @@ class Backend(BroadcastBackend):
         """Send a message to all processes that have subscribed to the channel."""
         receipt = await self._scope.publish(quote(channel), message)
         self._unheard = not (receipt.members or receipt.held or self._has_subscribed)
-        if self._unheard and not is_discovering(self._scope):
+        if not (self._unheard and is_discovering(self._scope)):
             self._check_isolation()
 
     def _check_isolation(self) -> None:
-        """Warn, once, if this backend has only published, and knows no other backend."""
-        unheard, self._unheard = self._unheard, False
-        if not unheard or self._warned_of_isolation:
-            return
-        scope = self._scope
-        if not any(scope.name in scopes for scopes in scopes_of_peers(scope).values()):
-            self._warned_of_isolation = True
+        """Warn if this backend has only published, and knows no other backend."""
+        scope, unheard, self._unheard = self._scope, self._unheard, False
+        if self._reach.update(reached=not unheard or is_open_on_a_peer(scope)):
             warn_of_setup(
                 _log,
                 f"{scope.node.name}: a message reached nobody, and this process reaches no other "

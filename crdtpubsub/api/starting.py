@@ -8,15 +8,25 @@ messages must arrive nevertheless.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_members
+from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
+
+
+def check_node(node: object, types: tuple[type, ...], options: Collection[str] = ()) -> None:
+    """Check `node=` of an integration, which excludes the `options` for starting a node."""
+    if node is not None and not isinstance(node, types):
+        expected = " or a ".join([kind.__name__ for kind in types])
+        raise ConfigError(f"node must be a {expected}, got {short_repr(node)}")
+    if node is not None and options:
+        raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
 
 
 async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:

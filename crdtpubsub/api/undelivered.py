@@ -36,6 +36,17 @@ class Throttle:
         return True
 
 
+class Reach:
+    """Allows one warning that messages reach nobody, and another once somebody was reached."""
+
+    _isolated = False
+
+    def update(self, *, reached: object) -> bool:
+        """Record whether a sender reaches another process, and return whether to warn now."""
+        was_isolated, self._isolated = self._isolated, not reached
+        return self._isolated and not was_isolated
+
+
 def gap_warning(logger: logging.Logger, consequence: str) -> Callable[[], None]:
     """Return a function for `on_gap` that logs `consequence` and the possible causes."""
     throttle = Throttle()
@@ -86,6 +97,11 @@ def _is_muted(logger: logging.Logger) -> bool:
 def scopes_of_peers(scope: ScopeBase) -> dict[NodeId, tuple[str, ...]]:
     """Return the names of the open scopes of each peer that is not down."""
     return scope._runtime.queries.scopes_of_peers()
+
+
+def is_open_on_a_peer(scope: ScopeBase) -> bool:
+    """Return whether a peer that is not down has opened this scope."""
+    return any(scope._scope_name in names for names in scopes_of_peers(scope).values())
 
 
 def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:

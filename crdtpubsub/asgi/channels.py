@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, names
+from crdtpubsub.api.starting import check_node
 from crdtpubsub.api.undelivered import Throttle, warn_of_setup
 from crdtpubsub.api.validation import check_interval
 from crdtpubsub.asgi import frames, removals
@@ -117,8 +118,7 @@ class Channels:
             raise ConfigError(
                 f"prefix must be the beginning of a channel name, got {short_repr(prefix)}"
             )
-        if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
+        check_node(node, (Node, Scope))
         headers = {event: _headers(event) or None for event in _check_events("relay", relay)}
         replaced = frozenset(_check_events("latest", latest))
         limits = Limits(

@@ -16,13 +16,13 @@ from channels.layers import BaseChannelLayer
 
 from crdtpubsub import ClosedError, ConfigError, ForkedError, Node, PayloadTooLargeError, Scope
 from crdtpubsub.api.sharded import ShardedScope
+from crdtpubsub.api.starting import check_node
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.ports import shared_node
-from crdtpubsub.errors import short_repr
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import pack, unpack
 
@@ -95,12 +95,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                     f"CONFIG of crdtpubsub.django.ChannelLayer must not contain {name!r}: "
                     f"{_HINTS.get(name, known)}"
                 )
-        if node is not None and not isinstance(node, Node | Scope):
-            raise ConfigError(f"node must be a Node or a Scope, got {short_repr(node)}")
         if isinstance(node, ShardedScope):  # the layer reads the members of groups from memory
             raise ConfigError(f"node must not be a sharded scope, got {node!r}")
-        if node is not None and node_options:
-            raise ConfigError(f"node cannot be combined with node options, got {[*node_options]}")
+        check_node(node, (Node, Scope), node_options)
         _check_secret_key(secret_key)
         _check_expiry(expiry)
         _check_capacity("capacity", capacity)

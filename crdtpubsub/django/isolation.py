@@ -7,7 +7,14 @@ from typing import Final
 
 from crdtpubsub import Peer, Scope
 from crdtpubsub.api.starting import has_receivers
-from crdtpubsub.api.undelivered import Throttle, causes_of_isolation, scopes_of_peers, warn_of_setup
+from crdtpubsub.api.undelivered import (
+    Reach,
+    Throttle,
+    causes_of_isolation,
+    is_open_on_a_peer,
+    scopes_of_peers,
+    warn_of_setup,
+)
 from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
 
 log: Final = logging.getLogger("crdtpubsub.django")
@@ -22,22 +29,20 @@ class Isolation:
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
         self._has_waited = False
-        self._warned_sender = False  # since a server was last seen
+        self._reach = Reach()
         self._warned_server = False
         self._throttle = Throttle()
 
     def note_delivery(self) -> None:
         """Note that a consumer got a message, so that a later isolation is reported again."""
-        self._warned_sender = False
+        self._reach.update(reached=True)
 
     async def check_sender(self, recipient: str) -> None:
         """After a message reached nobody: warn if no server is reachable. Groups may be empty."""
         wait_s, self._has_waited = 0.0 if self._has_waited else SERVERS_S, True
         # Servers of earlier releases are not listed, but their groups are.
-        if await has_receivers(self._scope, SERVERS, wait_s) or self._scope.channels(GROUP):
-            self._warned_sender = False
-        elif not self._warned_sender:
-            self._warned_sender = True
+        found = await has_receivers(self._scope, SERVERS, wait_s) or self._scope.channels(GROUP)
+        if self._reach.update(reached=found):
             self._warn(
                 f"a message to {recipient} reached nobody, and this process reaches no process "
                 "that has had a consumer. This is expected only if no client has connected yet."
@@ -46,14 +51,13 @@ class Isolation:
     def check_server(self) -> None:
         """Warn if all other layers with this prefix have another key, as with a random one."""
         scope = self._scope
-        if not self._warned_server and scope.count(SERVERS) == 1 and _with_other_key(scope):
-            name = scope.name
-            if not any(name in scopes for scopes in scopes_of_peers(scope).values()):
-                self._warned_server = True
-                self._warn(
-                    "the consumers of this process get no messages from other processes. If those "
-                    "belong to another project, give it another prefix to silence this warning."
-                )
+        suspect = not self._warned_server and scope.count(SERVERS) == 1 and _with_other_key(scope)
+        if suspect and not is_open_on_a_peer(scope):
+            self._warned_server = True
+            self._warn(
+                "the consumers of this process get no messages from other processes. If those "
+                "belong to another project, give it another prefix to silence this warning."
+            )
 
     def warn_of_absent_worker(self, channel: str, expiry_s: float) -> None:
         """Warn now: a process may end in ways that leave no time for it."""

@@ -5,31 +5,34 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Any, ClassVar, Final
 from uuid import uuid4
 
 from socketio.base_manager import BaseManager
 
 from crdtpubsub import (
+    BindError,
     ClosedError,
     ConfigError,
     CrdtPubSubError,
     DrainError,
+    Exit,
     ForkedError,
+    Message,
     Node,
     Scope,
     SyncNode,
     SyncScope,
+    WouldBlockError,
 )
 from crdtpubsub.api.node import LOOPBACK
-from crdtpubsub.api.starting import has_receivers
-from crdtpubsub.api.undelivered import causes_of_isolation, gap_warning, warn_of_setup
+from crdtpubsub.api.starting import check_node, has_receivers
+from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning, warn_of_setup
 from crdtpubsub.concurrency.native import refuse_eventlet
 from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
-from crdtpubsub.socketio.sessions import Sessions, node_lock
-
-_NodeOrScope = Node | Scope | SyncNode | SyncScope
+from crdtpubsub.socketio.sessions import Sessions, find_sessions, node_lock
 
 log: Final = logging.getLogger("crdtpubsub.socketio")
 """For warnings of undelivered events: by default, the logger of a server shows only errors."""
@@ -59,23 +62,29 @@ def _check_channel(channel: object) -> None:
 class NodeState:
     """The state of a manager that belongs to one node. A forked process has another node."""
 
-    def __init__(self, node: _NodeOrScope, channel: str, on_gap: Callable[[], None] | None) -> None:
+    def __init__(self, node: Node | Scope, channel: str, on_gap: Callable[[], None] | None) -> None:
         """Without `on_gap`, the manager does not listen."""
-        self.node: Any = node.node
-        name = quote(f"socketio.{channel}")
-        self.emits: Any = node if isinstance(node, Scope | SyncScope) else node.scope(name)
-        self.inbox: Any = None if on_gap is None else self.emits.client(on_gap=on_gap)
+        self.node = node.node
+        self.emits = node if isinstance(node, Scope) else node.scope(quote(f"socketio.{channel}"))
+        self.inbox = None if on_gap is None else self.emits.client(on_gap=on_gap)
         self.has_met = False
         self.knows_sessions = False
 
     @property
     def ready(self) -> bool:
         """Whether the node can be used without waiting."""
-        return self.has_met and bool(self.node.healthy)
+        return self.has_met and self.node.healthy
+
+    async def next_event(self) -> Message | None:
+        """Wait for an event of another process; return None once the inbox is closed."""
+        assert self.inbox is not None
+        while isinstance(item := await anext(self.inbox, None), Exit):
+            await self.inbox.join(EMITS)
+        return item
 
 
 class Base(BaseManager):
-    """The non-blocking part of both managers."""
+    """Both managers. The blocking one runs these coroutines without an event loop."""
 
     name = "crdtpubsub"
     _node_types: ClassVar[tuple[type, type]]
@@ -91,11 +100,7 @@ class Base(BaseManager):
         **options: Any,
     ) -> None:
         _check_channel(options.pop("url", channel))
-        if node is not None and not isinstance(node, self._node_types):
-            expected = " or a ".join([kind.__name__ for kind in self._node_types])
-            raise ConfigError(f"node must be a {expected}, got {short_repr(node)}")
-        if node is not None and options:
-            raise ConfigError(f"node cannot be combined with node options, got {[*options]}")
+        check_node(node, self._node_types, options)
         refuse_eventlet()
         # This node opens nothing. The secret and the address may be in the environment.
         checked: dict[str, Any] = {**options, "secret": None, "insecure": True}
@@ -103,12 +108,12 @@ class Base(BaseManager):
             checked["bind"] = LOOPBACK
         Node(**checked)
         super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
-        self._given: _NodeOrScope | None = node
+        self._given: Any = node._base if isinstance(node, SyncNode | SyncScope) else node  # noqa: SLF001
         self._options = options
         self._listens = False
         self._state: NodeState | None = None
         self._sessions = Sessions()
-        self._warned_of_isolation = False  # since a server was last reached
+        self._reach = Reach()
 
     @property
     def host_id(self) -> str:
@@ -130,13 +135,50 @@ class Base(BaseManager):
             )
         super().set_server(server)
 
-    def _state_on(self, node: _NodeOrScope) -> NodeState:
+    async def _join(self) -> NodeState:
+        """Start the node, and listen on it."""
+        node = self._given or await Node.shared(**self._options)
         with node_lock:
             if self._state is None or self._state.node.id != node.node.id:
                 missed = "clients of this server may have missed events"
                 on_gap = gap_warning(self.logger or log, missed) if self._listens else None
                 self._state = NodeState(node, self.channel, on_gap)
-            return self._state
+            state = self._state
+        if state.inbox is not None:
+            await state.inbox.join(EMITS)
+        return state
+
+    async def _open(self) -> NodeState:
+        """Listen first and meet the other servers then: nothing is missed in between."""
+        state = self._state
+        if state is None or not state.ready:
+            state = await self._join()
+            with suppress(TimeoutError):
+                await state.node.met(0, timeout=WAIT_S)
+            if state.inbox is not None:
+                self._open_sessions(state)  # after `met`, which would wait during session churn
+            state.has_met = True
+        return state
+
+    async def _participants(self, namespace: str, room: Any) -> list[str]:
+        state = await self._open()
+        scope = self._open_sessions(state)
+        if not state.knows_sessions:
+            with suppress(TimeoutError):  # sessions may never stop changing
+                await state.node.converged(timeout=WAIT_S)
+            state.knows_sessions = True
+        return find_sessions(scope, namespace, room)
+
+    async def _publish_event(self, data: dict[str, Any]) -> None:
+        text = self.json.dumps(data)
+        try:
+            state = await (self._open() if self._listens else self._join())
+            if state.inbox is None:  # no client yet: a task queue may end this process at once
+                await self._emit_and_flush(state.emits, data["method"], text)
+            else:
+                await state.emits.publish(EMITS, text, exclude=state.inbox)
+        except (BindError, ClosedError, DrainError, WouldBlockError) as error:
+            self._log(data["method"], error)  # the caller of `emit` has not caused these
 
     async def _emit_and_flush(self, scope: Scope, method: str, text: str) -> None:
         """Publish an event, and wait until the servers have it: the process may end right after.
@@ -149,22 +191,19 @@ class Base(BaseManager):
         receipt = await scope.publish(EMITS, text)
         await scope.node.flush(timeout=_FLUSH_S)
         unheard = f"{method} reached nobody: no server is running, or none answered in time"
-        if receipt.members or receipt.held or await has_receivers(scope, EMITS, WAIT_S):
-            self._warned_of_isolation = False
-        elif not self._warned_of_isolation:
-            self._warned_of_isolation = True
+        reached = receipt.members or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
+        if self._reach.update(reached=reached):
             causes = causes_of_isolation(scope, "channel")
             text = f"{unheard}. This is expected only if no client has connected yet. {causes}"
             warn_of_setup(self.logger or log, text)
-        elif self.write_only:  # a server may just be waiting for its first client
+        elif self.write_only and not reached:  # a server may just be waiting for its first client
             self._get_logger().warning("%s", unheard)
 
-    def _open_sessions(self) -> SyncScope:
+    def _open_sessions(self, state: NodeState) -> SyncScope:
         """Open the lists of sessions, on the node of this manager."""
-        node = (self._given or SyncNode.shared(**self._options)).node
-        if isinstance(node, Node):  # python-socketio changes rooms in methods that cannot await
-            node = SyncNode.__new__(SyncNode)._twin_of(node)  # noqa: SLF001
-        if isinstance(self._given, Scope | SyncScope):
+        # python-socketio changes rooms in methods that cannot await.
+        node = SyncNode.__new__(SyncNode)._twin_of(state.node)  # noqa: SLF001
+        if isinstance(self._given, Scope):
             scope = node.scope(quote(f"{self._given.name}.socketio-sessions"))
         else:
             scope = node.scope(quote(f"socketio-sessions.{self.channel}"))

@@ -1,38 +1,21 @@
-"""`AsyncManager` and `Manager`: the calls that wait for the node."""
+"""`AsyncManager` and `Manager`: the asyncio and the blocking side of `Base`."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 from socketio.async_pubsub_manager import AsyncPubSubManager
 from socketio.pubsub_manager import PubSubManager
 
-from crdtpubsub import (
-    BindError,
-    ClosedError,
-    ConfigError,
-    CrdtPubSubError,
-    DrainError,
-    Exit,
-    Node,
-    Scope,
-    SyncNode,
-    SyncScope,
-    WouldBlockError,
-)
+from crdtpubsub import ClosedError, ConfigError, CrdtPubSubError, Node, Scope, SyncNode, SyncScope
 from crdtpubsub.concurrency.threads import run
-from crdtpubsub.socketio.base import EMITS, WAIT_S, Base, NodeState
-from crdtpubsub.socketio.sessions import find_sessions
+from crdtpubsub.socketio.base import Base
 
 _POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
-
-_NETWORK_ERRORS: Final = (BindError, ClosedError, DrainError, WouldBlockError)
-"""Errors that the caller of `emit` has not caused, and that are only logged."""
 
 
 class AsyncManager(Base, AsyncPubSubManager):
@@ -74,54 +57,19 @@ class AsyncManager(Base, AsyncPubSubManager):
         Raises:
             BindError, ConfigError: the node of this process cannot start.
         """
-        state, scope = await self._open(), self._open_sessions()
-        if not state.knows_sessions:
-            with suppress(TimeoutError):  # sessions may never stop changing
-                await state.node.converged(timeout=WAIT_S)
-            state.knows_sessions = True
-        return find_sessions(scope, namespace, room)
-
-    async def _join(self) -> NodeState:
-        """Start the node, and listen on it."""
-        state = self._state_on(self._given or await Node.shared(**self._options))
-        if state.inbox is not None:
-            await state.inbox.join(EMITS)
-        return state
-
-    async def _open(self) -> NodeState:
-        """Listen first and meet the other servers then: nothing is missed in between."""
-        state = self._state
-        if state is None or not state.ready:
-            state = await self._join()
-            with suppress(TimeoutError):
-                await state.node.met(0, timeout=WAIT_S)
-            if state.inbox is not None:
-                self._open_sessions()  # after `met`, which would wait during session churn
-            state.has_met = True
-        return state
+        return await self._participants(namespace, room)
 
     async def _publish(self, data: dict[str, Any]) -> None:
-        text = self.json.dumps(data)
-        try:
-            state = await (self._open() if self._listens else self._join())
-            if state.inbox is None:  # no client yet: a task queue may end this process at once
-                await self._emit_and_flush(state.emits, data["method"], text)
-            else:
-                await state.emits.publish(EMITS, text, exclude=state.inbox)
-        except _NETWORK_ERRORS as error:
-            self._log(data["method"], error)
+        await self._publish_event(data)
 
     async def _listen(self) -> AsyncIterator[Any]:
         while True:
             state = None
             try:
                 state = await self._join()
-                async for item in state.inbox:
-                    if isinstance(item, Exit):
-                        await state.inbox.join(EMITS)
-                    else:
-                        yield item.data
-                        await asyncio.sleep(0)  # reading a backlog never suspends
+                while (event := await state.next_event()) is not None:
+                    yield event.data
+                    await asyncio.sleep(0)  # reading a backlog never suspends
             except ClosedError:  # the node closed during a join
                 if self._given is not None:  # its owner may yet start the node or reopen the scope
                     await asyncio.sleep(_POLL_S)
@@ -190,55 +138,19 @@ class Manager(Base, PubSubManager):
 
         See `AsyncManager.participants`.
         """
-        state, scope = self._open(), self._open_sessions()
-        if not state.knows_sessions:
-            with suppress(TimeoutError):  # sessions may never stop changing
-                state.node.converged(timeout=WAIT_S)
-            state.knows_sessions = True
-        return find_sessions(scope, namespace, room)
-
-    def _join(self) -> NodeState:
-        """Start the node, and listen on it."""
-        state = self._state_on(self._given or SyncNode.shared(**self._options))
-        if state.inbox is not None:
-            state.inbox.join(EMITS)
-        return state
-
-    def _open(self) -> NodeState:
-        """Listen first and meet the other servers then: nothing is missed in between."""
-        state = self._state
-        if state is None or not state.ready:
-            state = self._join()
-            with suppress(TimeoutError):
-                state.node.met(0, timeout=WAIT_S)
-            if state.inbox is not None:
-                self._open_sessions()  # after `met`, which would wait during session churn
-            state.has_met = True
-        return state
+        return run(self._participants(namespace, room))
 
     def _publish(self, data: dict[str, Any]) -> None:
-        text = self.json.dumps(data)
-        try:
-            state = self._open() if self._listens else self._join()
-            if state.inbox is None:  # no client yet: a task queue may end this process at once
-                scope = state.emits._scope  # noqa: SLF001  (its asyncio twin)
-                run(self._emit_and_flush(scope, data["method"], text))
-            else:
-                state.emits.publish(EMITS, text, exclude=state.inbox)
-        except _NETWORK_ERRORS as error:
-            self._log(data["method"], error)
+        run(self._publish_event(data))
 
     def _listen(self) -> Iterator[Any]:
         while True:
             state = None
             try:
-                state = self._join()
-                for item in state.inbox:
-                    if isinstance(item, Exit):
-                        state.inbox.join(EMITS)
-                    else:
-                        yield item.data
-                        self.server.sleep(0)  # reading a backlog never suspends
+                state = run(self._join())
+                while (event := run(state.next_event())) is not None:
+                    yield event.data
+                    self.server.sleep(0)  # reading a backlog never suspends
             except ClosedError:  # the node closed during a join
                 if self._given is not None:  # its owner may yet start the node or reopen the scope
                     self.server.sleep(_POLL_S)
@@ -256,7 +168,7 @@ class Manager(Base, PubSubManager):
         sid: str | None = super().pre_connect(eio_sid, namespace)
         if sid is not None and (self._state is None or not self._state.ready):
             try:
-                self._open()
+                run(self._open())
             except CrdtPubSubError as error:
                 self._log("connect", error)
             if self.is_pre_disconnected(sid, namespace):  # the client has not waited

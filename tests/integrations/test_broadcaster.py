@@ -122,6 +122,19 @@ async def test_publisher_that_finds_no_other_backend_warns_once(caplog) -> None:
 
 
 @async_test
+async def test_publisher_warns_again_after_it_has_reached_somebody(caplog) -> None:
+    async with Node() as node:
+        backend = Backend(node=node)
+        for warnings in (1, 2):
+            async with Broadcast(backend=backend) as publisher:
+                async with node.scope("broadcaster").subscribe("room"):
+                    await publisher.publish("room", "heard")
+                for _ in range(2):
+                    await publisher.publish("room", "unheard")
+            assert caplog.text.count("reached nobody") == warnings
+
+
+@async_test
 async def test_gaps_are_logged_once(caplog) -> None:
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for text in ("first", "second"):

@@ -24,6 +24,7 @@ pytest.importorskip("socketio", reason="python-socketio is not installed: pip in
 
 import socketio
 
+from crdtpubsub.concurrency.threads import run
 from crdtpubsub.socketio import AsyncManager, Manager
 
 pytestmark = pytest.mark.net
@@ -135,7 +136,7 @@ def test_blocking_manager_logs_gaps_once(caplog: pytest.LogCaptureFixture) -> No
         manager = Manager(node=node)
         manager.set_server(socketio.Server(async_mode="threading"))
         manager._listens = True
-        manager._join()
+        run(manager._join())
         events = manager._listen()
         for text in ("first", "second"):
             signal_gap(node)
