@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from traceback import walk_tb
 from typing import Protocol, Self
 from weakref import ref
@@ -114,9 +114,3 @@ def requests_held_by(error: BaseException) -> list[OpenRequest]:
             for value in [*frame.f_locals.values()]:
                 values += value if type(value) is list or type(value) is tuple else (value,)
     return [value.request for value in values if type(value) is RequestMessage]
-
-
-def mark_read(items: Iterable[object], *, read: bool) -> None:
-    for item in items:
-        if isinstance(item, RequestMessage):
-            item.request.read = read
