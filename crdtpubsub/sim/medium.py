@@ -18,6 +18,7 @@ from crdtpubsub.wire.decode import Bodies
 from crdtpubsub.wire.encode import Encoder
 
 _REDIAL_MAX_S: Final = 5.0
+_KEEPALIVE_S: Final = 4.0  # a host check notices a lost host after this time
 _FRAMES_A_SECOND_MAX: Final = 4000  # per node; random simulations reach a few hundred
 _GREETINGS_MAX: Final = 20  # per link; all n * n may form within one second, with 4 frames each
 _WHERE_AND_WHEN: Final = Struct("<Id")
@@ -48,6 +49,7 @@ class Medium:
         self.encoder = Encoder()  # one for all: its buffer is a quarter of a megabyte
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._count = 0
+        self._host_checks: dict[Process, dict[str, tuple[Process, float]]] = {}  # last answers
         self._second, self._arrived = -1, 0
         self._hash = blake2b(digest_size=16)
 
@@ -224,6 +226,25 @@ class Medium:
             self.break_link(link, refused=False)
         else:
             self.dial_later(link, link.redial_s)
+
+    def check_hosts(self, process: Process) -> list[str]:
+        """Return the endpoints of silent peers where `process` finds a listener."""
+        before, passes = self._host_checks.get(process, {}), self.network.passes
+        answers = self._host_checks[process] = {}
+
+        def reaches(host: int) -> bool:
+            connected = passes(process.index, host) and passes(host, process.index)
+            return connected and host not in self.vanished
+
+        for endpoint in process.engine.cluster.silent_endpoints():
+            target = self.listening.get(endpoint)
+            if target is not None and reaches(target.index):
+                answers[endpoint] = target, self.now
+            elif endpoint in before:
+                target, answered_at = before[endpoint]
+                if not reaches(target.index) and self.now - answered_at < _KEEPALIVE_S:
+                    answers[endpoint] = target, answered_at
+        return [*answers]
 
     def close(self, link: Link) -> None:
         """Close a link, and stop dialling."""

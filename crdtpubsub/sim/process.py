@@ -127,6 +127,7 @@ class Surroundings(Protocol):
     def send(self, link: Link, data: bytes) -> None: ...
     def dial_later(self, link: Link, seconds: float) -> None: ...
     def redial(self, link: Link) -> None: ...
+    def check_hosts(self, process: Process) -> list[str]: ...
     def close(self, link: Link) -> None: ...
 
 
@@ -338,7 +339,8 @@ class Process(NoClients):
         self._tick_due = False
         if self.engine.next_deadline() <= self.clock() + 1e-9:
             self._guard_against_spinning()
-            self.engine.handle(Tick(self.sender.overdue()), self.clock())
+            listening = self.world.check_hosts(self)
+            self.engine.handle(Tick(self.sender.overdue(), (), listening), self.clock())
             self.assemblies.sweep(self.engine.cluster.is_expected)
             self.perform()
         else:

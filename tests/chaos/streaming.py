@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import time
 from collections import Counter
 from itertools import cycle
@@ -22,6 +23,7 @@ class Streaming(Child):
         self.next: Counter[str] = Counter()  # by the node id of the publisher
         self.jumps: list[str] = []
         self.gaps = 0
+        self.pauses = ["visible"]
         self.published = 0
         self.waits = 0
         self.publishing: asyncio.Task[None] | None = None
@@ -85,6 +87,25 @@ class Streaming(Child):
 
     async def flush(self, timeout: float) -> None:
         await self.node.flush(timeout=timeout)
+
+    async def record_pauses(self, node: str) -> None:
+        """Record the state of a peer after each event of the engine."""
+        engine = self.node._runtime.core.engine
+        take = engine.take
+
+        def record() -> Any:
+            hidden = "paused" if engine.cluster.is_paused(node) else "lost"
+            if (state := "visible" if engine.is_visible(node) else hidden) != self.pauses[-1]:
+                self.pauses.append(state)
+            return take()
+
+        engine.take = record
+
+    async def recorded_pauses(self) -> list[str]:
+        return self.pauses
+
+    async def sleep_in_c(self, seconds: int) -> None:
+        ctypes.PyDLL(None).sleep(seconds)  # holds the GIL
 
     async def add_nodes(self, channels: list[str]) -> None:
         """Start one more node in this process for each channel, with a member of it."""

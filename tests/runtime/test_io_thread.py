@@ -106,6 +106,12 @@ class SteppedNode:
     def take_back(self) -> None: ...
     def wake(self) -> None: ...
 
+    def check_hosts(self, endpoints: list[str]) -> None:
+        assert not endpoints
+
+    def listening(self) -> list[str]:
+        return []
+
     def take_accepted(self) -> list[str]:
         return []
 

@@ -1,0 +1,152 @@
+"""Tells a paused process from a lost host, with one idle TCP connection to each silent peer.
+
+The kernel accepts a connection for a stopped process, and answers its keepalive probes. The
+connection breaks when the process ends, or a few seconds after its host is lost. Connecting again
+and again would instead fill the listen backlog of a stopped process, which then looks lost.
+"""
+
+from __future__ import annotations
+
+import errno
+import selectors
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from heapq import nsmallest
+from math import inf
+from typing import Final
+
+from crdtpubsub import system
+from crdtpubsub.concurrency.native import socket
+from crdtpubsub.support.dataclass import mutable_dataclass
+from crdtpubsub.system import monotonic
+from crdtpubsub.transport.base import TransportEvent
+from crdtpubsub.transport.refusal import address_of, is_self_connected
+
+CONNECT_S: Final = 2.5
+"""The time for a host to accept: TCP repeats a lost SYN after 1 s."""
+
+RETRY_S: Final = 1.0
+RETRIES_MAX: Final = 16
+"""At most this many failed checks are repeated in that time, however large a partition is."""
+
+_KEEPALIVE: Final = (
+    ("TCP_KEEPIDLE", 1),  # s
+    ("TCP_KEEPALIVE", 1),  # the same on macOS
+    ("TCP_KEEPINTVL", 1),  # s
+    ("TCP_KEEPCNT", 3),
+)
+
+
+@mutable_dataclass
+class _Check:
+    at: str  # the numeric endpoint
+    connection: socket.socket | None = None
+    dialled_at: float = -inf
+    connecting: bool = False
+    greeted: bool = False  # ZeroMQ's thread runs there, as it does during a long C call
+    listening: bool = False
+
+
+class HostChecks:
+    """The checks by endpoint. They send no data, and leave the links alone."""
+
+    def __init__(self, selector: selectors.BaseSelector) -> None:
+        self._selector = selector
+        self._checks: dict[str, _Check] = {}
+        self._retry_at = -inf
+
+    def listening(self) -> list[str]:
+        return [endpoint for endpoint, check in self._checks.items() if check.listening]
+
+    def update(self, wanted: Mapping[str, str]) -> None:
+        """Check exactly these endpoints, each at its numeric form, and repeat failed checks."""
+        checks, now = self._checks, monotonic()
+        for endpoint in checks.keys() - wanted.keys():
+            self._hang_up(checks.pop(endpoint))
+        for endpoint, at in wanted.items():
+            if (check := checks.get(endpoint)) is None:
+                self._dial(checks.setdefault(endpoint, _Check(at)))
+            elif check.connecting and now - check.dialled_at >= CONNECT_S:
+                self._hang_up(check)
+            elif not check.listening:
+                check.at = at
+        if checks and now >= self._retry_at:
+            self._retry_at = now + RETRY_S
+            failed = [c for c in checks.values() if c.connection is None and c.dialled_at < now]
+            for check in nsmallest(RETRIES_MAX, failed, key=lambda check: check.dialled_at):
+                self._dial(check)
+
+    def close(self) -> None:
+        self.update({})
+
+    def _dial(self, check: _Check) -> None:
+        check.dialled_at = monotonic()
+        if (found := address_of(check.at)) is None:
+            return
+        family, address = found
+        try:
+            check.connection = socket.socket(family, socket.SOCK_STREAM)
+            check.connection.setblocking(False)
+            code = check.connection.connect_ex(address)
+        except (OSError, ValueError):  # no descriptors left, or a path that cannot be encoded
+            self._hang_up(check)
+            return
+        if code in (0, system.CONNECT_PENDING):
+            check.connecting = True
+            self._wait(check, selectors.EVENT_WRITE, self._on_writable)
+        else:
+            self._hang_up(check)
+            check.listening = family == system.AF_UNIX and code == errno.EAGAIN  # a full backlog
+
+    def _on_writable(self, check: _Check, connection: socket.socket) -> None:
+        failed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if failed or is_self_connected(connection):
+            self._hang_up(check)
+            return
+        if connection.family != system.AF_UNIX:
+            _keep_alive(connection)
+        check.connecting, check.listening = False, True
+        self._selector.unregister(connection)
+        self._wait(check, selectors.EVENT_READ, self._on_readable)
+
+    def _on_readable(self, check: _Check, connection: socket.socket) -> None:
+        if connection.recv(4096):
+            check.greeted = True
+            return
+        # ZeroMQ closes a connection without a handshake after `HANDSHAKE_S`.
+        timed_out = check.greeted and monotonic() - check.dialled_at >= RETRY_S
+        self._hang_up(check)
+        if timed_out:
+            check.listening = True  # until the next connection fails
+            self._dial(check)
+
+    def _wait(
+        self, check: _Check, events: int, then: Callable[[_Check, socket.socket], None]
+    ) -> None:
+        connection = check.connection
+        assert connection is not None
+
+        def handle(_out: list[TransportEvent]) -> None:
+            try:
+                then(check, connection)
+            except BlockingIOError:
+                pass
+            except OSError:  # a reset, or unanswered keepalive probes
+                self._hang_up(check)
+
+        self._selector.register(connection, events, handle)
+
+    def _hang_up(self, check: _Check) -> None:
+        connection, check.connection = check.connection, None
+        check.connecting = check.greeted = check.listening = False
+        if connection is not None:
+            with suppress(KeyError):
+                self._selector.unregister(connection)
+            connection.close()
+
+
+def _keep_alive(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _KEEPALIVE:
+        with suppress(AttributeError, OSError):  # this system lacks the option
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

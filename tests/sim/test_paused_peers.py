@@ -1,0 +1,56 @@
+"""`Cluster.is_paused` tells a paused process from a dead one and from a lost host."""
+
+import pytest
+
+from crdtpubsub.sim import CutMode, World
+
+LOSSES = {
+    "crash": lambda world: world.crash(1),
+    "restart": lambda world: world.restart(1),
+    "lost host": lambda world: world.vanish(1),
+    "partition": lambda world: world.partition(1),
+    "firewall": lambda world: world.partition(1, mode=CutMode.REJECT),
+}
+
+
+def hidden_by(fault, nodes=3):
+    """Return the world, node 0's `is_paused` of node 1, and its value as node 1 was hidden."""
+    world = World(nodes, nodes=nodes, settle=True)
+    cluster, node_id = world.slots[0].engine.cluster, world.slots[1].node
+    verdicts, state_changed = [], cluster.listener.state_changed
+
+    def record(peer, **details):
+        if peer.node == node_id:
+            verdicts.append(cluster.is_paused(node_id))
+        state_changed(peer, **details)
+
+    cluster.listener.state_changed = record
+    assert not cluster.silent_endpoints()
+    fault(world)
+    world.run_until(lambda: bool(verdicts), within=15)
+    return world, lambda: cluster.is_paused(node_id), verdicts[0]
+
+
+@pytest.mark.parametrize("nodes", [2, 3, 8])
+def test_peer_is_paused_from_being_hidden_until_its_hold_ends(nodes):
+    world, is_paused, at_once = hidden_by(lambda world: world.pause(1), nodes)
+    assert at_once
+    assert world.run_until(lambda: not is_paused(), within=62) > 59
+    assert not world.slots[0].engine.cluster.silent_endpoints()
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_lost_peer_is_never_paused(loss):
+    world, is_paused, at_once = hidden_by(LOSSES[loss])
+    world.run_for(5)
+    assert (at_once, is_paused()) == (False, False)
+
+
+@pytest.mark.parametrize("end", [*LOSSES, "resume"])
+def test_pause_ends(end):
+    world, is_paused, _ = hidden_by(lambda world: world.pause(1))
+    world.run_for(10)
+    assert is_paused()
+    LOSSES.get(end, lambda world: world.resume(1))(world)
+    world.run_for(5)
+    assert not is_paused()
