@@ -83,7 +83,7 @@ def check(node: Node) -> None:
         assert core.fan_out.queued_bytes == sum(box.queued_bytes for box in mailboxes)
         for client, mailbox in core.mailboxes.items():
             assert {*mailbox.channels} == channels_of(core, mailbox.scope, client), client
-            assert mailbox._exits == sum(isinstance(item, Exit) for item in mailbox._items)
+            assert mailbox._exits + mailbox._gaps == sum(type(x) is Exit for x in mailbox._items)
 
 
 class Stage:

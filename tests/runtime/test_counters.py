@@ -115,8 +115,8 @@ async def test_queues_of_all_clients_are_added_up_without_the_lock(
         client, held_here = node.client(), core_of(node).lock.held_here
         await client.join("room")
         await node.publish("room", "hello")
-        queued_bytes = Mailbox.queued_bytes.fget
-        assert queued_bytes is not None
+        assert client.pending == 1  # delivers the batch, which needs the lock
+        queued_bytes = Mailbox.queued_bytes.__get__
 
         def without_lock(mailbox: Mailbox) -> int:
             assert not held_here()
