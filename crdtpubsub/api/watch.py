@@ -21,7 +21,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.watchers import Cause, Changed, WatchFeed
 from crdtpubsub.runtime.reports.notices import Notice
 from crdtpubsub.runtime.runtime import Runtime
-from crdtpubsub.support.dataclass import restore_fields
+from crdtpubsub.support.dataclass import loads_old_pickles
 from crdtpubsub.system import monotonic
 
 SLICE: Final = 1000
@@ -42,6 +42,7 @@ class Snapshot:
     members: tuple[Member, ...]
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Change:
     """The members that changed since the previous item. Each appears in only one list.
@@ -64,8 +65,6 @@ class Change:
     updated: tuple[Member, ...]
     cause: Cause
     superseded: tuple[Member, ...] = ()
-
-    __setstate__ = restore_fields
 
 
 class WatchReader:

@@ -25,10 +25,9 @@ from crdtpubsub.cli.top_screen import BOLD, RED, RESET, YELLOW, screen
 from crdtpubsub.runtime.operations.surveys import NodeReport
 from crdtpubsub.wire.messages import StatsReply
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, records, run
-from tests.cluster.test_upgrade import first_release
 from tests.project.examples.browser import browser, installed
 from tests.support.coroutines import async_test
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES_0_1, unpack_release
 from tests.support.systems import needs_unix
 from tests.support.workers import STUCK, worker
 
@@ -163,7 +162,7 @@ def test_node_that_stopped_before_top_started_is_shown(tmp_path: Path) -> None:
 def test_nodes_of_earlier_releases_are_shown_as_such(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    first, second = first_release(tmp_path_factory), unpack_release("a6a80e1", tmp_path_factory)
+    first, second = (unpack_release(commit, tmp_path_factory) for commit in RELEASES_0_1)
     with (
         worker(tmp_path / "a.py", STUCK, package=first),
         worker(tmp_path / "b.py", STUCK, package=second),

@@ -11,10 +11,10 @@ import pytest
 from crdtpubsub import Outcome, SyncNode
 from crdtpubsub.coordination import owner
 from tests.cli.helpers import run, run_process
-from tests.cluster.test_upgrade import Worker, first_release
+from tests.cluster.test_upgrade import Worker
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES, unpack_release
 
 pytestmark = pytest.mark.net
 
@@ -63,22 +63,22 @@ def test_commands_send_to_the_owner() -> None:
 def test_workers_of_earlier_releases_get_their_keys(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    releases = first_release(tmp_path_factory), unpack_release("a6a80e1", tmp_path_factory)
+    releases = [unpack_release(commit, tmp_path_factory) for commit in RELEASES]
     with ExitStack() as stack:
         processes, seeds = {}, []
-        for name, package in zip("xy", releases, strict=True):
+        for name, package in zip("xyz", releases, strict=True):
             processes[name] = Worker(package, port := free_port(), name, seeds, WORKERS)
             stack.callback(processes[name].kill)
             assert processes[name].answer() == "ready"
             seeds.append(f"tcp://127.0.0.1:{port}")
         node = stack.enter_context(SyncNode(BIND, seeds=seeds))
-        for key in range(40):
+        for key in range(90):
             node.publish("jobs", key, key=key)
         members = node.members("jobs")
-        assert len(members) == 4
+        assert len(members) == 6
         for member in members:
             process = processes[member.id[0]]
-            keys = [key for key in range(40) if owner(node, "jobs", key) == member]
+            keys = [key for key in range(90) if owner(node, "jobs", key) == member]
             assert process.ask(member.id, len(keys)) == keys
             process.send_command(member.id, 1)
             assert node.request("jobs", 0, key=keys[0], timeout=WAIT_S).data == member.id

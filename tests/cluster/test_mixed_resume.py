@@ -1,4 +1,4 @@
-"""First messages and link resets in a cluster with nodes of both earlier releases."""
+"""First messages and link resets in a cluster with nodes of all earlier releases."""
 
 from __future__ import annotations
 
@@ -10,13 +10,11 @@ from typing import Final
 import pytest
 
 from tests.cluster.cluster import ROOT, Cluster, Process, equals, until
-from tests.cluster.test_upgrade import first_release
 from tests.support.coroutines import async_test
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES, RELEASES_0_1, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
 
-RELEASES: Final = ("87ef7b9", "a6a80e1")
 RESETS: Final = 3
 BURST: Final = 2000
 
@@ -37,15 +35,12 @@ class Mixed(Cluster):
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    return {
-        "87ef7b9": first_release(tmp_path_factory),
-        "a6a80e1": unpack_release("a6a80e1", tmp_path_factory),
-    }
+    return {commit: unpack_release(commit, tmp_path_factory) for commit in RELEASES}
 
 
 async def assert_understood_everything(process: Process) -> None:
     counters = await process.ask("stats")
-    assert ("publications_resent" in counters) == (process.name not in RELEASES)
+    assert ("publications_resent" in counters) == (process.name not in RELEASES_0_1)
     assert not counters.get("frames_malformed"), process
     assert not counters.get("records_unknown"), process
 
@@ -70,10 +65,10 @@ async def test_first_message_reaches_subscribers_on_all_releases(packages: dict[
 @pytest.mark.nightly
 @async_test
 async def test_resets_repeat_nothing_between_releases(packages: dict[str, Path]) -> None:
-    """Messages from or to an earlier release may be lost. The others all arrive."""
+    """Messages from or to version 0.1.0 may be lost. The others all arrive."""
     async with Mixed(packages) as cluster:
         processes = await cluster.start_all(*RELEASES, "current", "other")
-        publishers = processes[:3]
+        publishers = processes[:-1]
         for process in processes:
             for publisher in publishers:
                 await process.join(publisher.name, publisher.name)
@@ -103,6 +98,7 @@ async def test_resets_repeat_nothing_between_releases(packages: dict[str, Path])
                 await until(partial(has_read, process, publisher, last))
                 numbers = await read(process, publisher)
                 assert numbers == sorted(set(numbers)), f"{publisher.name} to {process.name}"
-        assert await read(processes[-1], publishers[-1]) == list(range(last + 1))
+                if {process.name, publisher.name}.isdisjoint(RELEASES_0_1):
+                    assert numbers == [*range(last + 1)], f"{publisher.name} to {process.name}"
         for process in processes:
             await assert_understood_everything(process)

@@ -10,9 +10,9 @@ import pytest
 from crdtpubsub import Message, RemoteError, SyncNode, UnreachableError
 from crdtpubsub.coordination import request_all
 from tests.cluster.cluster import ROOT
-from tests.cluster.test_upgrade import Worker, first_release
+from tests.cluster.test_upgrade import Worker
 from tests.support.ports import free_port
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES_0_1, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -89,12 +89,11 @@ def test_fifty_members_of_which_one_fails_one_hangs_and_one_is_killed(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("commit", ["87ef7b9", "a6a80e1"])
+@pytest.mark.parametrize("commit", RELEASES_0_1)
 def test_earlier_release_reads_a_failure_as_data_and_can_forward_it(
     commit: str, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    is_first = commit == "87ef7b9"
-    old = first_release(tmp_path_factory) if is_first else unpack_release(commit, tmp_path_factory)
+    old = unpack_release(commit, tmp_path_factory)
     with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("new") as requests:
         workers.append(Worker(old, free_port(), "old", [node.endpoint], CALLER))
         assert requests.get(timeout=60).fail("no such user")

@@ -21,7 +21,7 @@ from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
 from tests.support.internals import core_of, engine_of
 from tests.support.ports import free_port
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -65,15 +65,7 @@ node.close()
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return first_release(tmp_path_factory)
-
-
-def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The first release, less a socket option that makes libzmq abort at random."""
-    place = unpack_release("87ef7b9", tmp_path_factory)
-    with (place / "crdtpubsub/transport/security.py").open("a") as source:
-        source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
-    return place
+    return unpack_release("87ef7b9", tmp_path_factory)
 
 
 class Worker:
@@ -140,9 +132,11 @@ def seeds(released: Path, workers: list[Worker]) -> list[str]:
 @pytest.mark.parametrize(
     "back", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["upgrade", "downgrade"]
 )
+@pytest.mark.parametrize("commit", [RELEASES[0], RELEASES[-1]])
 def test_a_rolling_upgrade_loses_no_member_and_no_message(
-    released: Path, workers: list[Worker], back: bool
+    commit: str, workers: list[Worker], back: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    released = unpack_release(commit, tmp_path_factory)
     before, after = (ROOT, released) if back else (released, ROOT)
     ports = [free_port() for _ in range(NODES)]
     seeds = [f"tcp://127.0.0.1:{port}" for port in ports[:2]]
@@ -169,15 +163,16 @@ def test_a_rolling_upgrade_loses_no_member_and_no_message(
 
 @pytest.mark.nightly
 def test_all_releases_detect_failures_together(
-    released: Path, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
+    workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """One node of each release is stopped, resumes and is killed; the other three watch."""
-    packages = (released, unpack_release("a6a80e1", tmp_path_factory), ROOT) * 2
+    """One node of each release is stopped, resumes and is killed; another one watches."""
+    packages = (*(unpack_release(commit, tmp_path_factory) for commit in RELEASES), ROOT) * 2
     ports = [free_port() for _ in packages]
     for number, (package, port) in enumerate(zip(packages, ports, strict=True)):
         workers.append(Worker(package, port, f"w{number}", [f"tcp://127.0.0.1:{ports[0]}"]))
         assert workers[-1].answer() == "ready"
-    watchers, victims = workers[:3], workers[3:]
+    half = len(workers) // 2
+    watchers, victims = workers[:half], workers[half:]
 
     def until_all_count(members: int, among: list[Worker]) -> None:
         ends_s = time.monotonic() + 60.0
@@ -185,14 +180,18 @@ def test_all_releases_detect_failures_together(
             assert time.monotonic() < ends_s, counts
             time.sleep(0.05)
 
-    until_all_count(6, workers)
-    for number, members in ((signal.SIGSTOP, 3), (signal.SIGCONT, 6), (signal.SIGKILL, 3)):
+    until_all_count(2 * half, workers)
+    for number, members in (
+        (signal.SIGSTOP, half),
+        (signal.SIGCONT, 2 * half),
+        (signal.SIGKILL, half),
+    ):
         for victim in victims:
             victim.signal(number)
         until_all_count(members, workers[:members])
     for watcher in watchers:
-        assert set(watcher.ask("left")) == {"w3", "w4", "w5"}
-        assert watcher.ask("publish", "after") == 3
+        assert set(watcher.ask("left")) == {victim.name for victim in victims}
+        assert watcher.ask("publish", "after") == half
 
 
 LISTENER: Final = """
@@ -363,14 +362,15 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
             assert worker.ask("unknown") == 0
 
 
-@pytest.mark.parametrize("upgraded", ["sharded", "full"])
+@pytest.mark.parametrize(
+    ("upgraded", "commit"),
+    [("sharded", "87ef7b9"), ("full", "a6a80e1"), ("sharded", "c2cf8e1"), ("full", "c2cf8e1")],
+)
 def test_full_node_deletes_a_channel_on_sharded_nodes(
-    upgraded: str, released: Path, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
+    upgraded: str, commit: str, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    packages = released, ROOT, ROOT
-    if upgraded == "full":
-        sharded = unpack_release("a6a80e1", tmp_path_factory)
-        packages = ROOT, sharded, sharded
+    old = unpack_release(commit, tmp_path_factory)
+    packages = (ROOT, old, old) if upgraded == "full" else (old, ROOT, ROOT)
     ports = [free_port() for _ in range(3)]
     seeds = [f"tcp://127.0.0.1:{ports[0]}"]
     for port, package, name in zip(ports, packages, ("full", "sharded1", "sharded2"), strict=True):
@@ -379,7 +379,7 @@ def test_full_node_deletes_a_channel_on_sharded_nodes(
     for worker in workers:
         assert worker.ask("wait", 3) == ["full", "sharded1", "sharded2"]
     assert workers[0].ask("delete") == 3
-    if upgraded == "full":
+    if commit == "a6a80e1":
         assert workers[0].ask("converged") == [], "it skipped these peers"
     for worker in workers:
         assert worker.ask("exit") == "removed"

@@ -1,4 +1,4 @@
-"""Import paths and pickles of both releases keep working."""
+"""The public names, import paths and pickles of all releases keep working."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import pickle
 import subprocess
 import sys
+from dataclasses import fields, is_dataclass
 from importlib import import_module
 from pathlib import Path
 
@@ -15,12 +16,46 @@ import pytest
 import crdtpubsub
 from crdtpubsub import sim
 from crdtpubsub.support.aliases import MOVED
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES, RELEASES_0_1, ROOT, unpack_release
 
 MODULES_OF_CLASSES = """
 import json, crdtpubsub, crdtpubsub.sim
 found = [getattr(m, name) for m in (crdtpubsub, crdtpubsub.sim) for name in m.__all__]
 print(json.dumps([(x.__module__, x.__name__) for x in found if isinstance(x, type)]))
+"""
+
+SURFACE = """
+import importlib, inspect, json, pathlib
+
+def describe(name, value):
+    yield name
+    if inspect.isfunction(value := getattr(value, "__func__", value)):
+        parameters = inspect.signature(value).parameters.values()
+        for place, x in enumerate(parameters):
+            if x.name.startswith("_"):
+                continue
+            if x.kind in (x.POSITIONAL_ONLY, x.POSITIONAL_OR_KEYWORD):
+                yield f"{name} takes {x.name} at {place}"
+            if x.kind in (x.KEYWORD_ONLY, x.POSITIONAL_OR_KEYWORD):
+                yield f"{name} takes {x.name}="
+            if x.default is not x.empty:
+                yield f"{name} has a default for {x.name}"
+
+CREATED_BY_NODES = "Client", "Events", "Scope", "Subscription", "Watch"
+PARTS = ".asgi .broadcaster .coordination .django .metrics .sim .socketio .testing"
+facts = []
+for part in "", *PARTS.split():
+    # An editable install would find the modules of today.
+    if part and not list(pathlib.Path("crdtpubsub").glob(part[1:] + "*")):
+        continue
+    module = importlib.import_module("crdtpubsub" + part)
+    for name in getattr(module, "__all__", ()):
+        facts += describe(f"{part}.{name}", value := getattr(module, name))
+        for key in dir(value) if inspect.isclass(value) else ():
+            constructor = key == "__init__" and name.removeprefix("Sync") not in CREATED_BY_NODES
+            if constructor or not key.startswith("_"):
+                facts += describe(f"{part}.{name}.{key}", getattr(value, key, None))
+print(json.dumps(facts))
 """
 
 PICKLES = """
@@ -44,6 +79,7 @@ async def main():
             member=member, snapshot=snapshot, receipt=receipt, message=message, request=request,
             exit=await client.get(), address=client.address, peer=b.peers()[0], stats=b.stats(),
             token=a.token(), config=Config(probe_interval_s=2.0), cause=Cause.OP,
+            change=Change((member,), (), (), Cause.OP),
             gap=Gap(a.id, 2), limit=LimitReached("peers_full", "", 1),
             error=InvalidNameError(kind="channel", text="", complaint="it is empty"),
         )
@@ -60,9 +96,19 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=["87ef7b9", "a6a80e1"])
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack_release(request.param, tmp_path_factory)
+@pytest.fixture(scope="module", params=RELEASES)
+def commit(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack_release(commit, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def surface() -> set[str]:
+    return set(json.loads(run_in(ROOT, SURFACE)))
 
 
 def run_in(release: Path, program: str) -> bytes:
@@ -78,21 +124,35 @@ def test_public_classes_can_be_imported_from_their_old_modules(release: Path) ->
         assert getattr(import_module(module), name) is today
 
 
+def test_public_names_and_arguments_of_a_release_remain(release: Path, surface: set[str]) -> None:
+    facts = json.loads(run_in(release, SURFACE))
+    assert ".Node.publish takes confirm=" in facts
+    gone = [fact for fact in facts if fact not in surface]
+    assert not gone, "\n".join(gone)
+
+
 @pytest.mark.net
-def test_pickles_of_a_release_are_read(release: Path) -> None:
+def test_pickles_of_a_release_are_read(commit: str, release: Path) -> None:
     pickles = pickle.loads(run_in(release, PICKLES))
     assert {"member", "receipt", "exit", "token", "stats", "peer", "gap", "error"} <= pickles.keys()
     for name, (data, old_repr) in pickles.items():
         value = pickle.loads(data)
+        if is_dataclass(value):
+            assert [x.name for x in fields(value) if not hasattr(value, x.name)] == [], name
         if name == "request":
             assert (value.data, value.wants_reply) == ("ping", False)
+        elif name == "config" and commit not in RELEASES_0_1:
+            assert repr(value).startswith(old_repr[:-1])
+        elif name == "change" and commit in RELEASES_0_1:
+            assert repr(value) == f"{old_repr[:-1]}, superseded=())"
         elif name == "config":
             assert value == crdtpubsub.Config(probe_interval_s=2.0, link_credit_bytes=1024 * 1024)
-        elif name == "peer":
+        elif name == "peer" and commit in RELEASES_0_1:
             assert repr(value).startswith(f"{old_repr[:-1]}, host=None, pid=None, ")
         else:
             assert repr(value) == old_repr
     assert pickle.loads(pickles["receipt"][0]).held == ()
+    assert pickle.loads(pickles["change"][0]).superseded == ()
     assert pickle.loads(pickles["exit"][0]).replaced is False
 
 

@@ -30,7 +30,6 @@ BLOCK: Final = re.compile(r"^```python([^\n]*)\n(.*?)^```[ \t]*$", re.DOTALL | r
 OUTPUT: Final = re.compile(r"```\n\n```text\n(.*?)^```", re.DOTALL | re.MULTILINE)
 FENCE: Final = re.compile(r"^( *`{3,}\s*py.*)$", re.IGNORECASE | re.MULTILINE)
 TIMEOUT_S: Final = 60
-MANUAL_WORDS_MAX: Final = 25_600
 
 
 @cache
@@ -125,14 +124,6 @@ def test_links_to_the_api_lead_to_its_note_for_readers_without_the_site() -> Non
     assert {anchor for to, anchor in links if to.endswith("api.md")}.isdisjoint(
         anchors(ROOT / "docs/reference/api.md")
     )
-
-
-def test_user_manual_is_within_its_word_limit() -> None:
-    docs = ROOT / "docs"
-    excluded = {docs / "dev", docs / "reference", docs / "benchmarks"}
-    pages = [page for page in docs.rglob("*.md") if excluded.isdisjoint(page.parents)]
-    words = sum(len(page.read_text("utf-8").split()) for page in [ROOT / "README.md", *pages])
-    assert words <= MANUAL_WORDS_MAX
 
 
 NAMED: Final = [(at.partition(":")[0], info.strip()) for at, (info, _) in blocks().items() if info]

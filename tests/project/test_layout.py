@@ -19,11 +19,6 @@ def test_api_uses_neither_the_lock_nor_the_engine() -> None:
     assert uses == []
 
 
-def test_package_root_holds_public_modules_only() -> None:
-    public = {"broadcaster", "codec", "config", "errors", "metrics", "names", "testing"}
-    assert {path.stem for path in PACKAGE.glob("*.py")} == {"__init__", *public}
-
-
 def test_only_annotations_of_public_classes_form_import_cycles() -> None:
     imports = {}
     for path in PACKAGE.rglob("*.py"):

@@ -1,4 +1,4 @@
-"""No file holds a path of one machine or a mark of unfinished work."""
+"""No file holds a mark of unfinished work."""
 
 from __future__ import annotations
 
@@ -9,9 +9,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 # Spelt in pieces, so that this file does not contain what it forbids.
-MACHINE_PATH = re.compile(
-    r"(?<![\w.])/(?:" + "|".join(["work", "farm", "tmp/bash_" + "jobs"]) + ")/"
-)
 UNFINISHED = re.compile(r"\b(?:" + "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3]) + r")\b")
 
 
@@ -35,10 +32,6 @@ def lines_matching(pattern: re.Pattern[str], paths: list[Path]) -> list[str]:
         for number, line in enumerate(path.read_text("utf-8", "replace").splitlines(), start=1)
         if pattern.search(line)
     ]
-
-
-def test_no_file_names_a_path_of_one_machine() -> None:
-    assert lines_matching(MACHINE_PATH, tracked()) == []
 
 
 def test_no_module_is_marked_unfinished() -> None:

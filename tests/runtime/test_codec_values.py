@@ -318,8 +318,9 @@ def test_merged_metadata_keeps_typed_values_and_plain_dicts_apart() -> None:
         assert client.meta("room") == {"day": day, "plain": plain, "more": [day, plain]}
 
 
-def test_release_a6a80e1_and_this_code_read_each_other(tmp_path_factory, monkeypatch) -> None:
-    path = unpack_release("a6a80e1", tmp_path_factory) / "crdtpubsub" / "codec.py"
+@pytest.mark.parametrize("commit", ["a6a80e1", "c2cf8e1"])
+def test_release_and_this_code_read_each_other(commit, tmp_path_factory, monkeypatch) -> None:
+    path = unpack_release(commit, tmp_path_factory) / "crdtpubsub" / "codec.py"
     spec = importlib.util.spec_from_file_location("released_codec", path)
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, spec.name, module)
@@ -331,4 +332,4 @@ def test_release_a6a80e1_and_this_code_read_each_other(tmp_path_factory, monkeyp
     values = [noon, noon.date(), time(9, fold=1), timedelta(-1), Decimal("1.10"), uuid4()]
     values += [Shape.TUPLE, Shape.DAY, Right(3), Box([noon]), Cached(["a"])]
     assert through(values, CODEC, released) == through(values, released, CODEC) == values
-    assert through(Job((1, 2)), CODEC, released).item == [1, 2]
+    assert through(Job((1, 2)), CODEC, released).item == ([1, 2] if commit == "a6a80e1" else (1, 2))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId
-from crdtpubsub.support.dataclass import restore_fields
+from crdtpubsub.support.dataclass import loads_old_pickles
 from crdtpubsub.system import monotonic
 from crdtpubsub.wire.payload import ObjectHook, read_headers, unpack, unpack_many
 
@@ -356,6 +356,7 @@ def is_fresh(item: Message | Exit, max_age_s: float) -> bool:
     return now - item._since <= max_age_s and now <= item._until  # type: ignore[union-attr]  # noqa: SLF001
 
 
+@loads_old_pickles
 @dataclass(frozen=True, slots=True)
 class Exit:
     """The item that a client receives when someone else ends one of its memberships.
@@ -375,5 +376,3 @@ class Exit:
     channel: str
     reason: Literal["removed", "closed"]
     replaced: bool = field(default=False, kw_only=True, repr=False, compare=False)
-
-    __setstate__ = restore_fields
