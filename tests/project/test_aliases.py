@@ -7,7 +7,7 @@ import os
 import pickle
 import subprocess
 import sys
-from dataclasses import fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass
 from importlib import import_module
 from pathlib import Path
 
@@ -57,6 +57,20 @@ for part in "", *PARTS.split():
                 facts += describe(f"{part}.{name}.{key}", getattr(value, key, None))
 print(json.dumps(facts))
 """
+
+NAMED_FIELDS = """
+import dataclasses, pickle, sys, crdtpubsub, crdtpubsub.sim
+found = []
+for cls in [getattr(m, name) for m in (crdtpubsub, crdtpubsub.sim) for name in m.__all__]:
+    if isinstance(cls, type) and dataclasses.is_dataclass(cls):
+        if cls.__reduce__ is object.__reduce__:
+            value, names = object.__new__(cls), [x.name for x in dataclasses.fields(cls)]
+            for name in names:
+                object.__setattr__(value, name, name)
+            found.append((value, names))
+sys.stdout.buffer.write(pickle.dumps(found))
+"""
+"""Pickles an instance of each public dataclass, in which each field holds its own name."""
 
 PICKLES = """
 import asyncio, pickle, sys
@@ -129,6 +143,18 @@ def test_public_names_and_arguments_of_a_release_remain(release: Path, surface: 
     assert ".Node.publish takes confirm=" in facts
     gone = [fact for fact in facts if fact not in surface]
     assert not gone, "\n".join(gone)
+
+
+def test_every_public_dataclass_of_a_release_loads_whole(release: Path) -> None:
+    found = pickle.loads(run_in(release, NAMED_FIELDS))
+    assert len(found) > 20
+    wrong = []
+    for value, names in found:
+        for name in {*names, *(each.name for each in fields(value))}:
+            loaded = getattr(value, name, MISSING)
+            if loaded is MISSING or (name in names and loaded != name):
+                wrong.append(f"{type(value).__name__}.{name}")
+    assert not wrong, " ".join(wrong)
 
 
 @pytest.mark.net
