@@ -22,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from contextlib import suppress
 from random import Random
 from time import monotonic
 from typing import Any, Final
@@ -31,6 +30,7 @@ from benchmarks.harness.output import emit, parser
 from benchmarks.harness.processes import Child, Children, Pipe
 from benchmarks.harness.waits import linked
 from crdtpubsub import Node, QueueFullError, Receipt
+from tests.support.lines import Line
 from tests.support.ports import free_port
 
 SURE, LOOSE = "sure", "loose"
@@ -117,80 +117,7 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
 # ---------------------------------------------------------------- the network
 
 
-class Proxy:
-    """A TCP proxy in front of one node."""
-
-    def __init__(self, target_port: int) -> None:
-        self.target_port = target_port
-        self.port = 0
-        self.speaks = asyncio.Event()  # while cleared, bytes from dialling peers are held back
-        self.speaks.set()
-        self._server: asyncio.Server | None = None
-        self._links: set[asyncio.Task[None]] = set()
-
-    @property
-    def endpoint(self) -> str:
-        return f"tcp://{HOST}:{self.port}"
-
-    @property
-    def listening(self) -> bool:
-        return self._server is not None and self._server.is_serving()
-
-    async def listen(self) -> None:
-        self._server = await asyncio.start_server(self._accepted, HOST, self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
-
-    def refuse(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        self.reset()
-
-    async def close(self) -> None:
-        """Stop the proxy, and wait until its sockets are closed."""
-        self.refuse()
-        if self._links:
-            await asyncio.wait(self._links)
-        await asyncio.sleep(0)  # an aborted transport closes its socket in the next turn
-
-    def reset(self) -> None:
-        for link in self._links:
-            link.cancel()
-
-    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._links.add(task)
-        task.add_done_callback(self._links.discard)
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inner: asyncio.StreamWriter | None = None
-        try:
-            answers, inner = await asyncio.open_connection(HOST, self.target_port)
-            there = asyncio.create_task(self._pump(reader, inner, held=True))
-            back = asyncio.create_task(self._pump(answers, writer, held=False))
-            try:
-                await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                there.cancel()
-                back.cancel()
-        except (OSError, asyncio.CancelledError):
-            pass
-        finally:
-            writer.transport.abort()
-            if inner is not None:
-                inner.transport.abort()
-
-    async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, held: bool
-    ) -> None:
-        with suppress(OSError):
-            while data := await reader.read(65_536):
-                if held:
-                    await self.speaks.wait()  # a reset comes first, and these bytes are lost
-                writer.write(data)
-                await writer.drain()
-
-
-async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[str]) -> None:
+async def faults(proxies: list[Line], every_s: float, seed: int, seen: Counter[str]) -> None:
     """Inject one fault at a time until cancelled. The first proxy is the publisher's."""
     rng = Random(seed)
     mine, *theirs = proxies
@@ -200,18 +127,17 @@ async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[
         kind = rng.choice(("to", "from", "both", "one way", "refused"))
         seen[kind] += 1
         if kind in ("to", "both"):
-            there.reset()
+            await there.drop()
         if kind in ("from", "both"):
-            mine.reset()
+            await mine.drop()
         if kind == "one way":
             cut = rng.choice(proxies)
-            cut.speaks.clear()
+            cut.silence()
             await asyncio.sleep(1.0)
-            cut.reset()
-            await asyncio.sleep(0)  # its links are cancelled before they go on
-            cut.speaks.set()
+            await cut.drop()
+            cut.mend()
         if kind == "refused":
-            there.refuse()
+            await there.close()
             await asyncio.sleep(0.5)
             await there.listen()
 
@@ -220,7 +146,7 @@ async def faults(proxies: list[Proxy], every_s: float, seed: int, seen: Counter[
 
 
 async def measure(messages: int, receivers: int, every_s: float, seed: int) -> dict[str, object]:
-    proxies = [Proxy(free_port()) for _ in range(receivers + 1)]
+    proxies = [Line(free_port()) for _ in range(receivers + 1)]
     for proxy in proxies:
         await proxy.listen()
     seen: Counter[str] = Counter()
@@ -240,9 +166,8 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
         breaking.cancel()
         await asyncio.wait([breaking])
         for proxy in proxies:
-            proxy.speaks.set()
-            if not proxy.listening:
-                await proxy.listen()
+            proxy.mend()
+            await proxy.listen()
         unsettled = await settled(talker, list(listeners.values()))
         verdict: Counter[str] = Counter(unaccounted=unsettled)
         for owner, listener in listeners.items():

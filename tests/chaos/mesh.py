@@ -14,46 +14,29 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
+from crdtpubsub.cli.demo.proxy import Link, Proxy
 from tests.chaos.arena import Arena
 from tests.chaos.schedule import Way
-from tests.cluster.cluster import Cluster, Process, Proxy
+from tests.cluster.cluster import Process
 from tests.support.ports import free_port
 
-CHUNK_BYTES: Final = 65_536
 RESETS: Final = struct.pack("ii", 1, 0)
 """SO_LINGER: closing sends a reset at once."""
-
-
-class _Node(Process):
-    def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
-        super().__init__(cluster, name, flags)
-        assert isinstance(cluster, Mesh)
-        self.module = cluster.module
-        self.proxy = _Line(cluster, self)
 
 
 class _Line(Proxy):
     """The proxy of one node."""
 
-    def __init__(self, mesh: Mesh, process: Process) -> None:
-        super().__init__(mesh, process)
+    def __init__(self, mesh: Mesh, name: str) -> None:
+        super().__init__(mesh, name)
         self._mesh = mesh
-        self._sockets: dict[asyncio.Task[None], tuple[socket.socket, socket.socket]] = {}
-        self._half_closed: set[asyncio.Task[None]] = set()
+        self._half_closed: list[Link] = []
 
-    async def forward(
-        self, link: asyncio.Task[None], outer: socket.socket, inner: socket.socket
-    ) -> None:
-        self._sockets[link] = (outer, inner)
-        link.add_done_callback(self._forget)
-        await super().forward(link, outer, inner)
-
-    async def pass_on(self, link: asyncio.Task[None], data: bytes, *, inward: bool) -> bytes | None:
+    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes | None:
         """Hold back what is cut, delay what is slow, swallow what was to end."""
-        who, me = self.dialler(link), self.process.name
-        if not who:
+        if not link.dialler:
             return data  # ZeroMQ's greeting: the dialling node is not known yet
-        way = (who, me) if inward else (me, who)
+        way = (link.dialler, self.name) if inward else (self.name, link.dialler)
         while self._mesh.drops(way):
             await self._mesh.changed()
         if self._mesh.rejects(way):
@@ -62,33 +45,36 @@ class _Line(Proxy):
         await asyncio.sleep(self._mesh.delay_s(way, len(data)))
         return b"" if inward and link in self._half_closed else data
 
-    def _forget(self, link: asyncio.Task[None]) -> None:
-        self._sockets.pop(link, None)
-        self._half_closed.discard(link)
-
-    def reset_soon(self, link: asyncio.Task[None]) -> None:
+    def reset_soon(self, link: Link) -> None:
         """When this link is closed, both ends get a reset."""
-        for end in self._sockets.get(link, ()):
+        for end in link.writers:
             with contextlib.suppress(OSError):
-                end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESETS)
+                end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESETS)
 
     async def reset(self, others: Iterable[str]) -> None:
         wanted = set(others)
-        for link in [link for link in self._sockets if self.dialler(link) in wanted]:
-            self.reset_soon(link)
-        await self.cut(wanted)
+        for link in self._links.values():
+            if link.dialler in wanted:
+                self.reset_soon(link)
+        await self.drop(wanted)
 
     def half_close(self, others: Iterable[str]) -> int:
         """The node reads the end of these streams, while the other direction stays open."""
         wanted = set(others)
-        done = 0
-        for link, (_, inner) in list(self._sockets.items()):
-            if self.dialler(link) in wanted:
-                with contextlib.suppress(OSError):
-                    inner.shutdown(socket.SHUT_WR)
-                    self._half_closed.add(link)
-                    done += 1
-        return done
+        links = [link for link in self._links.values() if link.dialler in wanted]
+        self._half_closed += links
+        for link in links:
+            with contextlib.suppress(OSError):
+                link.writers[-1].write_eof()
+        return len(links)
+
+
+class _Node(Process):
+    proxy_class = _Line
+
+    def __init__(self, mesh: Mesh, name: str, flags: tuple[str, ...]) -> None:
+        super().__init__(mesh, name, flags)
+        self.module = mesh.module
 
 
 class Mesh(Arena):

@@ -67,7 +67,7 @@ class _Node(Process):
     def endpoint(self) -> str:
         return f"tcp://{self.ip}:{self.port}"
 
-    def address(self) -> dict[str, object]:
+    async def address(self) -> dict[str, object]:
         return {"bind": self.endpoint, "insecure": True}
 
 

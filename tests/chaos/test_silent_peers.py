@@ -74,7 +74,7 @@ class Direct(Process):
     def endpoint(self) -> str:
         return f"tcp://127.0.0.1:{self.port}"
 
-    def address(self) -> dict[str, object]:
+    async def address(self) -> dict[str, object]:
         return {"bind": self.endpoint}
 
 

@@ -18,7 +18,6 @@ import json
 import os
 import re
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -28,6 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
+from crdtpubsub.cli.demo.proxy import Network, Proxy
 from tests.support.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -36,7 +36,6 @@ WAIT_S: Final = 20.0
 """Longer than that of `tests.support.nodes`: it covers the start of a process."""
 POLL_S: Final = 0.005
 NODE_ID_BYTES: Final = 16
-SNIFFED_BYTES_MAX: Final = 16_384
 
 NO_SUSPICION: Final = {"suspicion_mult": 200.0, "forget_after_s": 100_000.0}
 """Settings under which missed probes take longer than `WAIT_S` to hide a node.
@@ -107,6 +106,7 @@ class Process:
     """The parent's handle on a child node. Each command of `tests.cluster.child` is a method."""
 
     module = "tests.cluster.child"
+    proxy_class = Proxy
     wrapper: tuple[str, ...] = ()
     """A command prefix for the interpreter, such as one that sets a namespace or limits."""
 
@@ -116,7 +116,8 @@ class Process:
         self.flags = flags
         self.id = ""
         self.port = free_port()
-        self.proxy = Proxy(cluster, self)
+        self.proxy = self.proxy_class(cluster, name)
+        self.proxy.port = free_port()  # others name it as a seed before it listens
         self.errors: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `stop`
         self._process: asyncio.subprocess.Process | None = None
         self._serial = count()
@@ -136,23 +137,24 @@ class Process:
 
     @property
     def endpoint(self) -> str:
-        return f"tcp://127.0.0.1:{self.proxy.port}"
+        return self.proxy.endpoint
 
-    def address(self) -> dict[str, object]:
+    async def address(self) -> dict[str, object]:
         """Where the node listens, and how others reach it."""
-        self.proxy.listen()
+        self.proxy.target_port = self.port
+        await self.proxy.listen()
         return {"bind": f"tcp://127.0.0.1:{self.port}", "advertise": self.endpoint}
 
     def moves(self) -> None:
         """Give the process new addresses at its next start."""
         assert not self.running
         self.port = free_port()
-        self.proxy = Proxy(self.cluster, self)
+        self.proxy.port = free_port()
 
     async def start(self, seeds: Iterable[str], **options: object) -> Self:
         """Start a new process at the same address."""
         assert not self.running
-        given = {**self.address(), "name": self.name, "seeds": list(seeds), **options}
+        given = {**await self.address(), "name": self.name, "seeds": list(seeds), **options}
         self._process = await asyncio.create_subprocess_exec(
             *self.wrapper,
             sys.executable,
@@ -167,7 +169,7 @@ class Process:
             limit=2**26,
         )
         self.id = (await self._line())["id"]
-        self.cluster.node_ids[bytes.fromhex(self.id)] = self.name
+        self.cluster.knows(self.id, self.name)
         await self.ask("start")
         return self
 
@@ -277,107 +279,13 @@ class Process:
         self.errors.close()
 
 
-class Proxy:
-    """A TCP proxy in front of one node, which forwards bytes unless the link is cut."""
-
-    def __init__(self, cluster: Cluster, process: Process) -> None:
-        self.cluster = cluster
-        self.process = process
-        self.port = free_port()
-        self._listener: socket.socket | None = None
-        self._links: dict[asyncio.Task[None], str] = {}  # caller's name, "" while unknown
-
-    def listen(self) -> None:
-        if self._listener is None:
-            self._listener = socket.create_server(("127.0.0.1", self.port), backlog=1024)
-            self._listener.setblocking(False)
-            asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
-
-    async def close(self) -> None:
-        """Stop listening, so that new connections are refused."""
-        if self._listener is not None:
-            asyncio.get_running_loop().remove_reader(self._listener)
-            self._listener.close()
-            self._listener = None
-        await _cancelled(self._links)
-
-    async def cut(self, others: Iterable[str]) -> None:
-        """Drop the connections of these nodes, and those not yet identified."""
-        wanted = {*others, ""}
-        await _cancelled([task for task, name in self._links.items() if name in wanted])
-
-    def dialler(self, link: asyncio.Task[None]) -> str:
-        """Return the caller's name, or "" if it is still unknown or the link has ended."""
-        return self._links.get(link, "")
-
-    def _accept(self, listener: socket.socket) -> None:
-        # Not `loop.sock_accept`: a connection is lost, open, when that is cancelled too late.
-        with contextlib.suppress(BlockingIOError, ConnectionError):
-            outer, _address = listener.accept()
-            task = asyncio.create_task(self._link(outer))
-            self._links[task] = ""
-
-            def ended(task: asyncio.Task[None]) -> None:
-                del self._links[task]
-                outer.close()
-
-            task.add_done_callback(ended)
-
-    async def _link(self, outer: socket.socket) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        outer.setblocking(False)
-        with socket.socket() as inner:
-            inner.setblocking(False)
-            with contextlib.suppress(OSError):
-                address = ("127.0.0.1", self.process.port)
-                await asyncio.get_running_loop().sock_connect(inner, address)
-                inward = asyncio.create_task(self.forward(task, outer, inner))
-                outward = asyncio.create_task(self._answer(task, inner, outer))
-                try:
-                    await asyncio.wait((inward, outward), return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    await _cancelled((inward, outward))
-
-    async def pass_on(self, link: asyncio.Task[None], data: bytes, *, inward: bool) -> bytes | None:
-        """Return the bytes to forward now, or None to end the link."""
-        cut = inward and self.cluster.is_cut(self.dialler(link), self.process.name)
-        return None if cut else data
-
-    async def forward(
-        self, link: asyncio.Task[None], outer: socket.socket, inner: socket.socket
-    ) -> None:
-        """Forward from the caller to the node; stop if the caller turns out to be cut off."""
-        loop = asyncio.get_running_loop()
-        sniffed = bytearray()
-        with contextlib.suppress(OSError):
-            while data := await loop.sock_recv(outer, 65_536):
-                if not self._links[link] and len(sniffed) < SNIFFED_BYTES_MAX:
-                    sniffed += data
-                    self._links[link] = self.cluster.who(sniffed)
-                if (rest := await self.pass_on(link, data, inward=True)) is None:
-                    return
-                await loop.sock_sendall(inner, rest)
-
-    async def _answer(
-        self, link: asyncio.Task[None], inner: socket.socket, outer: socket.socket
-    ) -> None:
-        """Forward from the node to the caller. Only ZeroMQ's own frames go this way."""
-        loop = asyncio.get_running_loop()
-        with contextlib.suppress(OSError):
-            while data := await loop.sock_recv(inner, 65_536):
-                if (rest := await self.pass_on(link, data, inward=False)) is None:
-                    return
-                await loop.sock_sendall(outer, rest)
-
-
-class Cluster:
+class Cluster(Network):
     """Processes by name. Whatever happens, none of them survives `async with`."""
 
     def __init__(self, *, flags: tuple[str, ...] = STRICT) -> None:
+        super().__init__()
         self.flags = flags
         self.processes: dict[str, Process] = {}
-        self.node_ids: dict[bytes, str] = {}
         self._cuts: set[frozenset[str]] = set()
 
     async def __aenter__(self) -> Self:
@@ -445,29 +353,14 @@ class Cluster:
             for there in groups[here + 1 :]:
                 self._cuts |= {frozenset((a, b)) for a in group for b in there}
         for process in self.processes.values():
-            await process.proxy.cut(a for a in self.processes if self.is_cut(a, process.name))
+            await process.proxy.drop(a for a in self.processes if self.divided(a, process.name))
 
     def heal(self) -> None:
         """Allow links again; the nodes reconnect by themselves."""
         self._cuts.clear()
 
-    def is_cut(self, one: str, other: str) -> bool:
+    def divided(self, one: str, other: str) -> bool:
         return frozenset((one, other)) in self._cuts
-
-    def who(self, said: bytes | bytearray) -> str:
-        """Identify the sender by the first node id in these bytes, which heads the frame."""
-        found = [
-            (at, name) for node_id, name in self.node_ids.items() if (at := said.find(node_id)) >= 0
-        ]
-        return min(found)[1] if found else ""
-
-
-async def _cancelled(tasks: Iterable[asyncio.Task[None]]) -> None:
-    waiting = list(tasks)
-    for task in waiting:
-        task.cancel()
-    if waiting:
-        await asyncio.wait(waiting)
 
 
 async def until_down(process: Process, *nodes: str) -> float:

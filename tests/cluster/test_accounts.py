@@ -36,7 +36,7 @@ async def test_sent_is_received_and_counted_once_through_link_resets() -> None:
                 a.ask("flood", channel="room", size_bytes=20_000, count=BURST)
             )
             await until(partial(more_than, received, before + BURST // 10))
-            await b.proxy.cut(["a"])
+            await b.proxy.drop(["a"])
             for outcome, count in (await flood)["outcomes"].items():
                 outcomes[outcome] = outcomes.get(outcome, 0) + count
             await equals(received, resets * BURST)

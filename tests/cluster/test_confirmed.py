@@ -31,7 +31,7 @@ async def test_receipts_are_true_while_links_break_every_two_seconds() -> None:
             while True:
                 await asyncio.sleep(RESET_EVERY_S)  # the fault, not a way to wait for anything
                 resets += 1
-                await (b, a)[resets % 2].proxy.cut((("a",), ("b",))[resets % 2])
+                await (b, a)[resets % 2].proxy.drop((("a",), ("b",))[resets % 2])
 
         breaking = asyncio.create_task(breaks())
         told: Counter[str] = Counter()

@@ -87,7 +87,7 @@ async def test_resets_repeat_nothing_between_releases(packages: dict[str, Path])
             )
             await until(partial(has_read, processes[-1], publishers[-1], first))
             for process in processes:
-                await process.proxy.cut(cluster.processes)
+                await process.proxy.drop(cluster.processes)
             await bursts
             await cluster.meshed(*processes)
             await cluster.settle(*processes)

@@ -4,76 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
 from crdtpubsub import Config
 from tests.cluster.cluster import Cluster, Process, until
 from tests.support.coroutines import async_test
+from tests.support.lines import Line
 
 pytestmark = pytest.mark.net
 
 MBIT_BYTES_PER_S = 125_000
 KIB = 1024
-
-
-class SlowLine:
-    """A proxy in front of a node that limits the bytes per second in each direction."""
-
-    def __init__(self, port: int, bytes_per_s: int) -> None:
-        self.port = port
-        self.bytes_per_s = bytes_per_s
-        self.late_s = 0.0  # the longest stall of this proxy, on a busy machine
-        self.server: asyncio.Server
-        self.tasks: set[asyncio.Task[None]] = set()
-
-    @property
-    def endpoint(self) -> str:
-        return f"tcp://127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
-
-    async def serve(self, outer: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self.tasks.add(task)
-        try:
-            inner, out = await asyncio.open_connection("127.0.0.1", self.port, limit=4 * KIB)
-            try:
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(self.pump(outer, out))
-                    group.create_task(self.pump(inner, back))
-            finally:
-                out.transport.abort()
-        except* (OSError, asyncio.CancelledError):
-            pass
-        finally:
-            back.transport.abort()
-            self.tasks.discard(task)
-
-    async def pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        loop = asyncio.get_running_loop()
-        free_at = loop.time()
-        while data := await reader.read(2 * KIB):
-            free_at = max(free_at, loop.time()) + len(data) / self.bytes_per_s
-            await asyncio.sleep(free_at - loop.time())
-            self.late_s = max(self.late_s, loop.time() - free_at)
-            writer.write(data)
-            await writer.drain()
-        raise ConnectionResetError  # ends the other direction too
-
-
-@asynccontextmanager
-async def slow_line(port: int, bytes_per_s: int) -> AsyncIterator[SlowLine]:
-    line = SlowLine(port, bytes_per_s)
-    line.server = await asyncio.start_server(line.serve, "127.0.0.1", 0, limit=4 * KIB)
-    try:
-        yield line
-    finally:
-        line.server.close()
-        for task in list(line.tasks):
-            task.cancel()
-        await asyncio.gather(*line.tasks, return_exceptions=True)
 
 
 async def watch(processes: list[Process], seen: set[str]) -> None:
@@ -89,7 +31,7 @@ async def send_over_a_slow_line(size_bytes: int, patience_s: float) -> None:
         a, b = Process(cluster, "a", cluster.flags), Process(cluster, "b", cluster.flags)
         cluster.processes.update(a=a, b=b)
         ends = {
-            process.name: await lines.enter_async_context(slow_line(process.port, MBIT_BYTES_PER_S))
+            process.name: await lines.enter_async_context(Line(process.port, MBIT_BYTES_PER_S))
             for process in (a, b)
         }
         await a.start([], advertise=ends["a"].endpoint)

@@ -229,8 +229,9 @@ async def test_partition_and_heal(quorum: int) -> None:
         network.processes.update(places)
         seeds, place_of = [place.endpoint for place in places.values()], {}
         for name, place in places.items():
-            child = await fleet.create(quorum, seeds=seeds, config=QUICK, **place.address())
-            network.node_ids[bytes.fromhex(fleet.ids[child])], place_of[child] = name, place
+            child = await fleet.create(quorum, seeds=seeds, config=QUICK, **await place.address())
+            network.knows(fleet.ids[child], name)
+            place_of[child] = place
         for child in place_of:
             child.send(0.0)
         old = await fleet.elected()

@@ -17,7 +17,7 @@ from tests.api.adapters import KINDS, create_node, scope_of
 from tests.runtime.test_gaps import GAP, RELINKING, Log
 from tests.support.coroutines import async_test
 from tests.support.internals import end_holds, silence
-from tests.support.lines import Line, line_to
+from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
 
@@ -34,7 +34,8 @@ class Pair:
         self.peer = there.node.id
 
     async def cut(self) -> None:
-        self.line.cut()
+        self.line.silence()
+        await self.line.drop()
         await until(lambda: not any(peer.linked for peer in self.here.node.peers()))
 
     async def read_until(self, last: object) -> Log:
@@ -50,7 +51,7 @@ class Pair:
 async def pair_of(kind: str, config: Config = RELINKING) -> AsyncIterator[Pair]:
     """Only the publisher has `config`."""
     async with (
-        line_to(port := free_port()) as line,
+        Line(port := free_port()) as line,
         create_node(
             kind, f"tcp://127.0.0.1:{port}", advertise=line.endpoint, config=RELINKING
         ) as there,

@@ -1,56 +1,46 @@
-"""A proxy in front of a node of this process, which a test can cut."""
+"""A proxy in front of one node, which a test can silence or slow down."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from typing import Self
 
-from tests.support.nodes import serving
+from crdtpubsub.cli.demo.proxy import Link, Network, Proxy
 
 
-class Line:
-    """While it is cut, it accepts connections and forwards nothing, like a stopped process."""
+class Line(Proxy):
+    """Forwards to `port`, at most `bytes_per_s` in each direction of a connection."""
 
-    def __init__(self, port: int) -> None:
-        self.endpoint = ""  # for `advertise=`
-        self._port = port
+    def __init__(self, port: int, bytes_per_s: int | None = None) -> None:
+        super().__init__(Network(), "")
+        self.target_port = port
+        self.late_s = 0.0  # the longest stall of a slow line, on a busy machine
+        self._bytes_per_s = bytes_per_s
         self._open = asyncio.Event()
         self._open.set()
-        self._writers: set[asyncio.StreamWriter] = set()
+        if bytes_per_s:
+            self.chunk_bytes = 2048
 
-    def cut(self) -> None:
-        """Reset the connections to the node."""
+    async def __aenter__(self) -> Self:
+        await self.listen()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def silence(self) -> None:
+        """Accept connections, but hold back all bytes for the node until `mend`."""
         self._open.clear()
-        for writer in self._writers:
-            writer.transport.abort()
 
     def mend(self) -> None:
         self._open.set()
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, asyncio.CancelledError):
+    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes:
+        if inward:
             await self._open.wait()
-            inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self._port)
-            self._writers.add(writer)
-            try:
-                await asyncio.gather(_copy(reader, inner_writer), _copy(inner_reader, writer))
-            finally:
-                self._writers.discard(writer)
-                inner_writer.transport.abort()
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):
-        while data := await reader.read(65_536):
-            writer.write(data)
-            await writer.drain()
-    writer.transport.abort()
-
-
-@asynccontextmanager
-async def line_to(port: int) -> AsyncIterator[Line]:
-    line = Line(port)
-    async with serving(line.serve) as outer_port:
-        line.endpoint = f"tcp://127.0.0.1:{outer_port}"
-        yield line
+        if self._bytes_per_s:
+            now = asyncio.get_running_loop().time
+            due_at = now() + len(data) / self._bytes_per_s
+            await asyncio.sleep(due_at - now())
+            self.late_s = max(self.late_s, now() - due_at)
+        return data

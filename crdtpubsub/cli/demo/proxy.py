@@ -2,7 +2,7 @@
 
 A proxy identifies the dialling node by the node id in the first frame of a connection. It drops a
 connection across a cut before forwarding that frame, so both ends see something like a failed
-router.
+router. Tests and benchmarks add other faults by overriding `Proxy.pass_on`.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from typing import Final
 
 HOST: Final = "127.0.0.1"
-CHUNK_BYTES: Final = 65_536
 SNIFFED_BYTES_MAX: Final = 16_384
 """ZeroMQ's handshake and our first frame fit in it many times."""
 
@@ -66,8 +66,20 @@ class Network:
         await asyncio.gather(*(proxy.close() for proxy in self._proxies.values()))
 
 
+@dataclass
+class Link:
+    """One connection through a proxy."""
+
+    writers: list[asyncio.StreamWriter]
+    """To the dialler and, once connected, to the node."""
+    dialler: str = ""
+    """The name of the dialling node, or '' until it is identified."""
+
+
 class Proxy:
     """What the others dial in place of one node."""
+
+    chunk_bytes = 65_536
 
     def __init__(self, network: Network, name: str) -> None:
         self.name = name
@@ -76,8 +88,7 @@ class Proxy:
         """Where the node itself listens."""
         self._network = network
         self._server: asyncio.Server | None = None
-        self._links: dict[asyncio.Task[None], str] = {}
-        """Connection task -> name of the dialling node, or '' until it is identified."""
+        self._links: dict[asyncio.Task[None], Link] = {}
 
     @property
     def endpoint(self) -> str:
@@ -88,7 +99,7 @@ class Proxy:
         """Take connections, at the same port as before."""
         if self._server is None:
             self._server = server = await asyncio.start_server(
-                self._accepted, HOST, self.port, backlog=256, start_serving=False
+                self._accepted, HOST, self.port, backlog=1024, start_serving=False
             )
             self.port = server.sockets[0].getsockname()[1]
             await server.start_serving()  # if Ctrl-C cancels this, `refuse` finds the server
@@ -99,10 +110,10 @@ class Proxy:
             self._server.close()
             self._server = None
 
-    async def drop(self, others: Iterable[str]) -> None:
+    async def drop(self, others: Iterable[str] = ()) -> None:
         """Close the connections from these nodes, and all unidentified connections."""
         wanted = {*others, ""}
-        await _cancel_all([task for task, who in self._links.items() if who in wanted])
+        await _cancel_all([task for task, link in self._links.items() if link.dialler in wanted])
 
     async def close(self) -> None:
         # asyncio leaks a connection that it has accepted, but not yet set up, when its server
@@ -117,18 +128,23 @@ class Proxy:
             self.refuse()
         await _cancel_all(list(self._links))
 
+    async def pass_on(self, link: Link, data: bytes, *, inward: bool) -> bytes | None:
+        """Return the bytes to forward, or None to end the link. `inward` means to the node."""
+        return None if inward and self._network.divided(link.dialler, self.name) else data
+
     def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._links[task] = ""
+        link = Link([writer])
+        task = asyncio.get_running_loop().create_task(self._serve(link, reader))
+        self._links[task] = link
         task.add_done_callback(self._links.pop)
         task.add_done_callback(lambda _: writer.transport.abort())  # if cancelled before it began
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inner: asyncio.StreamWriter | None = None
+    async def _serve(self, link: Link, reader: asyncio.StreamReader) -> None:
         try:
             answers, inner = await asyncio.open_connection(HOST, self.target_port)
-            forward = asyncio.create_task(self._forward(reader, inner, asyncio.current_task()))
-            back = asyncio.create_task(_pump(answers, writer))
+            link.writers.append(inner)
+            forward = asyncio.create_task(self._pump(link, reader, inward=True))
+            back = asyncio.create_task(self._pump(link, answers, inward=False))
             try:  # one direction that ends ends the link
                 await asyncio.wait((forward, back), return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -136,33 +152,21 @@ class Proxy:
         except OSError:
             pass  # nobody listens there: the dialler sees its link close
         finally:
-            await _abort([writer] if inner is None else [writer, inner])
+            await _abort(link.writers)
 
-    async def _forward(
-        self,
-        reader: asyncio.StreamReader,
-        inner: asyncio.StreamWriter,
-        link: asyncio.Task[None] | None,
-    ) -> None:
-        """Forward bytes to the node, unless the dialler turns out to be across a cut."""
-        sniffed = bytearray()
-        who = ""
+    async def _pump(self, link: Link, reader: asyncio.StreamReader, *, inward: bool) -> None:
+        writer, sniffed = link.writers[inward], bytearray()
+        writer.transport.set_write_buffer_limits(0)  # the end of the link would discard a buffer
         with contextlib.suppress(OSError):
-            while data := await reader.read(CHUNK_BYTES):
-                if not who and link is not None and len(sniffed) < SNIFFED_BYTES_MAX:
+            while data := await reader.read(self.chunk_bytes):
+                if inward and not link.dialler and len(sniffed) < SNIFFED_BYTES_MAX:
                     sniffed += data
-                    who = self._links[link] = self._network.who(sniffed)
-                    if who and self._network.divided(who, self.name):
-                        return
-                inner.write(data)
-                await inner.drain()
-
-
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(OSError):
-        while data := await reader.read(CHUNK_BYTES):
-            writer.write(data)
-            await writer.drain()
+                    link.dialler = self._network.who(sniffed)
+                if (passed := await self.pass_on(link, data, inward=inward)) is None:
+                    return
+                if passed:
+                    writer.write(passed)
+                    await writer.drain()
 
 
 async def _abort(writers: Collection[asyncio.StreamWriter]) -> None:
