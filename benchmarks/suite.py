@@ -55,6 +55,9 @@ BENCHMARKS: Final = {
     "join_under_load": Benchmark("--memberships 2000"),
     "slow_reader": Benchmark("--messages 50"),
     "confirmed_under_resets": Benchmark("--messages 300 --receivers 1", "--messages 50000"),
+    "workloads": Benchmark(
+        "--repeat 1 --scale 0.002 --cases plain rpc", "--repeat 1", standard=False
+    ),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
     "failure_traffic": Benchmark("--nodes 8", standard=False),

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from benchmarks.harness.namespace import enter_namespace, in_namespace
 from benchmarks.harness.output import facts, log, parser, print_line
-from benchmarks.systems.registry import OURS, SYSTEMS
+from benchmarks.systems.registry import OURS, SYSTEMS, System
 
 Numbers = Mapping[str, float | None]
 """The figures of one run; None where the system did not finish."""
@@ -98,10 +98,10 @@ def run_questions(args: Namespace, *questions: tuple[Question, Cases]) -> int:
     return int(failed)
 
 
-def available(names: Iterable[str]) -> list[str]:
+def available(names: Iterable[str], known: Mapping[str, System] = SYSTEMS) -> list[str]:
     """Return ours, and those of `names` that can run here; log why the others cannot."""
     wanted, found = {OURS, *names}, []
-    for name, system in SYSTEMS.items():
+    for name, system in known.items():
         if name not in wanted:
             continue
         if missing := system.missing():
@@ -114,15 +114,20 @@ def available(names: Iterable[str]) -> list[str]:
 
 
 def run_case(
-    question: Question, case: str, arguments: Sequence[Any], systems: Sequence[str], repeat: int
+    question: Question,
+    case: str,
+    arguments: Sequence[Any],
+    systems: Sequence[str],
+    repeat: int,
+    known: Mapping[str, System] = SYSTEMS,
 ) -> list[dict[str, Any]]:
     """Run one case on the systems, which take turns in each repeat; return a line for each."""
     runs: dict[str, list[Numbers]] = {name: [] for name in systems}
     skipped = {
-        name: {"reason": SYSTEMS[name].cannot[key], "failed": False}
+        name: {"reason": known[name].cannot[key], "failed": False}
         for name in systems
         for key in (question.name, f"{question.name}, {case}")
-        if key in SYSTEMS[name].cannot
+        if key in known[name].cannot
     }
     for _ in range(question.times(repeat)):
         for name in systems:
@@ -152,7 +157,7 @@ def run_case(
     return [
         {"benchmark": question.name, "case": case, "system": name}
         | result
-        | {"facts": {**facts(), "versions": SYSTEMS[name].versions()}}
+        | {"facts": {**facts(), "versions": known[name].versions()}}
         for name, result in results.items()
     ]
 

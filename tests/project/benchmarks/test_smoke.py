@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from itertools import count
@@ -15,8 +16,11 @@ import pytest
 import benchmarks
 from benchmarks import detection, growth, growth_sharded, micro, publish_throughput
 from benchmarks.harness import namespace
+from benchmarks.harness.output import ROOT
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
+from benchmarks.workload.board import Board
+from benchmarks.workload.cases import CASES
 from tests.conftest import NIGHTLY
 
 pytestmark = pytest.mark.net
@@ -108,6 +112,36 @@ def test_installed_system_runs_the_latency_question(system: str, run: Run) -> No
         pytest.skip(f"{', '.join(missing)} is not installed: {SYSTEMS[system].get}")
     _, line = run("publish_latency", f"--only {system} --repeat 1 --messages 50")
     assert line["numbers"]["samples"] == 50
+
+
+@pytest.mark.parametrize("case", CASES if NIGHTLY else ["rpc", "option-send"])
+def test_workload_runs_on_the_installed_systems(case, run):
+    ours, *rivals = run("workloads", f"--cases {case} --repeat 1 --scale 0.002")
+    assert ours["numbers"]["cpu_us"] > ours["numbers"]["rank0_us"] > 0
+    for rival in rivals:
+        ratio = ours["numbers"]["cpu_us"] / rival["numbers"]["cpu_us"]
+        assert ours["ratios"][rival["system"]]["cpu_us"] == round(ratio, 3)
+        assert (rival["numbers"]["broker_us"] > 0) == (rival["system"] != "ours-plain")
+
+
+def test_workload_fails_on_another_tree_that_alters_messages(tmp_path, monkeypatch, capsys):
+    package = shutil.copytree(ROOT / "crdtpubsub", tmp_path / "crdtpubsub")
+    with (package / "api" / "node.py").open("a") as file:
+        file.write("Node.publish = lambda self, to, _: ScopeBase.publish(self, to, bytes(4))\n")
+    argv = f"workloads --cases plain --only ours --repeat 1 --scale 0 --tree broken={tmp_path}"
+    monkeypatch.setattr("sys.argv", argv.split())
+    assert import_module("benchmarks.workloads").main() == 1
+    ours, broken = map(json.loads, capsys.readouterr().out.splitlines())
+    assert ours["numbers"]["operations"] == 8
+    assert broken["reason"].endswith("must be (2, 1), got (2, 0)")
+
+
+@pytest.mark.parametrize("delivered", [[1, 2], [0, 0, 1, 2], [0, 1, 1]])
+def test_board_detects_lost_and_repeated_messages(delivered, tmp_path):
+    for number in delivered:
+        Board(tmp_path, 2, rank=number % 2).add(number)
+    with pytest.raises(ValueError, match=rf"got \({len(delivered)}, {sum(delivered)}\)"):
+        Board(tmp_path, 2).check(range(3), 1)
 
 
 def test_every_runnable_module_is_listed() -> None:

@@ -1,0 +1,110 @@
+"""The cases, and the systems that run them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from benchmarks.systems import registry
+from benchmarks.systems.registry import OURS, System
+from benchmarks.workload import options
+from benchmarks.workload.integrations import django, emit
+from benchmarks.workload.shapes import (
+    blocking,
+    churn,
+    confirm,
+    jobs,
+    keyed,
+    mesh,
+    plain,
+    rooms,
+    rpc,
+)
+from benchmarks.workload.worker import Case
+
+PLAIN: Final = "ours-plain"
+"""The rival of an option: the case `plain`, in turn with it."""
+
+NATS: Final = ("nats",)
+REDIS: Final = ("redis",)
+BOTH: Final = (*NATS, *REDIS)
+BATCHED: Final = (*NATS, "redis-pipe")
+FLOOD: Final = (*BOTH, "redis-pipe")
+PUBSUB: Final = ("redis-pubsub",)
+LAYERS: Final = (*PUBSUB, "redis-core")
+
+
+def _system(name: str) -> System:
+    """Return a variant of the registered system whose name precedes the hyphen."""
+    system = replace(registry.SYSTEMS[name.partition("-")[0]], name=name)
+    if name not in LAYERS:
+        return system
+    return replace(
+        system,
+        modules=[*system.modules, "channels_redis"],
+        distributions=[*system.distributions, "channels-redis"],
+        get=f"pip install channels-redis; {system.get}",
+    )
+
+
+SYSTEMS: Final = {name: _system(name) for name in (OURS, PLAIN, *FLOOD, *LAYERS)}
+
+_option = partial(Case, workers=2, operations=100_000, rivals=[PLAIN])
+_connect = partial(django, connect=True)
+_script = partial(emit, write_only=True)
+
+CASES: Final = {
+    "plain": Case(plain, 2, 100_000, BATCHED),
+    "rooms": Case(rooms, 5, 30_000, FLOOD),
+    # The long warm-ups use most rooms once.
+    "rooms-10k": Case(partial(rooms, count=10_000), 5, 30_000, BATCHED, warm_up=1),
+    "rooms-paced": Case(rooms, 5, 1500, BOTH, per_s=1000, warm_up=1),
+    "rooms-header": Case(partial(rooms, header=True), 5, 30_000, FLOOD),
+    "rooms-on-gap": Case(partial(rooms, on_gap=True), 5, 30_000, NATS),
+    "rooms-10-readers": Case(rooms, 5, 6000, NATS, copies=10),
+    "megabyte": Case(partial(rooms, count=1, body_bytes=1_000_000), 2, 200, BOTH, window=8),
+    "mesh-all": Case(mesh, 8, 1600, BOTH, per_s=100, senders=8, copies=8),
+    "mesh-one": Case(partial(mesh, to_all=False), 8, 1600, BOTH, per_s=100, senders=8),
+    "rpc": Case(rpc, 2, 1500, BOTH, tasks=1),
+    "rpc-64": Case(rpc, 2, 6400, BOTH, tasks=64),
+    "rpc-640": Case(rpc, 2, 6400, NATS, tasks=640),
+    "confirm": Case(confirm, 2, 1500, BOTH, tasks=1),
+    "confirm-64": Case(confirm, 2, 6400, BOTH, tasks=64),
+    "confirm-640": Case(confirm, 2, 6400, NATS, tasks=640),
+    "queue": Case(jobs, 5, 30_000, FLOOD),
+    "queue-40": Case(partial(jobs, members_each=10), 5, 30_000, NATS),
+    "queue-4000": Case(partial(jobs, members_each=1000), 5, 20_000, NATS),
+    "key": Case(keyed, 5, 30_000, FLOOD),
+    "sync-publish": Case(blocking, 2, 30_000, REDIS, blocking=True),
+    "sync-paced": Case(blocking, 2, 750, REDIS, blocking=True, per_s=500),
+    "sync-rpc": Case(partial(blocking, request=True), 2, 1500, REDIS, blocking=True, tasks=1),
+    "churn": Case(churn, 8, 500, BOTH, tasks=1),
+    "churn-2-nodes": Case(churn, 2, 500, NATS, tasks=1),
+    "churn-10-tasks": Case(churn, 8, 1000, NATS, tasks=10),
+    "churn-10k-idle": Case(partial(churn, idle_channels=10_000), 8, 500, NATS, tasks=1),
+    # The window keeps a stream below a consumer's default capacity of 100.
+    "django-stream": Case(django, 2, 1000, LAYERS, tasks=1, window=90),
+    "django-stream-10": Case(django, 2, 1000, PUBSUB, tasks=1, window=90, copies=10),
+    "django-group": Case(django, 2, 1000, LAYERS, tasks=40, window=90, copies=100),
+    "django-paced": Case(django, 2, 50, LAYERS, per_s=50, window=90, copies=100),
+    "django-sync": Case(django, 2, 300, LAYERS, tasks=1, window=90, blocking=True),
+    "django-first": Case(django, 2, 1, LAYERS, tasks=1, blocking=True, warm_up=0),
+    "django-connect": Case(_connect, 4, 500, LAYERS, tasks=1),
+    "django-connect-50": Case(_connect, 4, 1000, PUBSUB, tasks=50),
+    "django-connect-500": Case(_connect, 4, 2000, PUBSUB, tasks=500),
+    "socketio": Case(emit, 3, 10_000, REDIS),
+    "socketio-paced": Case(emit, 3, 200, REDIS, per_s=200),
+    "socketio-script": Case(_script, 3, 1000, REDIS, tasks=1),
+    "socketio-first": Case(_script, 3, 1, REDIS, tasks=1, blocking=True, warm_up=0),
+    "option-exclude": _option(options.exclude),
+    "option-max-age": _option(options.max_age),
+    "option-pattern": _option(options.pattern),
+    "option-send": _option(options.send),
+    "option-send-address": _option(partial(options.send, to_address=True)),
+    "option-scope": _option(options.scopes),
+    "option-scopes-4": _option(partial(options.scopes, count=4)),
+    "option-sharded": _option(partial(options.scopes, sharded=True)),
+    "option-codec": _option(options.codec),
+    "option-codec-object": _option(partial(options.codec, objects=True)),
+}

@@ -1,0 +1,92 @@
+"""Workloads on Django's channel layers and on Socket.IO's managers, without WebSockets."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+from functools import cache, partial
+from importlib import import_module
+from typing import Any
+
+from benchmarks.workload.buses import WAIT_S, spawn
+from benchmarks.workload.shapes import event
+from benchmarks.workload.worker import Operation, Worker
+
+
+def _layer(worker: Worker) -> Any:
+    if worker.is_ours:
+        return import_module("crdtpubsub.django").ChannelLayer(secret_key="workloads")
+    hosts = [{"address": worker.url, "socket_timeout": None}]
+    if worker.system == "redis-core":
+        return import_module("channels_redis.core").RedisChannelLayer(hosts=hosts)
+    return import_module("channels_redis.pubsub").RedisPubSubChannelLayer(hosts=hosts)
+
+
+async def _wait_for_redis(worker: Worker, channel: str, subscribers: int) -> None:
+    """Wait for subscriptions whose acknowledgement the integration does not await."""
+    redis = import_module("redis.asyncio")
+    async with redis.from_url(worker.url) as client, asyncio.timeout(WAIT_S):
+        while (await client.pubsub_numsub(channel))[0][1] < subscribers:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def django(worker: Worker, *, connect: bool = False) -> Operation:
+    """`group_send` to the other workers; or with `connect`, the calls for one WebSocket."""
+    layer, case = _layer(worker), worker.case
+    gc.freeze()  # as for the other imports: see `work`
+
+    async def consume(channel: str) -> None:
+        while True:
+            worker.record(await layer.receive(channel))
+
+    async def visit(n: int) -> None:
+        channel = await layer.new_channel()
+        reader = asyncio.create_task(layer.receive(channel))
+        await asyncio.sleep(0)
+        await layer.group_add(f"user.{n}", channel)
+        await layer.group_discard(f"user.{n}", channel)
+        reader.cancel()
+        await asyncio.wait([reader])
+        worker.board.add(n)
+
+    if case.blocking and not worker.rank:  # a WSGI view or a task queue: a new loop for each call
+        async_to_sync = import_module("asgiref.sync").async_to_sync
+        return lambda n: async_to_sync(layer.group_send)("chat", event(n))
+    for _ in range(case.copies if worker.rank else 1):
+        channel = await layer.new_channel()
+        await layer.group_add("chat" if worker.rank else "idle", channel)
+        spawn(consume(channel))
+    if worker.system == "redis-pubsub":
+        await _wait_for_redis(worker, "asgi__group__chat", case.workers - 1)
+    return visit if connect else lambda n: layer.group_send("chat", event(n))
+
+
+async def emit(worker: Worker, *, write_only: bool = False) -> Operation:
+    """Emit to the client of one server, from another server or from a write-only manager."""
+    socketio, case = import_module("socketio"), worker.case
+    prefix = "" if case.blocking and not worker.rank else "Async"
+    if worker.is_ours:
+        new_manager = getattr(import_module("crdtpubsub.socketio"), f"{prefix}Manager")
+    else:
+        new_manager = partial(getattr(socketio, f"{prefix}RedisManager"), worker.url)
+    gc.freeze()  # as for the other imports: see `work`
+    if write_only and not worker.rank:
+        manager = cache(
+            partial(new_manager, write_only=True)
+        )  # creating it is part of a first call
+        return lambda n: manager().emit("said", event(n), room="room1")
+
+    async def send_packet(eio_sid: str, packet: Any) -> None:
+        worker.record(json.loads(packet.data[1:])[1])
+
+    server = socketio.AsyncServer(client_manager=new_manager())
+    server._send_eio_packet = send_packet  # noqa: SLF001  (its one client has no socket)
+    server.manager_initialized = True
+    server.manager.initialize()
+    sid = await server.manager.pre_connect("client", "/")
+    await server.manager.connect(sid, "/")
+    await server.enter_room(sid, f"room{worker.rank}")
+    if not worker.is_ours:
+        await _wait_for_redis(worker, "socketio", case.workers - write_only)
+    return lambda n: server.emit("said", event(n), room="room1")

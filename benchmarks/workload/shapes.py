@@ -1,0 +1,171 @@
+"""Workloads on the clients of all systems. Each sets up one worker, and returns the operation."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+from importlib import import_module
+from random import Random
+from threading import Thread
+from time import monotonic
+from typing import Any, Final
+from zlib import crc32
+
+from benchmarks.harness.output import log
+from benchmarks.systems.packing import pack, unpack
+from benchmarks.workload.buses import WAIT_S, Redis
+from benchmarks.workload.worker import Operation, Worker
+
+PADDING: Final = b"x" * 96
+_DRAWS: Final = 1 << 17
+
+
+def event(n: int) -> dict[str, Any]:
+    return {
+        "type": "chat.message",
+        "n": n,
+        "at": monotonic(),
+        "user": 4711,
+        "text": "see you at noon",
+    }
+
+
+async def plain(worker: Worker) -> Operation:
+    """100 bytes to one reader of one channel."""
+    bus = await worker.connect()
+    if worker.rank:
+        await bus.listen("one", lambda data: worker.board.add(int.from_bytes(data[:4])))
+    return lambda n: bus.publish("one", n.to_bytes(4) + PADDING)
+
+
+async def rooms(
+    worker: Worker,
+    *,
+    count: int = 1000,
+    header: bool = False,
+    on_gap: bool = False,
+    body_bytes: int = 0,
+) -> Operation:
+    """Events to random rooms. The rivals have no equivalent of `on_gap`, and run without it."""
+    bus, names = await worker.connect(), [f"room.{index}" for index in range(count)]
+    options = {"on_gap": partial(log, "a reader has a gap")} if on_gap and worker.is_ours else {}
+    for index, name in enumerate(names):
+        for copy in range(worker.case.copies):
+            if 1 + (index + copy) % (worker.case.workers - 1) == worker.rank:
+                await bus.listen(name, worker.record, **options)
+    order, body = Random(1).choices(names, k=_DRAWS), os.urandom(body_bytes)
+    if body:
+        return lambda n: bus.publish(order[n % _DRAWS], {**event(n), "body": body})
+    if header:
+        trace = "00-{0:032x}-{0:016x}-01".format
+        return lambda n: bus.publish(order[n % _DRAWS], event(n), headers={"traceparent": trace(n)})
+    return lambda n: bus.publish(order[n % _DRAWS], event(n))
+
+
+async def mesh(worker: Worker, *, to_all: bool = True) -> Operation:
+    """Every worker publishes: to all, or to a random other one."""
+    bus, choose = await worker.connect(), Random(worker.rank).choice
+    await bus.listen("all" if to_all else f"to{worker.rank}", worker.record)
+    others = [f"to{rank}" for rank in range(worker.case.workers) if rank != worker.rank]
+    names = ["all"] if to_all else others
+    return lambda n: bus.publish(choose(names), event(n))
+
+
+async def rpc(worker: Worker) -> Operation:
+    bus = await worker.connect()
+
+    async def call(n: int) -> None:
+        reply = await bus.request("echo", event(n))
+        assert reply["n"] == n
+        worker.record(reply)
+
+    if worker.rank:
+        await bus.serve("echo", lambda data: data)
+    return call
+
+
+async def confirm(worker: Worker) -> Operation:
+    """The rivals use a request with an empty reply: a broker's acknowledgement promises less."""
+    bus = await worker.connect()
+
+    async def call(n: int) -> None:
+        (await bus.publish("orders", event(n), confirm=WAIT_S)).check()
+
+    if worker.rank:
+        await (bus.listen if worker.is_ours else bus.serve)("orders", worker.record)
+    return call if worker.is_ours else lambda n: bus.request("orders", event(n))
+
+
+async def jobs(worker: Worker, *, members_each: int = 1) -> Operation:
+    bus = await worker.connect()
+    for _ in range(members_each if worker.rank else 0):
+        await bus.listen("jobs", worker.record, queue="workers")
+    publish = partial(bus.publish, command="RPUSH") if isinstance(bus, Redis) else bus.publish
+    return lambda n: publish("jobs", event(n))
+
+
+async def keyed(worker: Worker) -> Operation:
+    """The rivals have a channel for each worker, chosen by CRC-32, and no failover."""
+    bus, readers = await worker.connect(), worker.case.workers - 1
+    if worker.is_ours:
+        if worker.rank:
+            await bus.listen("jobs", worker.record, queue="workers")
+        return lambda n: bus.publish("jobs", event(n), key=b"user%d" % (n % 5000))
+    if worker.rank:
+        await bus.listen(f"jobs.{worker.rank - 1}", worker.record)
+    return lambda n: bus.publish(f"jobs.{crc32(b'user%d' % (n % 5000)) % readers}", event(n))
+
+
+async def churn(worker: Worker, *, idle_channels: int = 0) -> Operation:
+    """Subscribe to a new channel, ask another worker to publish there, receive, and leave."""
+    bus, workers = await worker.connect(), worker.case.workers
+
+    async def call(n: int) -> None:
+        ask = partial(bus.publish, f"ask.{1 + n % (workers - 1)}", n)
+        worker.record(await bus.receive_once(f"fresh.{n}", ask))
+
+    await bus.listen(f"ask.{worker.rank}", lambda n: bus.publish(f"fresh.{n}", event(n)))
+    for index in range(idle_channels // workers):
+        await bus.listen(f"idle.{worker.rank}.{index}", worker.record)
+    return call
+
+
+async def blocking(worker: Worker, *, request: bool = False) -> Operation:
+    """`SyncNode` or the blocking client of Redis; nats-py has none."""
+    connect = _sync_node if worker.is_ours else _sync_redis
+    operation, reader = await asyncio.to_thread(connect, worker, request=request)
+    if worker.rank:
+        Thread(target=deque, args=(reader, 0), daemon=True).start()
+    return operation
+
+
+def _sync_node(worker: Worker, *, request: bool) -> tuple[Operation, Iterator[object]]:
+    node = worker.scope = import_module("crdtpubsub").SyncNode().__enter__()
+    messages = node.subscribe("to1").__enter__() if worker.rank else ()
+
+    def call(n: int) -> None:
+        worker.record(node.request("to1", event(n), timeout=WAIT_S).data)
+
+    if request:
+        return call, (message.reply(message.data) for message in messages)
+    return lambda n: node.publish("to1", event(n)), map(worker.record, (x.data for x in messages))
+
+
+def _sync_redis(worker: Worker, *, request: bool) -> tuple[Operation, Iterator[object]]:
+    client = import_module("redis").from_url(worker.url)
+    pubsub = client.pubsub()
+    pubsub.subscribe(f"to{worker.rank}")
+    pubsub.get_message(timeout=WAIT_S)  # the acknowledgement
+    events = (unpack(item["data"]) for item in pubsub.listen())
+
+    def call(n: int) -> None:
+        client.publish("to1", pack(event(n)))
+        if request:
+            worker.record(next(events))
+
+    if request:
+        return call, (client.publish("to0", pack(data)) for data in events)
+    return call, map(worker.record, events)
