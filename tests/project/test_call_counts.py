@@ -16,6 +16,5 @@ def test_join_and_message_stay_within_their_call_limits() -> None:
         # Only CPython 3.14 and later enter a lock in Python.
         counted = [call for call in costs[name].calls if call != "_GuardedRLock.__enter__"]
         assert len(counted) <= limit, f"{name}: {' '.join(counted)}"
-    # The counts include the far side, and the read.
-    assert "MemberSet.merge" in costs["join"].calls
-    assert {"Engine.receive_in_order", "Subscription.get"} <= set(costs["message"].calls)
+        assert len(costs[name].threads) > 1, "the far side was not counted"
+    assert "Subscription.get" in costs["message"].calls
