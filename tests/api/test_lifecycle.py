@@ -27,6 +27,7 @@ from crdtpubsub import (
 from tests.support.coroutines import async_test
 from tests.support.nodes import (
     WAIT_S,
+    Resources,
     at_once,
     forked,
     held,
@@ -88,7 +89,7 @@ async def test_close_ends_waiting_calls() -> None:
 @async_test
 async def test_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
     async with Node("tcp://127.0.0.1:*") as first:
-        before = held()
+        before = Resources()
         second = Node(bind=first.endpoint)
         with pytest.raises(BindError) as caught:
             await second.start()
@@ -97,8 +98,7 @@ async def test_taken_port_is_a_bind_error_and_leaves_nothing() -> None:
         with pytest.raises(ClosedError, match="closed"):
             second.members("room")
         await second.close()
-        await until(lambda: held()[0] == before[0])
-        assert held()[2] <= before[2]  # one that the start had open may be closed meanwhile
+        await until(before.nothing_new)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ async def test_ipc_works_as_well() -> None:
 async def test_start_that_was_cancelled_leaves_nothing_behind() -> None:
     """Cancelling the runtime's own future too would end its thread with the sockets open."""
     await asyncio.to_thread(lambda: None)
-    before = held()
+    before = Resources()
     for _ in range(20):
         node = Node()
         starting = asyncio.create_task(node.start())
@@ -155,8 +155,7 @@ async def test_start_that_was_cancelled_leaves_nothing_behind() -> None:
         with pytest.raises(ClosedError):
             node.members("room")
     gc.collect()
-    await until(lambda: held()[0] == before[0])
-    assert held()[2] <= before[2]
+    await until(before.nothing_new)
 
 
 @async_test
@@ -200,7 +199,7 @@ async def test_close_during_start_ends_the_start(after: int) -> None:
 @async_test
 async def test_unclosed_node_is_closed_with_a_warning() -> None:
     async with Node() as witness:
-        before = held()[0]
+        before = Resources()
         node = await Node(seeds=[witness.endpoint]).start()
         await node.client("c").join("room")
         await witness.wait_for("room", timeout=WAIT_S)
@@ -209,7 +208,7 @@ async def test_unclosed_node_is_closed_with_a_warning() -> None:
         with pytest.warns(ResourceWarning, match="unclosed Node"):
             held_by.clear()
         await until(lambda: not witness.count("room"))
-        await until(lambda: held()[0] == before)
+        await until(before.no_new_threads)
 
 
 @async_test
@@ -243,8 +242,7 @@ async def test_repeated_starts_leak_no_thread_and_no_file() -> None:
         await live()
     gc.collect()
     await until(lambda: held()[1] <= before[1])
-    assert held()[0] == before[0] == []
-    assert held()[2] <= before[2]
+    await until(lambda: not held()[0] and held()[2] <= before[2])
 
 
 @async_test

@@ -273,6 +273,7 @@ PAGE: Final = """<meta charset="utf-8"><body style="margin: 0; background: #1618
 
 @net
 @pytest.mark.nightly
+@pytest.mark.outside
 @pytest.mark.skipif(
     not (PICTURES and installed()), reason="CRDTPUBSUB_PICTURES names no directory for pictures"
 )

@@ -227,7 +227,6 @@ PLANTED: Final = {
 }
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("bug", PLANTED)
 def test_planted_bug_is_found(bug: str) -> None:
     right, wrong = PLANTED[bug]

@@ -39,7 +39,6 @@ def test_without_a_planted_bug_every_check_passes(check: str) -> None:
     CHECKS[check]()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_caught(bug: str) -> None:
     check = CHECKS[NOT_BY_TEXTBOOK.get(bug, "against the textbook")]

@@ -13,9 +13,9 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 
-from tests.fuzz import decoder, handler
+from tests.fuzz import corpus, decoder, handler
 
-Run = Callable[[int, int, int], Counter[str]]
+Run = Callable[[int, int, int, int], Counter[str]]
 
 
 def main(arguments: list[str]) -> int:
@@ -25,6 +25,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--handler", type=int, default=0, help="inputs for the whole node")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--block", type=int, default=0, help="the first block")
+    parser.add_argument("--examples", type=int, default=corpus.EXAMPLES, help="of each record kind")
     asked = parser.parse_args(arguments)
     if asked.decoder + asked.handler < 1:
         parser.error("say how many inputs: --decoder N, --handler N, or both")
@@ -33,21 +34,22 @@ def main(arguments: list[str]) -> int:
         ("decoder", decoder.run, decoder.BLOCK, asked.decoder),
         ("handler", handler.run, handler.BLOCK, asked.handler),
     ):
-        held = _blocks(name, run, size, inputs, asked.seed, asked.block) and held
+        held = _blocks(name, run, size, inputs, asked) and held
     return 0 if held else 1
 
 
-def _blocks(name: str, run: Run, size: int, inputs: int, seed: int, first: int) -> bool:
+def _blocks(name: str, run: Run, size: int, inputs: int, asked: argparse.Namespace) -> bool:
     totals: Counter[str] = Counter()
     started_s = time.monotonic()
-    done, block = 0, first
+    done, block = 0, asked.block
     while done < inputs:
         now = min(size, inputs - done)
         try:
-            totals += run(seed, block, now)
+            totals += run(asked.seed, block, now, asked.examples)
         except Exception:  # noqa: BLE001 - whatever it is, it is what was looked for
             traceback.print_exc()
-            print(f"again: python -m tests.fuzz --{name} {now} --seed {seed} --block {block}")
+            history = f"--seed {asked.seed} --block {block} --examples {asked.examples}"
+            print(f"again: python -m tests.fuzz --{name} {now} {history}")
             return False
         done += now
         block += 1

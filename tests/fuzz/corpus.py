@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Final, get_args
+from unittest.mock import patch
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
+from hypothesis.internal.conjecture import providers
 
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
@@ -42,16 +45,23 @@ def examples(strategy: st.SearchStrategy[object], many: int, number: int) -> lis
     def gather(value: object) -> None:
         found.append(value)
 
-    gather()
+    # Hypothesis also draws the literals of whichever modules this process has imported so far.
+    with ExitStack() as stack:
+        if hasattr(providers, "_get_local_constants"):
+            stack.enter_context(
+                patch.object(providers, "_get_local_constants", providers.Constants)
+            )
+            stack.enter_context(patch.object(providers, "CONSTANTS_CACHE", {}))
+        gather()
     return found
 
 
 @cache
-def messages(number: int) -> dict[type[Message], list[Message]]:
+def messages(number: int, many: int = EXAMPLES) -> dict[type[Message], list[Message]]:
     """Examples of every kind of record."""
     assert set(messages_by_kind) == set(get_args(Message)), "a kind without a strategy"
     return {
-        kind: [m for m in examples(strategy, EXAMPLES, number) if isinstance(m, kind)]
+        kind: [m for m in examples(strategy, many, number) if isinstance(m, kind)]
         for kind, strategy in messages_by_kind.items()
     }
 
@@ -63,18 +73,18 @@ def encode(frame_: Frame) -> bytes:
 
 
 @cache
-def seeds(number: int) -> list[bytes]:
+def seeds(number: int, count: int = EXAMPLES) -> list[bytes]:
     """Return valid frames to mutate: the golden frames, and some with many records."""
     golden = [bytes.fromhex(data) for data in json.loads(GOLDEN.read_text()).values()]
     header = golden[0][:HEADER_BYTES]
     many = [
         encode(each)[HEADER_BYTES:]
-        for each in examples(frames, EXAMPLES, number)
+        for each in examples(frames, count, number)
         if isinstance(each, Frame)
     ]
     single = [
         frame(header, [Encoder().message(message)])
-        for of_kind in messages(number).values()
+        for of_kind in messages(number, count).values()
         for message in of_kind
     ]
     return golden + single + [header + body for body in many]

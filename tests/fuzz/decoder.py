@@ -9,7 +9,7 @@ from typing import Any
 
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.errors import FrameError
-from tests.fuzz.corpus import CLUSTER, encode, seeds, spoil
+from tests.fuzz.corpus import CLUSTER, EXAMPLES, encode, seeds, spoil
 
 BLOCK = 50_000
 
@@ -29,10 +29,10 @@ def check(value: Any) -> None:
                 check(part)
 
 
-def run(seed: int, block: int, inputs: int) -> Counter[str]:
+def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter[str]:
     """Run one block of inputs, and count the outcomes."""
     rng = Random(f"decoder {seed} {block}")
-    good = seeds(seed)
+    good = seeds(seed, examples)
     decoder = Decoder(CLUSTER)
     outcomes: Counter[str] = Counter()
     pool = list(good)

@@ -36,7 +36,7 @@ from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
-from tests.fuzz.corpus import CLUSTER, encode, messages, spoil
+from tests.fuzz.corpus import CLUSTER, EXAMPLES, encode, messages, spoil
 from tests.links.helpers import gossip, send_counters, unbound_outbox
 from tests.support.internals import cluster_of, liveness_of, replication_of
 
@@ -455,10 +455,10 @@ class Attacker:
         return self.rng.choice((*SCOPES, *SCOPES, "other"))
 
 
-def run(seed: int, block: int, inputs: int) -> Counter[str]:
+def run(seed: int, block: int, inputs: int, examples: int = EXAMPLES) -> Counter[str]:
     """Run one block: create a node, feed it inputs, and check its state."""
     victim = Victim(Random(f"handler {seed} {block}"))
-    attacker = Attacker(victim, messages(seed))
+    attacker = Attacker(victim, messages(seed, examples))
     outcomes: Counter[str] = Counter()
     for number in range(inputs):
         if number % 20 == 0:

@@ -11,20 +11,20 @@ from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
-DECODER_INPUTS = scaled(250_000)
-HANDLER_INPUTS = 4_000 + NIGHTLY * scaled(40_000)
+DECODER_INPUTS = 20_000 + NIGHTLY * scaled(230_000)
+HANDLER_INPUTS = 3_000 + NIGHTLY * scaled(40_000)
+CORPUS = ("--seed", "1") if NIGHTLY else ("--seed", "1", "--examples", "10")
 
 
-@pytest.mark.nightly
 def test_decoder_accepts_or_refuses_random_input(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--decoder", str(DECODER_INPUTS), "--seed", "1"]) == 0
+    assert main(["--decoder", str(DECODER_INPUTS), *CORPUS]) == 0
     assert "accepted" in capsys.readouterr().out
 
 
 def test_node_survives_hostile_messages(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert main(["--handler", str(HANDLER_INPUTS), "--seed", "1"]) == 0
+    assert main(["--handler", str(HANDLER_INPUTS), *CORPUS]) == 0
     output = capsys.readouterr().out
     for path in ("late_frame", "claimed", "births_skipped", "fact_refused", "loopback_refused"):
         assert path in output, f"the fuzzer does not reach {path} any more"
@@ -57,7 +57,6 @@ def _runaway(self: MemberSet, beyond: int) -> tuple[int, ...]:
     return ()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "bug",
     [
@@ -72,5 +71,5 @@ def test_a_planted_bug_is_noticed(
 ) -> None:
     _plant(bug, monkeypatch)
     decoded, handled = ("20000", "0") if bug == "a check that lets a list pass" else ("0", "5000")
-    assert main(["--decoder", decoded, "--handler", handled, "--seed", "1"]) == 1
+    assert main(["--decoder", decoded, "--handler", handled, *CORPUS]) == 1
     assert "again: python -m tests.fuzz --" in capsys.readouterr().out

@@ -133,6 +133,7 @@ FAULTS: Final = {
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 @needs_promtool
 @pytest.mark.parametrize("all_workers", [False, True])
 @async_test

@@ -363,6 +363,7 @@ SCHEMAS: Final = {
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("path", SCHEMAS)
+@pytest.mark.outside
 def test_manifest_matches_its_schema(path: str) -> None:
     check, words = SCHEMAS[path]
     text = example(path)
@@ -379,6 +380,7 @@ def test_manifest_matches_its_schema(path: str) -> None:
     not shutil.which("systemd-analyze"),
     reason="systemd-analyze is not installed: apt-get install systemd",
 )
+@pytest.mark.outside
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     def problems(text: str) -> str:
         unit = tmp_path / "fleet.service"

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-pytestmark = [pytest.mark.nightly, pytest.mark.net]
+pytestmark = [pytest.mark.outside, pytest.mark.nightly, pytest.mark.net]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 README: Final = (ROOT / "README.md").read_text("utf-8")

@@ -33,6 +33,7 @@ def test_types_are_right_on(platform: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 def test_workflow_passes_actionlint(tmp_path: Path) -> None:
     install_from_conda_forge(tmp_path / "tools", "actionlint")
     ran = subprocess.run(

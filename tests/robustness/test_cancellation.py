@@ -72,7 +72,7 @@ async def test_start_and_close() -> None:
             places = await cancelled_everywhere(attempt)
     gc.collect()
     await until(lambda: not held()[0])
-    assert held()[2] <= before[2]
+    await until(lambda: held()[2] <= before[2])
 
 
 @async_test

@@ -20,7 +20,7 @@ from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, runtime_of, stalled
-from tests.support.nodes import PATIENT, WAIT_S, held, message, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, Resources, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -147,7 +147,7 @@ async def test_close_ends_two_drains_with_an_error() -> None:
 async def test_drain_that_is_cancelled_anywhere_closes() -> None:
     async with Node(name="other") as other:
         await other.client("c").join("room")
-        before = held()[0]
+        before = Resources()
 
         async def attempt(
             cancelling: Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Outcome]],
@@ -162,7 +162,7 @@ async def test_drain_that_is_cancelled_anywhere_closes() -> None:
             assert len(runtime_of(node).bell) == 0
 
         assert await cancelled_everywhere(attempt) >= 3
-        assert held()[0] == before
+        await until(before.no_new_threads)
 
 
 @async_test

@@ -90,7 +90,6 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("plant", "failure"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
 def test_planted_bug_is_noticed_by_worlds_with_a_sharded_scope(
     plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch

@@ -353,7 +353,6 @@ def confirmed_by_any_peer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ledger, "equal", equal)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "plant",
     [removals_not_asked, versions_not_asked, always_yes, joins_not_asked],

@@ -188,3 +188,24 @@ def held() -> tuple[list[str], int, int]:
     executors = sum(thread.name.startswith("asyncio_") for thread in threading.enumerate())
     threads = count_threads() - executors - len(logs)
     return [name for name in ours if name not in logs], threads, count_files()
+
+
+class Resources:
+    """The threads and open files of this moment, to check later that none was added.
+
+    Compare with `until`: libc and libzmq open files for an instant. Those of this moment may go,
+    such as the thread of a node that an earlier test left to the garbage collector.
+    """
+
+    def __init__(self) -> None:
+        self._threads = set(threading.enumerate())
+        self._files = count_files()
+
+    def no_new_threads(self) -> bool:
+        """Consider only the library's, and let a node that ran before start its log thread."""
+        logs = {f"{thread.name}-log" for thread in self._threads if thread.is_alive()}
+        new = {thread.name for thread in threading.enumerate() if thread not in self._threads}
+        return not any(name.startswith("crdtpubsub") for name in new - logs)
+
+    def nothing_new(self) -> bool:
+        return self.no_new_threads() and count_files() <= self._files

@@ -17,7 +17,13 @@ from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux
 from tests.system.wine import Wine
 
-pytestmark = [pytest.mark.nightly, pytest.mark.net, pytest.mark.timeout(1800), needs_linux("Wine")]
+pytestmark = [
+    pytest.mark.outside,
+    pytest.mark.nightly,
+    pytest.mark.net,
+    pytest.mark.timeout(1800),
+    needs_linux("Wine"),
+]
 
 WAIT_S: Final = 60.0
 COUNT: Final = 5000

@@ -31,6 +31,7 @@ from tests.project.test_docs import save_programs  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
 pytestmark = [
+    pytest.mark.outside,
     pytest.mark.net,
     pytest.mark.skipif(
         not installed(), reason="chromium is not installed: apt-get install chromium"

@@ -379,9 +379,9 @@ def test_workers_of_a_host_can_share_a_port_in_the_settings(
 
 
 def test_a_layer_that_was_not_used_has_opened_nothing() -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())
     ChannelLayer()
-    assert threading.active_count() == before
+    assert before.issuperset(threading.enumerate())
     assert not [*Path(os.environ["CRDTPUBSUB_RUNTIME_DIR"]).iterdir()]
 
 

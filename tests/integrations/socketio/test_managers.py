@@ -18,7 +18,7 @@ import pytest
 from crdtpubsub import BindError, ConfigError, Node, SyncNode
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, forked, held, until
+from tests.support.nodes import WAIT_S, Resources, forked, until
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
@@ -81,9 +81,9 @@ def test_settings_are_checked_at_once(manager: type) -> None:
         manager(seeds=["nowhere"])
     with pytest.raises(TypeError, match="redis_options"):
         manager(redis_options={})
-    before = held()
+    before = Resources()
     made = manager("chat", True, logging.getLogger("mine"), json, seeds=["tcp://127.0.0.1:1"])
-    assert held() == before, "the constructor opens nothing"
+    assert before.nothing_new(), "the constructor opens nothing"
     assert (made.channel, made.write_only, made.json) == ("chat", True, json)
     assert made._get_logger().name == "mine"
 

@@ -107,6 +107,7 @@ def test_benchmark_runs_its_other_cases(name: str, run: Run) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("system", ["pg", "redis", "nats", "zenoh"])
+@pytest.mark.outside
 def test_installed_system_runs_the_latency_question(system: str, run: Run) -> None:
     if missing := SYSTEMS[system].missing():
         pytest.skip(f"{', '.join(missing)} is not installed: {SYSTEMS[system].get}")

@@ -71,6 +71,7 @@ async def test_workers_of_the_example_share_a_room() -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 @needs_chromium
 @pytest.mark.skipif(
     not CLIENT.exists(),

@@ -104,6 +104,7 @@ BURST: Final = """{
 }"""
 
 
+@pytest.mark.outside
 @needs_chromium
 @async_test
 async def test_cursors_follow_their_users_across_workers() -> None:

@@ -91,6 +91,7 @@ async def test_user_whose_consumer_raises_is_removed_from_the_list() -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 @needs_chromium
 @async_test
 async def test_two_browsers_share_presence_and_messages() -> None:

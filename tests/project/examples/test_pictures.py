@@ -20,6 +20,7 @@ from tests.support.coroutines import async_test
 PICTURES: Final = os.environ.get("CRDTPUBSUB_PICTURES", "")
 
 pytestmark = [
+    pytest.mark.outside,
     pytest.mark.net,
     pytest.mark.nightly,
     pytest.mark.skipif(

@@ -117,6 +117,7 @@ async def test_page_that_disconnects_before_its_enter_is_handled_is_not_listed()
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 @needs_chromium
 @pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed: apt-get install npm")
 @pytest.mark.usefixtures("machine_network")

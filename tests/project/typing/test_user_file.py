@@ -68,6 +68,7 @@ def test_every_public_name_is_used(name: str) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.outside
 def test_pyright_finds_nothing() -> None:
     """mypy has been here with everything else, in `python -m tests`."""
     beside = Path(sys.executable).parent / "pyright"

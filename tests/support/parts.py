@@ -1,0 +1,30 @@
+"""The three parts of the tests, which can be run and judged alone."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+
+PARTS: Final = ("deterministic", "processes", "outside")
+WITHOUT_IO: Final = (
+    "tests/chaos/test_checkers.py",
+    "tests/chaos/test_schedule.py",
+    "tests/chaos/test_worlds.py",
+    "tests/coordination/test_election_rules.py",
+    "tests/crdt/",
+    "tests/engine/",
+    "tests/fuzz/",
+    "tests/links/",
+    "tests/sim/",
+    "tests/wire/",
+)
+ENUMERATED: Final = ("tests/robustness/test_bad_arguments.py", "tests/robustness/test_interrupts")
+"""These use real nodes, but try every argument or place in turn."""
+
+
+def part_of(item: pytest.Item) -> str:
+    if item.get_closest_marker("outside"):
+        return "outside"
+    without_io = item.nodeid.startswith(WITHOUT_IO) and not item.get_closest_marker("net")
+    return "deterministic" if without_io or item.nodeid.startswith(ENUMERATED) else "processes"
