@@ -292,7 +292,7 @@ async def test_node_that_is_alone_waits_for_nothing(
         with pytest.raises(NoMembersError):
             await scope.request("room", 3, timeout=600)
         await node.flush(timeout=600)
-        assert not core_of(node).sender.replay.entries
+        assert core_of(node).sender.replay.publications == refusing_seeds
     assert not [text for text in warnings_in(caplog) if "dropped" in text]
 
 
@@ -345,3 +345,36 @@ async def test_node_that_starts_later_gets_no_old_messages(kind: str) -> None:
             await ann.join("room")
             await scope.wait_for("room", timeout=WAIT_S)
             await nothing_before(ann, scope)
+
+
+@pytest.mark.parametrize("kind", ["node", "blocking sharded"])
+@async_test
+async def test_first_message_outlasts_a_seed_that_refuses(kind, caplog):
+    seed = f"tcp://127.0.0.1:{free_port()}"
+    async with create_node(kind, seeds=[seed], config=PATIENT) as other:
+        theirs = scope_of(kind, other)
+        ann, worker = await joined(theirs, "ann", "room"), theirs.client()
+        await worker.join("room", queue="workers")
+        async with create_node(kind, seeds=[seed], config=PATIENT) as node:
+            scope = scope_of(kind, node)
+            await scope.publish("room", 1)
+            await node.flush(timeout=WAIT_S)  # returns once the seed has refused
+            assert not (await scope.publish("room", "reported", confirm=WAIT_S)).members
+            await scope.publish("room", 2)
+            async with Node(seed, config=PATIENT):
+                assert await data(ann, 2) == await data(worker, 2) == [1, 2]
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize("resume_s", [60, 0.001])
+@pytest.mark.parametrize("case", ["script", "no message", "own seed", "own seed by name"])
+@async_test
+async def test_close_warns_if_no_seed_was_reached(case, resume_s, caplog):
+    own, seed = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
+    more = {"own seed": [own], "own seed by name": [own.replace("127.0.0.1", "localhost")]}
+    config = replace(PATIENT, resume_s=resume_s, outbox_bytes_max=2**20)
+    async with Node(own, seeds=[seed, *more.get(case, ())], config=config, name="n") as node:
+        for _ in range(0 if case == "no message" else 30):
+            await node.publish("room", bytes(100_000))
+    warning = f"n: closed without reaching a seed ({seed}); their cluster missed 30 message(s)"
+    assert warnings_in(caplog) == [warning] * (case == "script")
