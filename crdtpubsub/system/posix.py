@@ -27,13 +27,14 @@ _LINUX: Final = sys.platform == "linux"
 
 # -------------------------------------------------------------------- clocks
 
-monotonic: Final = time.monotonic
-"""A clock with steps of a microsecond or less, which all processes of a host share."""
-
-monotonic_with_suspend: Final[Callable[[], float]] = partial(
+monotonic: Final[Callable[[], float]] = partial(
     time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 )
-"""A clock that also counts the time in which the machine is suspended."""
+"""A clock with steps of a microsecond or less, which all processes of a host share.
+
+Unlike `time.monotonic`, it counts a suspend of the machine, so that is a pause like any other. On
+macOS, `CLOCK_MONOTONIC` does so. `partial` keeps the call in C: every message reads this clock.
+"""
 
 SELECT_CAN_SLEEP: Final[bool] = True
 """Whether `select` waits for its timeout if it is given no socket."""

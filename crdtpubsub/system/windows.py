@@ -24,7 +24,6 @@ from crdtpubsub.system import win32
 # -------------------------------------------------------------------- clocks
 
 monotonic: Final = time.perf_counter  # before Python 3.13, `time.monotonic` has steps of 15.6 ms
-monotonic_with_suspend: Final[Callable[[], float]] = time.perf_counter
 SELECT_CAN_SLEEP: Final[bool] = False
 
 # -------------------------------------------------------------------- processes

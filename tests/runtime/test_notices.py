@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import time
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -29,6 +28,7 @@ from crdtpubsub import (
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.runtime.reports.notices import FEED_MAX, NoticeBoard, Tallies
+from crdtpubsub.system import monotonic
 from tests.api.test_events import next_notice
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of, feed_of, runtime_of
@@ -176,7 +176,7 @@ async def test_refused_publications_are_reported_with_their_number() -> None:
         async with asyncio.timeout(WAIT_S):
             while refused < 3:
                 with core.lock:  # it comes back by itself
-                    core.engine.handle(ev.LinkDown(there.endpoint), time.monotonic())
+                    core.engine.handle(ev.LinkDown(there.endpoint), monotonic())
                     cluster_of(core.engine).holds.expire(cluster_of(core.engine).clock.now)
                     core.perform()
                 receipt = await here.publish("room", 1)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import inf
@@ -24,6 +23,7 @@ from crdtpubsub.runtime.core import Core
 from crdtpubsub.runtime.operations.views import Views
 from crdtpubsub.runtime.reports.notices import NoticeFeed
 from crdtpubsub.runtime.runtime import Runtime
+from crdtpubsub.system import monotonic
 
 
 def node_of(node: Node | SyncNode) -> Node:
@@ -99,7 +99,7 @@ def hide(here: Node, there: Node) -> None:
     core = core_of(here)
     with core.lock:
         peer = cluster_of(core.engine).peers[there.id]
-        cluster_of(core.engine).transition(peer, PeerEvent.REFUSED_TWICE, time.monotonic())
+        cluster_of(core.engine).transition(peer, PeerEvent.REFUSED_TWICE, monotonic())
         core.perform()
     core.run_deferred(wake=True)
 
