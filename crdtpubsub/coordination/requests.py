@@ -42,7 +42,8 @@ def request_all(
 
     `await` the call, or pass a `SyncNode` or `SyncScope` to block. It returns as soon as all
     members have answered or are known to be gone. It asks every member that `members` lists at the
-    start, including local members and all members of a queue group.
+    start, including local members and all members of a queue group. A member whose node hangs or is
+    cut off is not asked once it is hidden; for `Config.resume_s`, its result is `UnreachableError`.
 
     A node that has just started and a sharded scope first wait for the lists of members, for up to
     half of `timeout`. If a list is missing then, the result has one more entry: a `Member` whose
@@ -62,7 +63,7 @@ def request_all(
         `ClosedError` if this node was closed meanwhile.
 
     Raises:
-        NoMembersError: the channel has no member on a reachable node, except for `exclude`.
+        NoMembersError: the channel has no visible or recently hidden member, except for `exclude`.
         TimeoutError: no member is known, and some nodes have not sent their lists.
         ConfigError, InvalidNameError, PayloadError, PayloadTooLargeError: an argument is not valid.
         ClosedError, ForkedError: the node or the scope is not running in this process.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import signal
+import time
 from collections.abc import Iterator
 from typing import Final
 
 import pytest
 
-from crdtpubsub import Message, RemoteError, SyncNode, UnreachableError
+from crdtpubsub import Config, Message, NoMembersError, RemoteError, SyncNode, UnreachableError
 from crdtpubsub.coordination import request_all
 from tests.cluster.cluster import ROOT
 from tests.cluster.test_upgrade import Worker
@@ -101,3 +103,57 @@ def test_earlier_release_reads_a_failure_as_data_and_can_forward_it(
         node.wait_for("old", 1, timeout=60)
         (forwarded,) = request_all(node, "old", 1, timeout=60).values()
         assert forwarded.data == {"crdtpubsub.error": "no such user"}
+
+
+HANGING: Final = """
+import json, sys
+from crdtpubsub import SyncNode
+
+_, (bind, sharded), seeds = json.loads(sys.argv[1])
+scope = SyncNode(bind, seeds=seeds).start().scope("app", sharded=sharded)
+with scope.subscribe("unfollowed", id="other"), scope.subscribe("work", id="worker") as requests:
+    for request in requests:
+        request.reply("ok")
+"""
+
+
+def wait_until(holds):
+    deadline = time.monotonic() + 30
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def outcomes(scope, channel="work"):
+    try:
+        return {m.id: type(r) for m, r in request_all(scope, channel, 1, timeout=60).items()}
+    except (TimeoutError, NoMembersError) as error:
+        return type(error)
+
+
+@pytest.mark.parametrize(
+    ("bind", "sharded", "end"),
+    [
+        (None, False, "kill"),
+        (None, True, "resume"),
+        ("tcp://127.0.0.1:*", False, "resume"),
+        ("tcp://127.0.0.1:*", True, "kill"),
+    ],
+)
+def test_hung_worker_is_reported_until_it_resumes_or_dies(workers, bind, sharded, end):
+    with SyncNode(bind, config=Config(suspicion_mult=1.0, suspicion_max_mult=1.0)) as node:
+        scope, seeds = node.scope("app", sharded=sharded), [node.endpoint] if bind else []
+        workers.append(Worker(ROOT, 0, [bind, sharded], seeds, HANGING))
+        scope.wait_for("work", timeout=60)
+        workers[0].signal(signal.SIGSTOP)
+        wait_until(lambda: not scope.members("work"))
+        assert outcomes(scope) == {"worker": UnreachableError}
+        unfollowed = TimeoutError if sharded else {"other": UnreachableError}
+        assert outcomes(scope, "unfollowed") == unfollowed
+        assert outcomes(scope, "empty") is NoMembersError
+        with SyncNode(bind, seeds=seeds) as script:
+            new = script.scope("app", sharded=sharded)
+            assert outcomes(new) is TimeoutError
+            workers[0].signal(signal.SIGKILL if end == "kill" else signal.SIGCONT)
+            expected = NoMembersError if end == "kill" else {"worker": Message}
+            wait_until(lambda: outcomes(scope) == outcomes(new) == expected)

@@ -54,3 +54,24 @@ def test_pause_ends(end):
     LOSSES.get(end, lambda world: world.resume(1))(world)
     world.run_for(5)
     assert not is_paused()
+
+
+class OneHost(World):
+    def _endpoint(self, index):
+        return f"tcp://10.0.0.1:{7400 + index}"
+
+    def _seeds(self):
+        return (self._endpoint(0),)
+
+
+@pytest.mark.parametrize(("end", "after_s"), [("resume", 2), ("crash", 1), ("pause", 61)])
+def test_new_node_reports_a_hung_node_of_its_host(end, after_s):
+    world = OneHost(1, nodes=2, settle=True)
+    world.pause(1)
+    world.run_for(10)
+    engine = world.slots[world.add_node()].engine
+    world.run_until(lambda: not engine.awaited("default"), within=1)
+    assert engine.cluster.unresponsive() == [world.slots[1].endpoint]
+    getattr(world, end)(1)
+    world.run_for(after_s)
+    assert engine.cluster.unresponsive() == []
