@@ -21,7 +21,7 @@ import yaml
 from crdtpubsub import LIMITS, Config
 from crdtpubsub.cli.__main__ import _parser as command_line
 from crdtpubsub.cli.options import EXITS
-from crdtpubsub.engine.messaging.confirmed_sender import OPEN_MAX
+from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub.runtime.operations.requests import REQUESTS_MAX
 from crdtpubsub.runtime.reports.notices import FEED_MAX

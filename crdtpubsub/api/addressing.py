@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from math import ceil
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.types import Address, Member, check_recipient
 from crdtpubsub.api.validation import check_seconds
 from crdtpubsub.errors import ConfigError, short_repr
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.limits import U32_MAX
 
@@ -18,13 +17,17 @@ from crdtpubsub.wire.limits import U32_MAX
 def addressed(who: Member | Address, message: Outgoing) -> Outgoing:
     """Return `message` for a member, or for an address."""
     if isinstance(who, Member):
-        check_recipient(who)
-        return replace(message, channel=who.channel, owner=who.node, client=who.id)
-    if isinstance(who, Address):
-        check_recipient(who)  # every node has the default scope
-        return replace(message, scope=DEFAULT_SCOPE, owner=who.node, client=who.client)
-    raise ConfigError(
-        f"to must be a Member or an Address (from Address.parse(text)), got {short_repr(who)}"
+        scope, channel, client = message.scope, who.channel, who.id
+    elif isinstance(who, Address):
+        scope, channel, client = DEFAULT_SCOPE, "", who.client  # every node has the default scope
+    else:
+        raise ConfigError(
+            f"to must be a Member or an Address (from Address.parse(text)), got {short_repr(who)}"
+        )
+    check_recipient(who)
+    content = message.payload, message.headers
+    return Outgoing(
+        scope, channel, *content, max_age_ms=message.max_age_ms, owner=who.node, client=client
     )
 
 

@@ -19,7 +19,7 @@ from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
@@ -334,6 +334,7 @@ class ShardedScope(Scope):
         key: str | bytes | int | None = None,
         headers: Mapping[str, str] | None = None,
         exclude: Client | Member | None = None,
+        max_age_s: float | None = None,
     ) -> Message:
         """See `Node.request`; the members of a channel are asked for first."""
         check_seconds("timeout", timeout)
@@ -344,7 +345,7 @@ class ShardedScope(Scope):
             await self._follow(to, left_s, partial(self._shard.can_request, to))
         left_s = _seconds_left(began_at + timeout)
         return await super().request(
-            to, data, timeout=left_s, key=key, headers=headers, exclude=exclude
+            to, data, timeout=left_s, key=key, headers=headers, exclude=exclude, max_age_s=max_age_s
         )
 
     # ---------------------------------------------------------------- consistency

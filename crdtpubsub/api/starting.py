@@ -18,6 +18,7 @@ from crdtpubsub.api.waits import wait_for_members
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.wire.payload import check_headers
 
 
 def check_node(node: object, types: tuple[type, ...], options: Collection[str] = ()) -> None:
@@ -85,7 +86,7 @@ async def confirmed(
     """
     payload = scope._packers.packer.pack(data, scope._payload_max)
     channel = check_channel(to) if isinstance(to, str) else ""
-    message = scope._outgoing(channel, payload, headers, None, max_age_s)
+    message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
     if isinstance(to, Address):
         message = addressed(to, message)
     return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))

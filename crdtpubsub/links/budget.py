@@ -38,7 +38,7 @@ class Budget:
         return max(self.bytes_max - self.bytes, FLOOR_BYTES)
 
     def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
-        """Return whether an outbox that holds `queued_bytes` may take `record`; count refusals.
+        """Return whether an outbox that holds `queued_bytes` may take `record`.
 
         With `overdraw` the outbox may exceed its share, and one record may exceed the total.
         """
@@ -46,10 +46,8 @@ class Budget:
             return True
         if overdraw and self.bytes <= self.bytes_max:
             return True
-        if (overdraw or not queued_bytes) and id(record) in self._holders:
-            return True  # already charged for another outbox
-        self.refused += 1
-        return False
+        # It may be charged for another outbox already.
+        return (overdraw or not queued_bytes) and id(record) in self._holders
 
     def charge(self, record: bytes) -> None:
         size = len(record)
@@ -95,6 +93,4 @@ class SpareBudget(Budget):
 
     def fits(self, record: bytes, queued_bytes: int, *, overdraw: bool = False) -> bool:
         del queued_bytes, overdraw
-        fits = self.excess_bytes + len(record) <= 0
-        self._live.refused += not fits
-        return fits
+        return self.excess_bytes + len(record) <= 0

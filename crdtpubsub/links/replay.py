@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterator
+from math import inf
 from typing import NamedTuple
 
 from crdtpubsub.links.streams import Entry
@@ -33,6 +34,7 @@ class ReplayLog:
         self.bytes = self.publications = 0
         self.dropped = 0  # publications that made room for newer ones
         self.stalled = False  # a publisher timed out on the log; others no longer wait for it
+        self.spread_until = inf  # see `FirstJobs`
         self._bytes_max = bytes_max
 
     @property
@@ -49,7 +51,7 @@ class ReplayLog:
         self.bytes += len(entry[0])
         self.publications += entry[1]
         while self.bytes > self._bytes_max and len(self.entries) > 1 and not had_room:
-            record, publications, _ = self.entries[0][0]
+            record, publications, _, _ = self.entries[0][0]
             self.dropped += publications  # first: after an interrupt, rather a gap too many
             self.bytes -= len(record)
             self.publications -= publications
@@ -71,4 +73,4 @@ class ReplayLog:
         self.entries.clear()
         self.served.clear()
         self.bytes = self.publications = self.dropped = 0
-        self.stalled = False
+        self.stalled, self.spread_until = False, inf

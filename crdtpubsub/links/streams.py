@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
@@ -14,9 +14,9 @@ from crdtpubsub.wire.messages import GAP_STEP, RESUMES
 Stamp = tuple[float, int]
 """When a message was published, and its age limit in milliseconds (0: none)."""
 
-Entry = tuple[bytes, int, Stamp]
-"""A queued record, its kind and its stamp. A positive kind is a number of publications. The queues
-of all receivers share one entry."""
+Entry = tuple[bytes, int, Stamp, int]
+"""A queued record, its kind, its stamp and its number of publications. A positive kind is a number
+of messages, which also counts questions and answers. All receivers share one entry."""
 
 GOSSIP, CONFIRMED_KIND, GAP = 0, -1, -2
 """The other kinds of entries. The frames from a `GAP` on tell the receiver of a gap."""
@@ -26,15 +26,16 @@ NO_STAMP: Final[Stamp] = (inf, 0)
 
 @mutable_dataclass
 class Stream:
-    """The position in the sequence of publications for one node."""
+    """The position in the sequence of messages for one node."""
 
     node_id: NodeId
-    published: int = 0  # the number of the next publication; it falls back for a resend
+    published: int = 0  # the number of the next message; it falls back for a resend
     sent_max: int = 0  # the highest that `published` has been
     in_flight: int = 0  # sent and not acknowledged
     settled: int = 0  # total of publications that were acknowledged, lost or expired
     flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
     gaps: int = 0
+    gaps_acknowledged: int = 0
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
 
@@ -93,12 +94,27 @@ class SendCounters:
             if count:
                 self.report(Report(kind, stream.node_id, count))
 
-    def skip(self, stream: Stream, publications: int, *, harmless: bool = False) -> None:
-        """Give up the next publications of a stream. Its receiver can count them in any frame."""
-        unknown = min(publications, max(stream.sent_max - stream.published, 0))
+    def refuse(self, node_id: NodeId) -> None:
+        """Count a publication that has waited in vain for room. A flush may be tracking it."""
+        self.dropped_publications += 1
+        self.stream(node_id).settled += 1
+        self._on_loss(node_id, 1)
+
+    def skip(self, stream: Stream, entries: Iterable[Entry], *, harmless: bool = False) -> None:
+        """Give up the next entries of a stream. Its receiver can count them in any frame."""
+        position, unsent, unknown = stream.published, 0, 0
+        for _, messages, _, publications in entries:
+            if position < stream.sent_max:
+                unknown += publications
+            else:
+                unsent += publications
+            position += max(messages, 0)
         if stream.flags:  # an earlier release counts only what was sent
-            stream.published += publications
-            stream.sent_max = max(stream.sent_max, stream.published)
-        else:
+            stream.published, stream.sent_max = position, max(stream.sent_max, position)
+        elif position > stream.published:
             stream.gap_due = True
-        self.lose(stream, unsent=publications - unknown, unknown=unknown, harmless=harmless)
+        self.lose(stream, unsent=unsent, unknown=unknown, harmless=harmless)
+
+
+def publications_in(entries: Iterable[Entry]) -> int:
+    return sum([entry[3] for entry in entries])

@@ -8,7 +8,7 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.crdt.intervals import contains
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World

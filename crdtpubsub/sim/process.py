@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
@@ -14,8 +14,6 @@ from crdtpubsub.engine.effects import (
     Bind,
     Changed,
     Connect,
-    Deliver,
-    DeliverRun,
     DigestMatched,
     Disconnect,
     Effect,
@@ -25,40 +23,48 @@ from crdtpubsub.engine.effects import (
     Learned,
     PeerChanged,
     Redial,
-    Replied,
     Report,
+    Segment,
     Send,
-    Settled,
     Surveyed,
 )
 from crdtpubsub.engine.engine import Engine, NoClients
 from crdtpubsub.engine.events import Event, LinkUp, Tick
 from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import WireError
-from crdtpubsub.links.dispatcher import Dispatcher, Outgoing
+from crdtpubsub.links.admission import Waits
+from crdtpubsub.links.dispatcher import Dispatcher
+from crdtpubsub.links.driver import Waiter
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.performer import Performer
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.links.streams import SendCounters
+from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder
 from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.envelope import REPLY_ENVELOPE
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import (
-    KNOWS_AGE,
+    CAPABILITIES,
+    KNOWS_BATCH,
+    KNOWS_RESUME,
+    REQUEST,
     Ack,
-    Addressed,
-    Counted,
+    Batch,
     Deltas,
     Echo,
     Frame,
     Live,
     RelayedAck,
-    Reply,
-    Request,
+    Row,
     Welcome,
 )
 
@@ -152,11 +158,12 @@ class Process(NoClients):
         config: Config,
         rng: Random,
         name: str,
-        resumes: bool = True,
+        capabilities: int = CAPABILITIES,
     ) -> None:
-        """With `resumes=False`, the node has the capabilities of an earlier release."""
+        """With fewer `capabilities`, the node speaks the protocol of an earlier release."""
         self.world = world
-        self.resumes = resumes
+        self.resumes = bool(capabilities & KNOWS_RESUME)
+        self.batches = bool(capabilities & KNOWS_BATCH)
         self.index = index
         self.node = node
         self.endpoint = endpoint
@@ -171,12 +178,11 @@ class Process(NoClients):
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
         self.delivered: list[tuple[str, str, bytes]] = []  # (client, channel, payload)
         self.full: set[str] = set()  # clients whose queues have no room
-        self.settled: dict[int, dict[NodeId, tuple[Outcome, int]]] = {}  # outcomes by counter
+        self.tickets: list[Ticket] = []  # of all confirmed messages
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
         self.gaps_at: list[int] = []  # the length of `delivered` at each call of `on_gap`
         self.gap_times: list[float] = []
-        self.asked: list[tuple[NodeId, Request]] = []  # requests that local clients received
-        self.replies: list[tuple[NodeId, Reply]] = []  # all replies received
+        self.asked: list[tuple[NodeId, Row]] = []  # requests that local clients received
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
         self.exits: list[Exited] = []
         self.changes: list[Changed] = []
@@ -204,15 +210,16 @@ class Process(NoClients):
             now=self.clock(),
             clients=self,
         )
-        if not resumes:
-            self.engine.handshake.own_capabilities = KNOWS_AGE
+        self.engine.handshake.own_capabilities = capabilities
         self.publications = SendCounters(self.report, lambda _node_id, _count: None)
         self.sender = Sender(
             self.engine, nullcontext(), CLUSTER, world.encoder, self.clock, self.publications
         )
         self.sender.outbox_bytes_max = world.outbox_bytes_max
-        self._performer = Performer(self.engine, self.sender, self)
-        self._dispatcher = Dispatcher(self.engine, self.sender, self._perform_effects, self)
+        self.sender.direct = lambda: self if self._io_sleeps else None
+        self._io_sleeps = True
+        self.dispatcher = Dispatcher(self.engine, self.sender, self._perform_effects, self)
+        self._performer = Performer(self.engine, self.sender, self.dispatcher, self)
         self.assemblies = Assemblies(
             node,
             self._decoder,
@@ -267,7 +274,7 @@ class Process(NoClients):
         writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
             self.engine.counters["received_in_order"] += 1
-            self.deliver_run(run)
+            self._performer.receiver.deliver(run)
             self.world.checks.after(self, [run], writes=writes)
             if self.engine.cluster.out:  # only then, as in production: the deadline stays cached
                 self._perform_effects(writes=writes)
@@ -386,6 +393,8 @@ class Process(NoClients):
 
     def _end_call(self) -> None:
         """Send from the caller's thread, as far as it may; the I/O thread does the rest."""
+        if not self._io_sleeps:
+            return
         self.sender.send_directly(self)
         self._end_turn()
 
@@ -422,46 +431,75 @@ class Process(NoClients):
         self.sender.connected(link.endpoint, self._links_made)
         return self._links_made
 
-    def publish(self, *messages: Outgoing) -> None:
-        """Publish in a burst. The I/O thread wakes after two messages, and batches the rest."""
-        for number, message in enumerate(messages):
-            self._dispatcher.publish(message, [], self if number < 2 else None)
-            self.sent["Publication"] += 1
-        self.engine.counters["batched"] += self.sender.gathered > 1
+    # ---------------------------------------------------------------- what callers send
+
+    @contextmanager
+    def burst(self) -> Iterator[None]:
+        """Batch the calls in this block, as if the I/O thread were busy until its end."""
+        slept, self._io_sleeps = self._io_sleeps, False
+        yield
+        batch, self._io_sleeps = self.sender.open, slept
+        self.engine.counters["batched"] += batch is not None and len(batch.items) > 1
         self._end_call()
 
-    def hold_unasked(self, message: Outgoing) -> None:
-        self._dispatcher.hold_unasked(message, self.engine.route(message.scope, message.channel))
+    def publish(self, *messages: Outgoing, waits: Waits | None = None) -> list[Receipt]:
+        """Publish or send. The I/O thread wakes after two messages, and batches the rest."""
+
+        def publish(message: Outgoing) -> Receipt:
+            self.sent["Publication"] += 1
+            dispatcher = self.dispatcher
+            return (dispatcher.send if message.owner else dispatcher.publish)(message, waits)
+
+        receipts = [*map(publish, messages[:2])]
+        with self.burst():
+            return [*receipts, *map(publish, messages[2:])]
+
+    def confirm(self, message: Outgoing, confirm_s: float) -> Ticket:
+        self.tickets.append(ticket := self.dispatcher.confirm(message, confirm_s))
+        self._end_call()
+        return ticket
+
+    @property
+    def settled(self) -> dict[int, dict[NodeId, tuple[Outcome, int]]]:
+        """The answers of other nodes to the confirmed messages, which are numbered from 1."""
+        return {
+            number: {
+                x: (outcome, ticket.delivered_by_owner[x])
+                for x, outcome in ticket.ungrouped.items()
+                if x != self.node
+            }
+            for number, ticket in enumerate(self.tickets, 1)
+        }
+
+    def request(
+        self, message: Outgoing, timeout_s: float, excluded: Collection[GroupMember] = ()
+    ) -> PendingRequest | None:
+        """Send a request; return None if no member can be asked."""
+        pending = PendingRequest()
+        unreachable = self.dispatcher.ask(pending, message, excluded, timeout_s)
+        self._end_call()
+        return pending if unreachable is None else None
+
+    def reply(self, caller: NodeId, request: Row, payload: bytes) -> bool:
+        envelope, _, _, number, within_ms = request
+        if not self.engine.cluster.is_expected(caller):
+            return False
+        row: Row = REPLY_ENVELOPE, payload, {}, number, 0
+        queued = self.dispatcher.reply(
+            envelope.scope, caller, row, self.clock() + within_ms / 1000, []
+        )
+        self._end_call()
+        return queued
+
+    def drain(self, scope: str) -> None:
+        """End the local memberships of a scope as `Node.drain` does."""
+        rows = [*self.engine.member_set(scope).listing(self.node)]
+        self.engine.replication.scopes[scope].depart(rows)
+        leaving = [(self.node, row[0], row[1]) for row in rows]
+        self.feed(lambda writer: writer.remove(scope, leaving, by_client=True))
 
     def push_pending_changes(self, scope: str) -> None:
         self.feed(lambda writer: writer.push_pending_changes(scope))
-
-    def ask_one(self, message: Addressed, wait_s: float) -> int:
-        """Send a confirmed message to one member of its group; return its key in `settled`."""
-        now = self.clock()
-        number = self.engine.confirmed_groups.ask(message, now + wait_s, now)
-        self.settled[number] = {}
-        self.perform()
-        return number
-
-    def ask_own(self, message: Request) -> Outcome:
-        """Deliver a request to a local client, and return the outcome."""
-        if message.client not in self.engine.member_set(message.scope).clients(
-            self.node, message.channel
-        ):
-            return Outcome.REFUSED_NOBODY
-        if message.client in self.full:
-            return Outcome.REFUSED_FULL
-        self.asked.append((self.node, message))
-        return Outcome.DELIVERED
-
-    def ask(self, message: Counted, owners: Iterable[NodeId], wait_s: float) -> int:
-        """Send a confirmed message to remote owners; return its key in `settled`."""
-        now = self.clock()
-        counter = self.engine.ask(message, owners, now + wait_s, now)
-        self.settled[counter] = {}
-        self.perform()
-        return counter
 
     # ---------------------------------------------------------------- for the performer
 
@@ -480,49 +518,46 @@ class Process(NoClients):
                 if (gone := self.links.pop(endpoint, None)) is not None:
                     self.world.close(gone)
 
-    def deliver(self, effect: Deliver) -> None:
-        """Record which clients received the message, and acknowledge it if it is confirmed."""
-        publication, clients = effect.publication, effect.clients
-        confirmed = isinstance(publication, Addressed) and publication.counter
-        took = [client for client in clients if not (confirmed and client in self.full)]
-        if isinstance(publication, Addressed) and publication.group:
-            took = took[:1]
-            self.worked += [(publication.group, client, publication.payload) for client in took]
-        for client in took:
-            self.delivered.append((client, publication.channel, publication.payload))
-            if isinstance(publication, Request):
-                self.asked.append((effect.sender, publication))
-        if confirmed:
-            full = len(clients) - len(took)
-            self.engine.answered(effect.sender, confirmed, took=len(took), full=full)
+    def deliver(self, sender: NodeId, batch: Batch, segment: Segment, age_ms: int) -> None:
+        del sender, age_ms
+        envelope, start, end, clients = segment
+        for payload in batch.payloads[start:end]:
+            self._record(envelope.channel, envelope.group, clients, payload)
 
-    def deliver_run(self, effect: DeliverRun) -> None:
-        for payload in effect.payloads:
-            self.delivered += [(client, effect.channel, payload) for client in effect.clients]
+    def offer(
+        self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
+    ) -> tuple[int, int]:
+        del age_ms
+        envelope, free = row[0], tuple([client for client in clients if client not in self.full])
+        if free and envelope.kind == REQUEST:
+            self.asked.append((sender, row))
+        return self._record(envelope.channel, envelope.group, free, row[1]), len(clients) - len(
+            free
+        )
+
+    def _record(self, channel: str, group: str, clients: tuple[str, ...], payload: bytes) -> int:
+        if group:
+            clients = clients[:1]
+            self.worked += [(group, client, payload) for client in clients]
+        self.delivered += [(client, channel, payload) for client in clients]
+        return len(clients)
 
     def deliver_local(self, message: Outgoing, clients: tuple[str, ...]) -> None:
-        self.delivered += [(client, message.channel, message.payload) for client in clients]
+        others = tuple([client for client in clients if (self.node, client) != message.exclude])
+        self._record(message.channel, "", others, message.payload)
 
-    def deliver_to(self, message: Outgoing, client: str, group: str) -> bool:
-        self.deliver_local(message, (client,))
-        self.worked.append((group, client, message.payload))
-        return True
+    def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
+        del age_ms
+        return bool(self._record(message.channel, group, (client,), message.payload))
 
     def has_room(self, client: str, size_bytes: int) -> bool:
         del size_bytes
         return client not in self.full
 
-    def on_reply(self, effect: Replied) -> None:
-        self.replies.append((effect.sender, effect.reply))
-        self.engine.answered(effect.sender, effect.reply.counter, took=1, full=0)
-
-    def on_settled(self, effect: Settled) -> None:
-        """Record the outcome of a confirmed message; fail if a node settles it twice."""
-        outcomes = self.settled[effect.counter]
-        if effect.node in outcomes:
-            number = effect.counter
-            self.world.checks.fail(f"node {self.index}: publication {number} is settled twice")
-        outcomes[effect.node] = (effect.outcome, effect.clients)
+    def wake(self, waiter: Waiter) -> None:
+        if waiter.ready:
+            self.world.checks.fail(f"node {self.index}: a {type(waiter).__name__} is settled twice")
+        waiter.ready = True
 
     def on_changed(self, effect: Changed) -> None:
         self.changes.append(effect)
@@ -534,10 +569,7 @@ class Process(NoClients):
         self.gaps_at.append(len(self.delivered))
         self.gap_times.append(self.world.now)
 
-    def on_learned(self, effect: Learned) -> None:
-        self._dispatcher.on_learned(effect)
-
-    def on_progress(self, effect: DigestMatched | Bind | FramesAcked) -> None:
+    def on_progress(self, effect: DigestMatched | Bind | FramesAcked | Learned) -> None:
         """Do nothing: the script asks `peers_out_of_sync` itself."""
 
     def on_surveyed(self, effect: Surveyed) -> None:

@@ -47,8 +47,8 @@ def _stale_table(publisher: Process, owner: Process) -> bool:
 
     The owner then discards the next confirmed publication as a possible duplicate (seed 1030).
     """
-    used = publisher.engine.confirmed_sender._owners.get(owner.node)  # noqa: SLF001  (the oracle)
-    kept = owner.engine.confirmed_receiver._tables.get(publisher.node)  # noqa: SLF001
+    used = publisher.engine.legacy.sender._owners.get(owner.node)  # noqa: SLF001  (the oracle)
+    kept = owner.engine.legacy.receiver._tables.get(publisher.node)  # noqa: SLF001
     return used is not None and used.table != 0 and (kept is None or kept.id != used.table)
 
 

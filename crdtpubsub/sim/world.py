@@ -9,13 +9,13 @@ from typing import ClassVar, Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DECLARATION, DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather
 from crdtpubsub.sim.medium import Medium
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import Addressed
+from crdtpubsub.wire.messages import CAPABILITIES, KNOWS_AGE, KNOWS_BATCH
 
 _SEEDS: Final = 2  # the first nodes are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16
@@ -38,7 +38,7 @@ class World(Medium):
     checked_by: ClassVar[type[Checks]] = Checks
     checks: Checks
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         seed: int,
         nodes: int = 5,
@@ -49,6 +49,7 @@ class World(Medium):
         trace: bool = False,
         settle: bool = False,
         earlier_share: float = 0.0,
+        earlier_resumes: bool = False,
     ) -> None:
         """Start the nodes.
 
@@ -62,6 +63,8 @@ class World(Medium):
             settle: whether to run until all nodes know each other.
             earlier_share: the fraction of processes that lack the protocol's capability to resume
                 after a broken connection.
+            earlier_resumes: whether those processes speak the protocol of 0.2.0 instead, which
+                resumes, but confirms messages separately.
         """
         super().__init__(seed, weather or (Weather(loss=loss) if loss else CALM), trace=trace)
         self.checks = self.checked_by(self)
@@ -70,6 +73,7 @@ class World(Medium):
         self.intruders: dict[int, Process] = {}
         self._ports: list[int] = []
         self._earlier_share = earlier_share
+        self._earlier = KNOWS_BATCH - 1 if earlier_resumes else KNOWS_AGE
         for _ in range(nodes):
             self.add_node()
         if settle:
@@ -94,7 +98,7 @@ class World(Medium):
             config=self.config,
             rng=Random(self.rng.getrandbits(64)),
             name=name or f"node-{index}",
-            resumes=int(node[:4], 16) >= self._earlier_share * 0x10000,
+            capabilities=self._capabilities(node),
         )
         self.processes.append(process)
         self.listening[process.endpoint] = process
@@ -103,6 +107,10 @@ class World(Medium):
         self.checks.started(process)
         process.perform()
         return process
+
+    def _capabilities(self, node: NodeId) -> int:
+        earlier = int(node[:4], 16) < self._earlier_share * 0x10000
+        return self._earlier if earlier else CAPABILITIES
 
     def _seeds(self) -> tuple[str, ...]:
         """Return the first nodes, even dead ones, and running nodes, as a name service would.
@@ -279,12 +287,9 @@ class World(Medium):
         Their answers are in `slots[i].settled[counter]`.
         """
         process = self.slots[i]
-        process.push_pending_changes(scope)
-        route = process.engine.route(scope, channel)
-        owners = (*(owner for owner, _ in route.links), *route.unlinked)
-        message = Addressed(0, scope, channel, "", payload)
-        process.hold_unasked(Outgoing(scope, channel, payload))
-        return process.ask(message, owners, confirm_s), owners
+        ticket = process.confirm(Outgoing(scope, channel, payload), confirm_s)
+        asked = {*ticket.waiting, *ticket.ungrouped} - {process.node}
+        return len(process.tickets), tuple(sorted(asked))
 
     def members(
         self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE, include_down: bool = False

@@ -19,7 +19,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.internals import core_of, runtime_of
 from tests.support.interrupts import interrupted

@@ -15,7 +15,7 @@ from crdtpubsub import (
     Receipt,
     UnreachableError,
 )
-from crdtpubsub.engine.messaging.confirmed_sender import OPEN_MAX
+from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from tests.api.test_groups import jobs_of, workers
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, hide, runtime_of, stalled

@@ -21,7 +21,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.operations import requests

@@ -8,12 +8,12 @@ from random import Random
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.messaging import accounting
-from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.unsynced import Unsynced
-from crdtpubsub.links.dispatcher import Outgoing
 from crdtpubsub.links.held import Held
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.streams import SendCounters, Stream
 from crdtpubsub.sim import CutMode, Violation, World, run_world
 from crdtpubsub.sim.listeners import Listeners

@@ -21,7 +21,7 @@ from crdtpubsub.engine.effects import Deliver
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.tokens import NO_LINK, SeenTokens
-from crdtpubsub.links.dispatcher import Outgoing
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process

@@ -12,11 +12,11 @@ from math import inf
 from crdtpubsub import Client, Events, Member, Node, NodeId, SyncClient, SyncNode, SyncWatch, Watch
 from crdtpubsub.api.watch import WatchReader
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.legacy.confirmed_receiver import ConfirmedReceiver
+from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.liveness import Liveness
 from crdtpubsub.engine.membership.peers import PeerEvent
-from crdtpubsub.engine.messaging.confirmed_receiver import ConfirmedReceiver
-from crdtpubsub.engine.messaging.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.core import Core

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+from crdtpubsub.wire.messages import REFUSALS
+
 
 class Outcome(StrEnum):
     """What happened to a message at one node, as far as the publisher can know.
@@ -57,3 +59,14 @@ def outcome_of(took: int, full: int) -> Outcome:
     if took:
         return Outcome.DELIVERED
     return Outcome.REFUSED_FULL if full else Outcome.REFUSED_NOBODY
+
+
+def answer_of(took: int, full: int) -> int:
+    """Return the same as `outcome_of`, as the number that travels."""
+    return took or REFUSALS + bool(full)
+
+
+def read_answer(answer: int) -> tuple[Outcome, int]:
+    """Return the outcome, and the number of clients that have the message."""
+    took = answer if answer < REFUSALS else 0
+    return outcome_of(took, answer == REFUSALS + 1), took

@@ -46,7 +46,7 @@ class ShardedRouter(Router):
 
     def changed(self, change: Change) -> None:
         super().changed(change)
-        if change.owner == self._members.me:
+        if change.owner == self.members.me:
             ended = [*change.removed, *change.undeclared]
             for rows in (change.joined, change.updated, ended):
                 self.touched.update([(row[0], None) for row in rows])
@@ -62,7 +62,7 @@ class ShardedRouter(Router):
             return
         for mark in marks:
             for channel in self._of_mark.pop(mark, ()):
-                self._routes.pop(channel, None)
+                self.routes.pop(channel, None)
 
     def clear(self) -> None:
         super().clear()

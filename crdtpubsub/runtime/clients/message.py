@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
@@ -27,17 +27,19 @@ class Replied:
     `await` returns the same as a bool. It does not wait, and is optional.
     """
 
-    __slots__ = ("_sent",)
+    __slots__ = ("_sent", "_wait")
 
-    def __init__(self, sent: bool) -> None:
+    def __init__(self, sent: bool, wait: Callable[[], Awaitable[bool]] | None = None) -> None:
         """Created by `Message.reply`."""
         self._sent = sent
+        self._wait = wait
 
     def __bool__(self) -> bool:
         return self._sent
 
     def __await__(self) -> Generator[None, None, bool]:
-        yield from ()
+        if self._wait is not None:
+            self._sent = yield from self._wait().__await__()
         return self._sent
 
     def __repr__(self) -> str:
@@ -132,9 +134,12 @@ class Message:
     def reply(self, data: object, *, headers: Mapping[str, str] | None = None) -> Replied:
         """Answer a request: `await message.reply(data)`, or in blocking code without `await`.
 
-        The reply is queued when this returns. It is resent until the node that asked has it, or no
-        longer waits. That node then also knows the members that joined or left on this node before
-        the reply. `reply` can be called from any thread, and while the node drains.
+        The reply is queued at once, in order with this node's other messages, and held if the
+        caller is paused. The caller's node then also knows the members that joined or left on this
+        node before the reply. `reply` can be called from any thread, and while the node drains.
+
+        Awaiting the result applies backpressure, as `Node.publish` does. In a thread without an
+        event loop, the call itself waits.
 
         Args:
             data: the answer, as for `Node.publish`.
@@ -142,13 +147,14 @@ class Message:
 
         Returns:
             True if the reply was queued. False if the sender no longer waits, because its `request`
-            timed out or its node is gone; nothing was sent.
+            timed out or its node is gone; nothing was sent. Also False if that node is stalled and
+            the send buffer for it is full; its `request` then fails.
 
         Raises:
             ConfigError: this message is not a request (see `wants_reply`), or is answered already.
             PayloadError, PayloadTooLargeError, ClosedError, ForkedError: nothing was sent.
-            QueueFullError: the node that asked has not acknowledged 4,096 replies, or as many bytes
-                as its queue can hold. Nothing was sent; try again later.
+            QueueFullError: the caller runs version 0.2.0 or older, and has not acknowledged 4,096
+                replies, or `Config.outbox_bytes_max`. Nothing was sent; try again later.
         """
         del data, headers
         raise ConfigError(_NOT_A_REQUEST)

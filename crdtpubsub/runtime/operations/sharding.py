@@ -96,7 +96,7 @@ class Shard:
     def may_miss_groups(self, channel: str) -> bool:
         """Return `Route.more_groups`, and keep following a channel that has queue groups."""
         route = self._routes.get(channel) if channel.__class__ is str else None
-        if route is not None and not (route.groups or route.more_groups):
+        if route is not None and not (route.groups or route.hidden or route.more_groups):
             return False  # nearly always
         self._core.status.check()
         check_channel(channel)
@@ -109,7 +109,7 @@ class Shard:
             follow = (
                 state is not None
                 and not state.follows.fresh(channel, now)
-                and (route.groups or state.groups.awaits_members(channel, now))
+                and (route.groups or route.hidden or state.groups.awaits_members(channel, now))
             )
         if follow:
             self.follow(channel)

@@ -20,6 +20,7 @@ _EVENTS: Final = (
     "delivered", "endpoints_refused", "expired", "fact_refused", "fact_undone", "foreign_claim",
     "frames", "from_stranger", "gap_link", "gaps_signalled", "goodbye_relayed", "indirect",
     "internal_errors", "invites_accepted", "invites_nobody", "lagging_repaired", "late_frame",
+    "jobs_rerouted",
     "link_stalls", "links_freed", "lookups_hung", "loopback_refused", "marks_misfit",
     "marks_of_others", "misdirected", "picked_again", "publications", "publications_late",
     "publications_lost", "publications_nobody", "publications_received", "publications_refused",
@@ -27,7 +28,7 @@ _EVENTS: Final = (
     "relay_admitted", "relayed_on", "replies", "replies_for_nobody", "replies_late", "replies_sent",
     "requests", "requests_discarded", "requests_received", "restored", "returned", "same_name",
     "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "terms_of_no_table",
-    "unanswered", "watch_resyncs", "welcomes_refused",
+    "unanswered", "waited_in_line", "watch_resyncs", "welcomes_refused",
 )  # fmt: skip
 
 _STEPS: Final = (

@@ -48,8 +48,8 @@ LIMITS: Final[Mapping[str, str]] = {
     "Config.peers_max",
     "peers_replaced": "a node that is down was forgotten early, to make room for another; "
     "raise Config.peers_max",
-    "requests_full": "a request was refused, because this node has reached its limit of open "
-    "requests; wait for answers, or send fewer requests",
+    "requests_full": "a request was refused, because its receiver is stalled and the send "
+    "buffer is full; wait for answers, or send fewer requests",
     "scope_large": "a scope has more than 1,000,000 memberships, and each of its nodes holds all "
     "of them; open it with node.scope(name, sharded=True)",
     "strangers_refused": "more new nodes contact this node than it answers at a time; raise "

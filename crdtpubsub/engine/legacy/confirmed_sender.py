@@ -1,7 +1,7 @@
 """The sender of confirmed publications: retries until answered, and settles each once.
 
 A message has one counter for all owners. It is sent once the owner has a link and its answer table
-is known. After `POLL_S` without an answer, or on a new link, the sender polls with stamped `Terms`.
+is known. After `POLL_S` without an answer, the sender polls with stamped `Terms`.
 The poll follows the earlier messages, so its reply shows which were lost; only those are resent.
 
 If the owner's table changes, sent messages are settled as unknown. If the owner ends or the
@@ -11,18 +11,18 @@ deadline passes, sent messages are unknown and unsent ones are refused.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import field, replace
 from typing import Final
 
 from crdtpubsub.engine.effects import Cause, FlagGap, Send, Settled
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.peers import Peer
-from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.outcome import Outcome, read_answer
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
-from crdtpubsub.wire.messages import REFUSALS, Addressed, Answers, Counted, Invite, Request, Terms
+from crdtpubsub.wire.messages import Addressed, Answers, Counted, Terms
 
 OPEN_MAX: Final = 4096
 """Window per owner, in messages, counted from the oldest unanswered one."""
@@ -31,9 +31,7 @@ POLL_S: Final = 1.0
 POLL_MAX_S: Final = 8.0
 """Bounds of the exponential backoff for polls, which detect losses on an unbroken link."""
 
-REASONS: Final = {0: Outcome.REFUSED_NOBODY, 1: Outcome.REFUSED_FULL}
-_ANSWERED: Final = (Outcome.DELIVERED, *REASONS.values())
-_COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
+_ANSWERED: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
 NEVER: Final = float("inf")
 UNSENT: Final = -1
 
@@ -44,6 +42,7 @@ class _Open:
 
     message: Counted
     deadline: float
+    number: int  # for `Settled`
     sent_at: float = NEVER
     stamp: int = UNSENT  # of the last poll before the message was sent
 
@@ -65,14 +64,7 @@ class _Owner:
 class ConfirmedSender:
     """The unanswered confirmed messages of this node. Counters are never reused."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        bytes_max: int,
-        all_bytes_max: int,
-        intercept: Callable[[Settled], bool],
-    ) -> None:
-        """`intercept` sees each outcome first, and returns True to suppress its effect."""
+    def __init__(self, cluster: Cluster, bytes_max: int, all_bytes_max: int) -> None:
         self._cluster = cluster
         self._bytes_max = bytes_max
         self._all_bytes_max = all_bytes_max
@@ -82,13 +74,8 @@ class ConfirmedSender:
         self._next = 1
         self._deadline = NEVER  # a lower bound of all open deadlines
         self._poll_at = NEVER
-        self._intercept = intercept
 
     # ---------------------------------------------------------------- sending
-
-    def next_counter(self) -> int:
-        self._next += 1
-        return self._next - 1
 
     def _check_limits(self, owners: tuple[NodeId, ...], size_bytes: int) -> None:
         if self._bytes and self._bytes + size_bytes > self._all_bytes_max:
@@ -107,15 +94,17 @@ class ConfirmedSender:
                     "answers, or publish less"
                 )
 
-    def ask(self, message: Counted, owners: Iterable[NodeId], deadline: float, now: float) -> int:
-        """Send `message` to `owners`; return the counter under which each is settled once.
+    def ask(
+        self, message: Counted, owners: Iterable[NodeId], deadline: float, now: float, number: int
+    ) -> None:
+        """Send `message` to `owners`, and settle each once under `number`.
 
         Raises:
             QueueFullError: the window of an owner is full; nothing was sent.
         """
         owners = tuple(owners)
         self._check_limits(owners, len(message.payload))
-        counter = self.next_counter()
+        counter, self._next = self._next, self._next + 1
         message = replace(message, counter=counter)
         if owners:
             self._asked[counter] = len(owners)
@@ -125,7 +114,7 @@ class ConfirmedSender:
             owner = self._owners.setdefault(node_id, _Owner())
             if not owner.open and self._may_be_forgotten(owner):
                 owner.table = 0  # ask first: what is sent under an old table is not delivered
-            question = _Open(message, deadline)
+            question = _Open(message, deadline, number)
             owner.open[counter] = question
             owner.asked.append(counter)
             owner.bytes += len(message.payload)
@@ -141,7 +130,6 @@ class ConfirmedSender:
         if endpoints:
             self._cluster.out.append(Send(tuple(sorted(endpoints)), message))
         self._deadline = min(self._deadline, deadline)
-        return counter
 
     def _may_be_forgotten(self, owner: _Owner) -> bool:
         """Return whether this node was paused for so long that the owner may have purged it."""
@@ -163,6 +151,7 @@ class ConfirmedSender:
         if endpoint is None or not owner.table:
             return
         for question in questions:
+            self._cluster.counters["confirmed_said_again"] += question.stamp != UNSENT
             question.sent_at, question.stamp = now, owner.stamp
             self._cluster.out.append(Send((endpoint,), question.message))
         self._poll_in(owner, now)
@@ -197,15 +186,9 @@ class ConfirmedSender:
             for counter in range(first, first + count):
                 if counter in owner.open:
                     owner.poll_s = POLL_S
-                    if answer < REFUSALS:
-                        self._settle(sender, owner, counter, Outcome.DELIVERED, answer)
-                    else:
-                        why = REASONS.get(answer - REFUSALS, Outcome.REFUSED_NOBODY)
-                        self._settle(sender, owner, counter, why)
+                    self._settle(sender, owner, counter, *read_answer(answer))
         if owner.open and (changed or answers.stamp):  # else each new link would have to be polled
             again = [q for q in owner.open.values() if q.stamp < answers.stamp]  # unsent ones too
-            lost = sum(question.stamp != UNSENT for question in again)
-            self._cluster.counters["confirmed_said_again"] += lost
             self._send(sender, owner, again, now)
 
     def _settle(
@@ -220,12 +203,9 @@ class ConfirmedSender:
             self._bytes -= size_bytes
         while owner.asked and owner.asked[0] not in owner.open:
             owner.asked.popleft()
-        self._cluster.count(_COUNTERS[outcome])
         if outcome not in _ANSWERED and self._is_missed(question.message):
             self._cluster.out.append(FlagGap(node_id))
-        settled = Settled(counter, node_id, outcome, clients)
-        if not self._intercept(settled):
-            self._cluster.out.append(settled)
+        self._cluster.out.append(Settled(question.number, node_id, outcome, clients))
 
     def _is_missed(self, message: Counted) -> bool:
         """Return whether `message` is for a whole channel, and has not simply grown too old."""
@@ -282,18 +262,6 @@ class ConfirmedSender:
 
     # ---------------------------------------------------------------- interrupt recovery
 
-    def is_open(self, counter: int) -> bool:
-        """Return whether any owner has yet to answer `counter`."""
-        return counter in self._asked
-
-    def unanswered(self) -> dict[NodeId, int]:
-        """Count unanswered messages by owner. Skip requests and invites: they promise nothing."""
-        sent = {
-            node_id: sum([not isinstance(q.message, Request | Invite) for q in owner.open.values()])
-            for node_id, owner in self._owners.items()
-        }
-        return {node_id: count for node_id, count in sent.items() if count}
-
     def recover(self, now: float) -> None:
         """Rebuild derived state from the open messages after an interrupt, and poll the owners."""
         self._bytes, self._asked, self._deadline = 0, {}, NEVER
@@ -317,14 +285,14 @@ class ConfirmedSender:
     # ---------------------------------------------------------------- as a `LinkObserver`
 
     def link_changed(self, peer: Peer, now: float) -> None:
-        """On a new link, poll for the messages sent earlier and send the unsent ones."""
+        """On a new link, send all open messages again, in order. The receiver drops repeats."""
         owner = self._owners.get(peer.node)
         if owner is None or not owner.open or not peer.linked:
             return
         owner.poll_s = POLL_S
-        if not owner.table or any(q.stamp != UNSENT for q in owner.open.values()):
+        if not owner.table:
             self._poll(peer.node, owner)
-        self._send(peer.node, owner, [q for q in owner.open.values() if q.stamp == UNSENT], now)
+        self._send(peer.node, owner, owner.open.values(), now)
         self._poll_in(owner, now)
 
     def replaced(self, node_id: NodeId) -> None:

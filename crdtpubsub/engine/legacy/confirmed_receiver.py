@@ -8,6 +8,7 @@ included, are kept until the sender releases them: there is no time window.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import field
 from itertools import groupby
 
@@ -18,10 +19,8 @@ from crdtpubsub.engine.rng import Rng
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import ANSWERS_MAX
-from crdtpubsub.wire.messages import REFUSALS, Answers, Counted, Terms
+from crdtpubsub.wire.messages import Answers, Counted, Terms
 
-NOBODY = REFUSALS
-FULL = REFUSALS + 1
 UNDECIDED = -1
 """Accepted, with no result yet: neither reported nor delivered again."""
 
@@ -42,7 +41,8 @@ class _Table:
 class ConfirmedReceiver:
     """The answer tables of this node. Answers are sent after each batch of frames."""
 
-    def __init__(self, cluster: Cluster, rng: Rng) -> None:
+    def __init__(self, cluster: Cluster, rng: Rng, serves: Callable[[NodeId], bool]) -> None:
+        self._serves = serves
         self._cluster = cluster
         self._rng = rng
         self._tables: dict[NodeId, _Table] = {}
@@ -106,12 +106,11 @@ class ConfirmedReceiver:
         table.order.append(counter)
         return True
 
-    def answered(self, sender: NodeId, counter: int, *, took: int, full: int) -> None:
-        """Record a delivery: `took` clients queued the message, and `full` had a full queue."""
+    def answered(self, sender: NodeId, counter: int, answer: int) -> None:
         table = self._tables.get(sender)
         if table is None or counter not in table.answers:
             return
-        table.answers[counter] = took or (FULL if full else NOBODY)
+        table.answers[counter] = answer
         table.unsent.append(counter)
         self.due[sender] = None
 
@@ -134,7 +133,7 @@ class ConfirmedReceiver:
     def link_changed(self, peer: Peer, now: float) -> None:
         """Resend the table id and all answers, which may be lost with the old link."""
         del now
-        if peer.linked:
+        if peer.linked and self._serves(peer.node):
             table = self._table(peer.node)
             table.unsent = list(table.answers)
             self._send_answers(peer.node, table)

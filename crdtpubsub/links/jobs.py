@@ -1,0 +1,193 @@
+"""Unconfirmed messages for one member: of a queue group, or the owner of a key.
+
+If all candidates are hidden, a job is held for one of them, in order with that node's other
+messages. Until it is sent, it moves to the first member that becomes available.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+from crdtpubsub.crdt.delta import Delta
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.links.admission import Admission, Waits
+from crdtpubsub.links.batch import batch_in, entries_of, entry_of
+from crdtpubsub.links.driver import Driver
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.sender import Sender
+from crdtpubsub.links.streams import Entry
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.limits import KEY_BYTES_MAX
+from crdtpubsub.wire.messages import MESSAGE, Envelope, Row
+
+CHECK_INTERVAL_S: Final = 0.1
+"""How often held jobs look for a new member."""
+
+Pick = tuple[str, NodeId, Outcome]
+"""A queue group, the node of the chosen member, and what happened there."""
+
+_Pool = tuple[str, str, str, tuple[NodeId, str] | None]
+"""The members that can take a job: its scope, channel and queue group, and whom it excludes."""
+
+_QUEUED: Final = Outcome.QUEUED
+
+
+class Jobs:
+    """All methods require the lock."""
+
+    def __init__(
+        self, engine: Engine, sender: Sender, admission: Admission, driver: Driver
+    ) -> None:
+        self.held: dict[NodeId, dict[_Pool, None]] = {}  # the pools of the jobs that may move
+        self._engine = engine
+        self._scopes = engine.replication.scopes
+        self._sender = sender
+        self._admission = admission
+        self._driver = driver
+        self._size_bytes = 0  # of the job that is being routed
+
+    def publish(
+        self,
+        message: Outgoing,
+        group: str,
+        after: tuple[Delta, ...],
+        refused: Container[NodeId],
+        waits: Waits | None,
+    ) -> Pick | None:
+        """Queue a message for the first candidate that accepts it; None if there is none."""
+        router, sender = self._scopes[message.scope].router, self._sender
+        channel, key, first = message.channel, message.key, None
+        excluded = () if message.exclude is None else message.excluded
+        self._size_bytes = len(message.payload)
+        for member in router.candidates(channel, group, key, excluded, self._is_slow):
+            client, owner = member
+            if owner == self._engine.me:
+                took = self._driver.deliver_to(message, client, group)
+                outcome = Outcome.DELIVERED if took else Outcome.REFUSED_NOBODY
+            else:
+                row, outcome = self._row(message, group, member), _QUEUED
+                took = owner not in refused and (
+                    (not after and sender.put(frozenset((owner,)), row))
+                    or self._admission.put(owner, sender.entry(row, after), waits, group=group)
+                )
+                if not took:
+                    full = sender.reaches(owner)
+                    outcome = Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK
+            if took:
+                if key is None:
+                    router.round_robin.took(channel, group, member)
+                return group, owner, outcome
+            first = first or (group, owner, outcome)
+        return first
+
+    def _row(self, message: Outgoing, group: str, member: GroupMember) -> Row:
+        (client, owner), key = member, message.key
+        held = owner in self._sender.held
+        if key is None or (
+            held and len(key) <= KEY_BYTES_MAX and not self._engine.is_visible(owner)
+        ):
+            envelope = message.envelope(MESSAGE, client, group, key)
+            if held:
+                self._note(owner, envelope)
+        else:  # without the group, so that it goes to no other member
+            envelope = message.envelope(MESSAGE, client)
+        return envelope, message.payload, message.headers, 0, 0
+
+    def _is_slow(self, member: GroupMember) -> bool:
+        client, owner = member
+        if (
+            (batch := self._sender.open) is not None
+            and owner in batch.nodes
+            and not self._sender.spare.bytes
+        ):
+            return False  # it was below its mark when it joined the batch
+        if owner == self._engine.me:
+            return not self._driver.has_room(client, self._size_bytes)
+        return self._sender.is_slow(owner)
+
+    def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
+        """Route a message again. The buffer that it leaves was bounded, so no queue refuses it."""
+        to, payload, headers, _, _ = row
+        options = to.exclude, None, to.max_age_ms, to.key
+        message = Outgoing(to.scope, to.channel, payload, headers, *options)
+        router, sender = self._scopes[to.scope].router, self._sender
+        for member in router.candidates(to.channel, group, to.key, message.excluded):
+            client, owner = member
+            if sender.reaches(owner):
+                entry = entry_of(sender.encoder, self._row(message, group, member), since, after)
+                sender.add_unlimited(owner, entry)
+            elif owner != self._engine.me or not self._driver.deliver_to(
+                message, client, group, int(1000 * (sender.clock() - since))
+            ):
+                continue
+            if to.key is None:
+                router.round_robin.took(to.channel, group, member)
+            return True
+        return False
+
+    # ---------------------------------------------------------------- held jobs
+
+    def _note(self, node_id: NodeId, envelope: Envelope) -> None:
+        if (pool := _pool_of(envelope)) is not None:
+            self.held.setdefault(node_id, {})[pool] = None
+            self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
+
+    def on_hold(self, node_id: NodeId) -> None:
+        """Find the unsent jobs for a node that has lost its link."""
+        if (held := self._sender.held.get(node_id)) is not None:
+            for batch in filter(None, map(batch_in, held.unsent())):
+                for envelope in dict.fromkeys(batch.envelopes):
+                    self._note(node_id, envelope)
+
+    def reroute(self) -> None:
+        """Move the held jobs that an available member can take."""
+        for node_id, pools in [*self.held.items()]:
+            if node_id not in self._sender.held or not pools:
+                del self.held[node_id]
+            elif due := [*filter(self._is_available, pools)]:
+                self._move(node_id, {*due})
+                for pool in due:
+                    del pools[pool]
+        if self.held:
+            self._engine.set_alarm(self._sender.clock() + CHECK_INTERVAL_S)
+
+    def _is_available(self, pool: _Pool) -> bool:
+        scope, channel, group, exclude = pool
+        state, excluded = self._scopes.get(scope), [exclude[::-1]] if exclude else []
+        return state is not None and state.router.has_available(channel, group, None, excluded)
+
+    def _move(self, node_id: NodeId, pools: Container[_Pool]) -> None:
+        sender = self._sender
+        sender.seal()
+        held = sender.held[node_id]
+        kept: list[Entry] = []
+        moving: list[tuple[Row, str, float, tuple[Delta, ...]]] = []
+        for entry in held.unsent():
+            batch, since = batch_in(entry), entry[2][0]
+            if batch is None or not any(_pool_of(to) in pools for to in batch.envelopes):
+                kept.append(entry)
+                continue
+            staying: list[Row] = []
+            for row in batch.rows():
+                if _pool_of(row[0]) in pools:
+                    moving.append((row, row[0].group, since, batch.after))
+                else:
+                    staying.append(row)
+            kept += entries_of(sender.encoder, staying, since)
+        held.replace_unsent(kept)  # first: after an interrupt, rather a reported loss than twice
+        moved = 0
+        try:
+            for job in moving:
+                moved += self.forward(*job)
+        finally:
+            held.stream.settled += moved
+            sender.sent.lose(held.stream, unsent=len(moving) - moved, unknown=0)
+            self._engine.counters["jobs_rerouted"] += moved
+
+
+def _pool_of(to: Envelope) -> _Pool | None:
+    movable = to.kind == MESSAGE and (to.group or to.key is not None)
+    return (to.scope, to.channel, to.group, to.exclude) if movable else None

@@ -1,0 +1,40 @@
+"""A message of a local caller, before it is routed."""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.engine.messaging.queue_groups import GroupMember
+from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import fast_dataclass
+from crdtpubsub.wire.envelope import envelope_of
+from crdtpubsub.wire.messages import Envelope
+
+
+@fast_dataclass
+class Outgoing:
+    """A packed message: for a channel, or with an `owner` for one client."""
+
+    scope: str
+    channel: str  # '' to reach `client` regardless of its channels
+    payload: bytes
+    headers: dict[str, str] = field(default_factory=dict)
+    exclude: tuple[NodeId, str] | None = None
+    after: Token | None = None  # changes that travel with the message
+    max_age_ms: int = 0
+    key: bytes | None = None  # chooses the member of each queue group, or else of the channel
+    owner: NodeId | None = None
+    client: str = ""
+
+    @property
+    def excluded(self) -> tuple[GroupMember, ...]:
+        return () if self.exclude is None else ((self.exclude[1], self.exclude[0]),)
+
+    def envelope(
+        self, kind: int, client: str = "", group: str = "", key: bytes | None = None
+    ) -> Envelope:
+        client = client or self.client
+        return envelope_of(
+            kind, self.scope, self.channel, client, group, self.exclude, self.max_age_ms, key
+        )
