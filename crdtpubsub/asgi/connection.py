@@ -19,6 +19,7 @@ from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.session import Session
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Join, Leave, OnLeave, Presence, Push, PushError
+from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.system import monotonic
 
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -100,7 +101,7 @@ class Connection:
         )
         self._sessions: dict[str, Session] = {}
         self._leaving: list[asyncio.Task[None]] = []  # calls of `on_leave`
-        self._deadline = asyncio.timeout(service.limits.idle_s)
+        self._deadline = time_limit(service.limits.idle_s)
         self._close_code: int | None = IDLE  # if the deadline passes
         self._closed = False
 
@@ -352,6 +353,6 @@ async def _report_leave(on_leave: OnLeave, session: Session) -> None:
 async def _discard(receive: Receive) -> None:
     """Read until the browser is gone. Daphne queues what arrives after the close frame, too."""
     with suppress(Exception):  # each server has its own error for a closed web socket
-        async with asyncio.timeout(CLOSE_S):
+        async with time_limit(CLOSE_S):
             while (await receive())["type"] == "websocket.receive":
                 pass

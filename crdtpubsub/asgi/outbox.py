@@ -12,6 +12,7 @@ from types import coroutine
 from typing import Any, Final
 
 from crdtpubsub.asgi.frames import Outgoing
+from crdtpubsub.concurrency.timeouts import time_limit
 
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 """The function by which an ASGI server sends."""
@@ -131,7 +132,7 @@ class Outbox:
             await asyncio.wait([self._writer])
         for allowed in (code, code + 3000):  # Daphne refuses codes below 3000, except 1000
             with suppress(Exception):  # the web socket may be closed already
-                async with asyncio.timeout(CLOSE_S):
+                async with time_limit(CLOSE_S):
                     await self._send({"type": "websocket.close", "code": allowed})
                 return
 

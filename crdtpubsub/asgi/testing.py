@@ -16,6 +16,7 @@ from crdtpubsub.asgi import frames
 from crdtpubsub.asgi.channels import SUBPROTOCOL, TOKEN
 from crdtpubsub.asgi.lifespan import Application
 from crdtpubsub.asgi.types import PushError
+from crdtpubsub.concurrency.timeouts import time_limit
 
 
 class _Topic:
@@ -234,7 +235,7 @@ class TestClient:
 
     async def _until(self, holds: Callable[[], object], what: str, topic: str = "") -> None:
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with time_limit(self._timeout_s):
                 while not holds():
                     if self._closed is not None:
                         raise ClosedError(self._closed)

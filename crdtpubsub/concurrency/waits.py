@@ -15,6 +15,7 @@ from crdtpubsub.concurrency import native
 from crdtpubsub.concurrency import threads as blocking
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.signals import loop_of_task, wait_for_ring
+from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.support.dataclass import fast_dataclass
 from crdtpubsub.system import monotonic
 
@@ -40,7 +41,7 @@ async def next_signal(
         await wait_for_ring(bell, ready)
         return True
     try:
-        async with asyncio.timeout(timeout_s):
+        async with time_limit(timeout_s):
             await wait_for_ring(bell, ready, check_in_loop=check_in_loop)
     except TimeoutError:
         return False

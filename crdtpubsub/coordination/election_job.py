@@ -9,6 +9,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.concurrency.waits import wait_until
 
 CANCEL_AGAIN_S: Final = 0.05
@@ -19,7 +20,7 @@ class GuardedJob:
 
     def __init__(self, bell: Bell, leads: Callable[[], bool]) -> None:
         self._bell, self._leads = bell, leads
-        self._scope = asyncio.timeout(None)  # it tells its own cancellation from the caller's
+        self._scope = time_limit(None)  # it tells its own cancellation from the caller's
         self._handled: WeakSet[asyncio.CancelledError] | None = None
         """The cancellations that the job still handles, once it has received one."""
 

@@ -18,6 +18,7 @@ from crdtpubsub import (
     Scope,
 )
 from crdtpubsub.api.starting import can_hold, confirmed, wait_for_links
+from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.django.isolation import log
 from crdtpubsub.system import monotonic
 
@@ -75,7 +76,7 @@ class Peers:
         scope = self._scope
         patience_s = 0.0 if address.node in self.hanging() else SEND_S
         try:
-            async with asyncio.timeout(patience_s):
+            async with time_limit(patience_s):
                 receipt = await confirmed(scope, address, data, self._expiry_s)
             outcome = receipt.owners.get(address.node, Outcome.REFUSED_NOBODY)
             if outcome is not Outcome.REFUSED_NO_LINK or not can_hold(scope, address.node):
@@ -99,7 +100,7 @@ class Peers:
         hung = self.hanging()
         one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
         try:
-            async with asyncio.timeout(HUNG_SEND_S if one_hangs else SEND_S - PROBE_S):
+            async with time_limit(HUNG_SEND_S if one_hangs else SEND_S - PROBE_S):
                 return await confirmed(self._scope, channel, data, self._expiry_s, max_age_s)
         except TimeoutError:
             if not one_hangs:

@@ -364,3 +364,18 @@ async def test_watcher_loses_no_change() -> None:
 
         assert await cancelled_everywhere(attempt) >= 2
         assert len(reader_of(watch).feed.bell) == 0
+
+
+@async_test
+async def test_timeouts_work_while_a_cancelled_task_cleans_up() -> None:
+    async with Node() as node:
+        task = asyncio.current_task()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.Future()
+        for wait in (node.client().get, partial(node.wait_for, "room")):
+            with pytest.raises(TimeoutError):
+                await wait(timeout=0.01)
+        asyncio.get_running_loop().call_soon(task.cancel)
+        with pytest.raises(asyncio.CancelledError):
+            await node.wait_for("room", timeout=WAIT_S)

@@ -21,10 +21,13 @@ WITHOUT_IO: Final = (
 )
 ENUMERATED: Final = ("tests/robustness/test_bad_arguments.py", "tests/robustness/test_interrupts")
 """These use real nodes, but try every argument or place in turn."""
+REAL_TIME: Final = ("test_interrupts_by_signals_at_random_moments",)
 
 
 def part_of(item: pytest.Item) -> str:
     if item.get_closest_marker("outside"):
         return "outside"
+    if item.name in REAL_TIME:
+        return "processes"
     without_io = item.nodeid.startswith(WITHOUT_IO) and not item.get_closest_marker("net")
     return "deterministic" if without_io or item.nodeid.startswith(ENUMERATED) else "processes"
