@@ -8,10 +8,15 @@ from crdtpubsub.crdt.delta import PLAIN, Delta
 from crdtpubsub.crdt.intervals import Ranges, count, pairs
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.names import NAME_BYTES_MAX, NodeId
+from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, REPLY_ENVELOPE, envelope_of
 from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.limits import RELAYS_MAX, SENT_CS_MAX, STARTED_MS_MAX
 from crdtpubsub.wire.messages import (
     ANYBODY,
+    CONFIRMED,
+    INVITE,
+    MESSAGE,
+    REQUEST,
     RESUMES,
     Abandoned,
     Accuse,
@@ -20,6 +25,7 @@ from crdtpubsub.wire.messages import (
     Age,
     Answers,
     Ask,
+    Batch,
     Chunk,
     Deltas,
     Departed,
@@ -181,9 +187,48 @@ def _table(*columns: st.SearchStrategy[object]) -> st.SearchStrategy[tuple[objec
     return st.lists(st.tuples(*columns), max_size=3).map(tuple)
 
 
+_NONE = st.just("")
+_payloads = st.binary(max_size=60)
+_message_headers = st.dictionaries(texts, texts, max_size=3)
+_options = st.none() | st.tuples(node_ids, names), st.just(0) | u32s, st.none() | _payloads
+_sent = st.sampled_from([MESSAGE, CONFIRMED])
+envelopes = st.one_of(
+    st.builds(envelope_of, _sent, names, names, _NONE, _NONE, *_options),
+    st.builds(envelope_of, _sent | st.just(REQUEST), names, clients, names, _NONE, *_options),
+    st.builds(envelope_of, _sent, names, names, names, names, *_options),
+    st.sampled_from([REPLY_ENVELOPE, DISCARD_ENVELOPE, ANSWER_ENVELOPE]),
+)
+"""Of every kind but invitations, which travel alone."""
+
+rows = st.tuples(envelopes, _payloads, _message_headers, u64s, u64s).map(
+    lambda row: (*row[:3], 0, 0) if row[0].kind == MESSAGE else row
+)
+
+
+@st.composite
+def _batches(draw: st.DrawFn) -> Batch:
+    some = draw(st.lists(rows, min_size=1, max_size=4))
+    to, payloads, headers, numbers, values = zip(*some, strict=True)
+    to = to[:1] if draw(st.booleans()) else to
+    if all(envelope.kind == MESSAGE for envelope in to):
+        numbers = values = ()
+    after = tuple(draw(st.lists(deltas(), max_size=2)))
+    return Batch(to, payloads, headers if any(headers) else (), numbers, values, after)
+
+
+_invitations = st.builds(
+    Batch,
+    st.tuples(st.builds(envelope_of, st.just(INVITE), names, names, names, clients)),
+    st.tuples(_payloads),
+    st.just(()),
+    st.tuples(u64s),
+    st.tuples(st.integers(0, 1)),
+    st.just(()),
+)
+
 messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     Hello: st.builds(Hello, infos, u64s, u64s),
-    Welcome: st.builds(Welcome, u64s, u64s, infos, _infos, _processes),
+    Welcome: st.builds(Welcome, u64s, u64s, infos, _infos, _processes, st.just(0) | u64s),
     Echo: st.builds(Echo, u64s),
     Goodbye: st.builds(Goodbye),
     Probe: st.builds(Probe, u64s, _infos),
@@ -220,6 +265,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     Marks: _marks(),
     Follow: st.builds(Follow, names, names, _rows(), st.booleans()),
     Members: _members(),
+    Batch: _batches() | _invitations,
     Publication: st.builds(
         Publication,
         names,

@@ -21,6 +21,7 @@ from crdtpubsub.errors import WireError
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.decode import Decoder, decode
 from crdtpubsub.wire.encode import Encoder, chunk, frame
+from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, REPLY_ENVELOPE, envelope_of
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, peek
 from crdtpubsub.wire.limits import (
@@ -34,8 +35,12 @@ from crdtpubsub.wire.limits import (
 )
 from crdtpubsub.wire.messages import (
     ANYBODY,
+    CONFIRMED,
     GAP_STEP,
+    INVITE,
+    MESSAGE,
     REFUSALS,
+    REQUEST,
     RESENT,
     RESUMES,
     RETAINED,
@@ -46,6 +51,7 @@ from crdtpubsub.wire.messages import (
     Age,
     Answers,
     Ask,
+    Batch,
     Chunk,
     Deltas,
     Departed,
@@ -150,10 +156,32 @@ EXAMPLES: tuple[Message, ...] = (
         ((B, "web-2", PROCESS, Opinion.DOWN),),
         (("default", "prices", 9, 900),),
     ),
+    Batch(
+        (
+            envelope_of(MESSAGE, "default", "jobs", "ann", "workers", (B, "bob"), 5000, b"key"),
+            envelope_of(CONFIRMED, "default", "prices"),
+            envelope_of(REQUEST, "default", "", "ann"),
+            REPLY_ENVELOPE,
+            DISCARD_ENVELOPE,
+            ANSWER_ENVELOPE,
+        ),
+        (b"\x01", b"\x02", b"\x03", b"\x04", b"", b""),
+        ({"k": "v"}, {}, {}, {}, {}, {}),
+        (0, 2**40, 7, 8, 9, 10),
+        (0, 0, 2500, 0, 1, REFUSALS + 1),
+        (DELTA,),
+    ),
 )
+PRICES = envelope_of(MESSAGE, "default", "prices")
+INVITATION = envelope_of(INVITE, "default", "jobs", "ann", "workers")
 GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
+    "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
+    "a batch with one envelope": Frame(HEADER, (Batch((PRICES,), (b"\x01", b"\xc0")),)),
+    "a batch with an invitation": Frame(
+        HEADER, (Batch((INVITATION,), (b"\x01",), (), (7,), (1,)),)
+    ),
 }
 
 
@@ -212,25 +240,17 @@ def test_peek_is_the_header_alone(header: Header) -> None:
     assert peek(Encoder().header(header) + b"\xc1") == header
 
 
-def test_a_publication_needs_no_object() -> None:
-    encoder = Encoder()
-    said = Publication("s", "c", b"p", "me", {"a": "b"}, (B, "x"))
-    packed = encoder.publication("s", "c", b"p", sender="me", headers={"a": "b"}, exclude=(B, "x"))
-    assert packed == encoder.message(said)
-    assert encoder.publication("s", "c", b"p") == encoder.message(Publication("s", "c", b"p"))
-    many = encoder.publications("s", "c", [b"p", b"q"])
-    assert many == encoder.message(Publications("s", "c", (b"p", b"q")))
-
-
 @pytest.mark.parametrize("n", [0, 1, 15, 16, 65_535, RECORDS_MAX])
 def test_the_claim_of_a_frame_has_any_length(n: int) -> None:
     said = Frame(HEADER, (Goodbye(),) * n)
     assert decode(encode(said), CLUSTER) == said
 
 
-def test_payloads_in_a_row_are_as_many_as_records_may_be() -> None:
+@pytest.mark.parametrize(
+    "full", [Publications("s", "c", (b"",) * CHUNK), Batch((PRICES,), (b"",) * CHUNK)]
+)
+def test_payloads_in_a_row_are_as_many_as_records_may_be(full: Message) -> None:
     """Two bytes each: a frame of them would be half a million messages in one turn."""
-    full = Publications("s", "c", (b"",) * CHUNK)
     some = Frame(HEADER, (full,) * (RECORDS_MAX // CHUNK))
     assert decode(encode(some), CLUSTER) == some
     assert refused(encode(Frame(HEADER, (*some.messages, Publications("s", "c", (b"",))))))
@@ -333,7 +353,12 @@ def test_golden() -> None:
 
 
 def test_each_kind_has_an_example() -> None:
-    variants = {Kind.PICKED, Kind.PUBLICATION_AFTER, Kind.WELCOME_PROCESS}  # of other classes
+    variants = {
+        Kind.PICKED,
+        Kind.PUBLICATION_AFTER,
+        Kind.WELCOME_PROCESS,
+        Kind.WELCOME_CAPABILITIES,
+    }
     kinds = {msgpack.unpackb(Encoder().message(example))[0] for example in EXAMPLES}
     assert kinds == set(Kind) - variants
 
@@ -556,6 +581,8 @@ def test_a_delta_that_cannot_be(lie: str) -> None:
         [K.ABANDONED, [bytes(16)]],
         [K.SUMMARY, "s", q(3, 1), b""],
         [K.SUMMARY, "s", q(1, 3), b"odd"],
+        [K.WELCOME_CAPABILITIES, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, 0],
+        [K.WELCOME_CAPABILITIES, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, True],
         [K.ECHO, True],
         [K.ECHO, -1],
         [True],
