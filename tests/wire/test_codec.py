@@ -642,6 +642,8 @@ BOMBS: dict[str, Callable[[], bytes]] = {
     "a claim of pairs": lambda: b"\x91\x92\x63\xdf\xff\xff\xff\xff",
     "a claim of records": lambda: b"\xdd\xff\xff\xff\xff",
     "a claim of extension": lambda: b"\x91\x92\x63\xc9\xff\xff\xff\xff\x05",
+    "empty messages": lambda: body([[47, [PRICES.packed], [b""] * CHUNK, [], [], [], []]] * 120),
+    "claims in an envelope": lambda: body([[47, [b"\xdc\xff\xff" * 1300], [b""], [], [], [], []]]),
     "bad text": lambda: b"\x91\x92\x63\xa2\xff\xfe",
     "a surrogate": lambda: b"\x91\x92\x63\xa3\xed\xa0\x80",
     "a map with a map as key": lambda: b"\x91\x92\x63\x81\x80\x01",
