@@ -39,11 +39,13 @@ from crdtpubsub.crdt.delta import PATTERN, Delta
 from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.queue_groups import Grade, RoundRobin
+from crdtpubsub.links.batch import entries_of
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.header import cluster_tag
-from crdtpubsub.wire.messages import Deltas, Header
+from crdtpubsub.wire.messages import MESSAGE, Deltas, Header, Row
 from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
 
@@ -51,6 +53,7 @@ ME, OTHER = NodeId("1" * 32), NodeId("2" * 32)
 TAG = cluster_tag("default")
 HEADER = Header(TAG, OTHER, ME, 1, 1)
 PAYLOAD = pack({"n": 123_456, "pad": b"x" * 84})
+ROW: Row = envelope_of(MESSAGE, DEFAULT_SCOPE, "prices"), PAYLOAD, {}, 0, 0
 
 SMALLER = 1
 """Divides the repetitions of each step, for smoke tests."""
@@ -152,15 +155,15 @@ def publication_record() -> tuple[float, int]:
 
     def work() -> None:
         for _ in range(few(20_000)):
-            encoder.publication(DEFAULT_SCOPE, "prices", PAYLOAD)
+            encoder.row(ROW)
 
     return timed(work, few(20_000))
 
 
 def publication_decode(batch: int) -> tuple[float, int]:
     encoder, decoder = Encoder(), Decoder(TAG)
-    record = encoder.publication(DEFAULT_SCOPE, "prices", PAYLOAD)
-    data = frame(encoder.header(HEADER), [record] * batch)
+    (entry,) = entries_of(encoder, [ROW] * batch, 0.0)
+    data = frame(encoder.header(HEADER), [entry[0]])
     turns = max(1, few(20_000) // batch)
 
     def work() -> None:

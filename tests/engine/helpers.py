@@ -90,4 +90,11 @@ def publication(number: int) -> msg.Publication:
 
 
 def delivered(node: Engine) -> list[bytes]:
-    return [e.publication.payload for e in node.take() if isinstance(e, ef.Deliver)]
+    return [
+        payload
+        for effect in node.take()
+        if isinstance(effect, ef.Deliver)
+        for _, start, end, clients in effect.segments
+        if clients
+        for payload in effect.batch.payloads[start:end]
+    ]

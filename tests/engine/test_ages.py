@@ -12,11 +12,15 @@ from tests.engine.helpers import ME, OTHER, PEER, engine, linked
 
 def ages_of(
     node: Engine, sender: NodeId, seq: int, *records: msg.Message, part: int = 0
-) -> list[Age | None]:
+) -> list[Age]:
     """Receive a frame or a slice, and return the age of each resulting delivery."""
     frame = Frame(Header(b"", sender, ME, 1, seq), records, part)
     node.receive(frame, 100, 0.2)
-    return [e.age for e in node.take() if isinstance(e, ef.Deliver | ef.DeliverRun)]
+    return [
+        Age(e.waited_ms, e.batch.envelopes[0].max_age_ms)
+        for e in node.take()
+        if isinstance(e, ef.Deliver)
+    ]
 
 
 def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
@@ -28,8 +32,8 @@ def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
     to_ann = msg.Addressed(0, DEFAULT_SCOPE, "room", "ann", b"\x01")
     old, older = Age(100, 0), Age(200, 500)
     records = (one, old, one, many, to_ann, older, one, one)
-    assert ages_of(node, PEER, 2, *records) == [None, old, old, old, older]
+    assert ages_of(node, PEER, 2, *records) == [Age(0, 0), old, old, old, older, older]
     assert ages_of(node, PEER, 2, many, part=1) == [older], "the same frame goes on"
     assert ages_of(node, OTHER, 2, one) == []
     assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
-    assert ages_of(node, PEER, 3, many) == [None]
+    assert ages_of(node, PEER, 3, many) == [Age(0, 0)]

@@ -20,37 +20,44 @@ def question(size_bytes: int) -> msg.Addressed:
     return msg.Addressed(0, DEFAULT_SCOPE, "room", "", bytes(size_bytes))
 
 
+def ask(node, message, owners, deadline, now):
+    """Send a message whose number is its counter, and return that."""
+    number = node.legacy.sender._next
+    node.legacy.sender.ask(message, owners, deadline, now, number)
+    return number
+
+
 def settled(node: Engine) -> list[tuple[int, NodeId, Outcome]]:
     effects = [effect for effect in node.take() if isinstance(effect, ef.Settled)]
-    return [(effect.counter, effect.node, effect.outcome) for effect in effects]
+    return [(effect.number, effect.node, effect.outcome) for effect in effects]
 
 
 def test_payload_for_many_owners_counts_once_towards_the_limit() -> None:
     node = engine()
     linked(node)
     others = [NodeId(f"{number:032x}") for number in range(10, 30)]
-    assert node.ask(question(16 * MIB), [PEER, OTHER, *others], 1.0, 0.2) == 1  # 352 MiB if copied
+    assert ask(node, question(16 * MIB), [PEER, OTHER, *others], 1.0, 0.2) == 1  # 352 MiB if copied
     for number, owner in enumerate(others[:3]):
         with pytest.raises(QueueFullError, match="16777216 bytes, the limit"):
-            node.ask(question(1), [owner], 1.0, 0.2)  # each owner has its own limit
-        assert node.ask(question(16 * MIB), [NodeId(f"{number + 100:032x}")], 1.0, 0.2)
+            ask(node, question(1), [owner], 1.0, 0.2)  # each owner has its own limit
+        assert ask(node, question(16 * MIB), [NodeId(f"{number + 100:032x}")], 1.0, 0.2)
     with pytest.raises(QueueFullError, match="4 confirmed messages of 67108864 bytes"):
-        node.ask(question(1), [NodeId("f" * 32)], 1.0, 0.2)
+        ask(node, question(1), [NodeId("f" * 32)], 1.0, 0.2)
     node.take()
     node.handle(ev.Tick(), 1.1)
     assert {outcome for _, owner, outcome in settled(node) if owner not in (PEER, OTHER)} == {
         Outcome.REFUSED_NO_LINK
     }
-    assert node.ask(question(16 * MIB), [PEER], 2.0, 1.2) == 5
+    assert ask(node, question(16 * MIB), [PEER], 2.0, 1.2) == 5
 
 
 def test_every_owner_is_settled_once() -> None:
     node = engine()
     linked(node)
     node.receive(frame_from(PEER, msg.Answers(7, 0, ()), seq=2), 100, 0.2)
-    counter = node.ask(question(1), [PEER, OTHER], 5.0, 0.3)
-    assert node.confirmed_sender.terms(PEER) == msg.Terms(7, counter)
-    assert node.confirmed_sender.terms(OTHER) is None
+    counter = ask(node, question(1), [PEER, OTHER], 5.0, 0.3)
+    assert node.legacy.sender.terms(PEER) == msg.Terms(7, counter)
+    assert node.legacy.sender.terms(OTHER) is None
     answers = msg.Answers(7, 0, ((counter, 3, 2),))
     node.receive(frame_from(PEER, answers, seq=3), 100, 0.4)
     node.receive(frame_from(PEER, answers, seq=4), 100, 0.5)
@@ -64,9 +71,9 @@ def test_linked_owner_without_an_answer_table_is_not_unlinked() -> None:
     """The receipt must not say `no link` about two nodes that are connected."""
     node = engine()
     linked(node)
-    asked = node.ask(question(1), [PEER], 1.0, 0.2)
+    asked = ask(node, question(1), [PEER], 1.0, 0.2)
     stranger = NodeId(f"{77:032x}")
-    elsewhere = node.ask(question(1), [stranger], 1.0, 0.2)
+    elsewhere = ask(node, question(1), [stranger], 1.0, 0.2)
     assert node.link_of(PEER) is not None
     node.take()
     node.handle(ev.Tick(), 1.1)

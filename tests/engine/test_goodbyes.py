@@ -40,7 +40,7 @@ def test_acknowledgements_are_sent_before_the_goodbye() -> None:
     (table,) = [m.table for m in sent(node) if isinstance(m, msg.Answers)]
     question = msg.Addressed(1, DEFAULT_SCOPE, "room", "", b"bye", {})
     node.receive(frame_from(PEER, publication(1), msg.Terms(table, 1), question, seq=3), 100, 0.3)
-    node.answered(PEER, 1, took=1, full=0)
+    node.legacy.receiver.answered(PEER, 1, 1)
     node.take()
     node.say_goodbye(0.3)
     kinds = [type(message) for message in sent(node)]

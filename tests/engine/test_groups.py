@@ -14,6 +14,8 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.names import NodeId
+from crdtpubsub.wire.envelope import envelope_of
+from crdtpubsub.wire.messages import MESSAGE
 
 A, B, C = (NodeId(letter * 32) for letter in "abc")
 
@@ -25,7 +27,7 @@ def turns(seed: int = 1, **grades: Grade) -> RoundRobin:
 def take(
     turns: RoundRobin, members: tuple[GroupMember, ...], slow: frozenset[GroupMember] = frozenset()
 ) -> GroupMember:
-    one = next(turns.order("jobs", "workers", members, slow=slow.__contains__))
+    one = next(turns.order("jobs", "workers", members, load=slow.__contains__))
     turns.took("jobs", "workers", one)
     return one
 
@@ -73,14 +75,12 @@ def test_no_worker_waits_longer_than_a_round_during_churn(
         since = {member: seen for member, seen in since.items() if member in members}
 
 
-def test_unreachable_members_are_skipped_and_doubtful_ones_last() -> None:
+def test_doubtful_and_then_unlinked_members_come_last() -> None:
     members = (("u", A), ("v", B), ("w", C))
     at = turns(a=Grade.DOUBTFUL, b=Grade.UNLINKED)
     for _ in range(5):
-        assert list(at.order("jobs", "workers", members)) == [("w", C), ("u", A)]
+        assert list(at.order("jobs", "workers", members)) == [("w", C), ("u", A), ("v", B)]
         at.took("jobs", "workers", ("w", C))
-    all_members = list(at.order("jobs", "workers", members, unlinked=True))
-    assert all_members == [("w", C), ("u", A), ("v", B)]
 
 
 def test_first_messages_of_many_publishers_spread_over_a_group() -> None:
@@ -131,7 +131,7 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
     assert route.groups == (("audit", (("v", A),)), ("workers", (("u", A), ("u", B))))
     assert route.mine == (("audit", ("v",)), ("workers", ("u",)))
     assert route.members == 4
-    assert router.local("jobs", None) == ("plain",)
+    assert router.clients_for(envelope_of(MESSAGE, "s", "jobs")) == ("plain",)
     members.check()
 
 

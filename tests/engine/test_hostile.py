@@ -713,7 +713,7 @@ def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
     assert [part.part for part in parts] == [*range(118)]
     assert sum(len(part.messages) for part in parts) == 60_000
     publications = Frame(header, (msg.Publication(DEFAULT_SCOPE, "room", b"x"),) * 60_000)
-    assert list(slices(publications, 512)) == [publications], "these are taken in one go"
+    assert len([*slices(publications, 512)]) == 118
 
 
 def test_difference_is_found_after_billions_of_skipped_numbers() -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine, NoClients
 from crdtpubsub.engine.messaging.invitations import INVITE_COST
+from crdtpubsub.links.receiver import Receiver
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import REFUSALS, Frame, Header
@@ -24,8 +27,16 @@ def receive_with_terms(
     table = confirmed_receiver_of(node)._table(PEER).id
     header = Header(b"", PEER, ME, 1, seq)
     node.receive(Frame(header, (msg.Terms(table, 1), *records)), 100, now)
+    effects = node.take()
+    driver = Mock(offer=lambda _sender, _row, clients, _age_ms: (len(clients), 0))
+    receiver = Receiver(node, Mock(), Mock(), Mock(), driver)
+    for effect in effects:
+        if isinstance(effect, ef.Invited):
+            receiver.on_invited(effect)
+        elif isinstance(effect, ef.Deliver) and effect.batch.envelopes[0].kind == msg.REQUEST:
+            receiver.deliver(effect)
     node.handle(ev.Tick(), now)
-    return node.take()
+    return effects + node.take()
 
 
 def answers(effects: list[ef.Effect]) -> list[tuple[int, int, int]]:
@@ -69,7 +80,7 @@ def test_peer_can_invite_only_existing_clients(node: Engine) -> None:
 def test_confirmed_messages_without_terms_are_ignored(node: Engine) -> None:
     records = (invite(1), msg.Reply(2, 1, b""), msg.Request(3, DEFAULT_SCOPE, "", "ann", b"", id=1))
     node.receive(Frame(Header(b"", PEER, ME, 1, 2), records), 100, 0.2)
-    assert not [e for e in node.take() if isinstance(e, ef.Deliver | ef.Replied)]
+    assert not [e for e in node.take() if isinstance(e, ef.Deliver | ef.Invited)]
     assert not node.channels(DEFAULT_SCOPE)
     assert node.counters["confirmed_without_terms"] == 3
 
@@ -87,9 +98,11 @@ def test_invitations_of_a_peer_are_limited(node: Engine) -> None:
 def test_reply_is_delivered_once_and_acknowledged_by_the_driver(node: Engine) -> None:
     reply = msg.Reply(1, 7, b"data")
     result = receive_with_terms(node, 2, 0.2, reply, reply)
-    assert [e for e in result if isinstance(e, ef.Replied)] == [ef.Replied(PEER, reply)]
+    assert [(e.batch.numbers, e.batch.payloads) for e in result if isinstance(e, ef.Deliver)] == [
+        ((7,), (b"data",))
+    ]
     assert answers(result) == []  # not known yet
-    node.answered(PEER, 1, took=0, full=0)
+    node.legacy.receiver.answered(PEER, 1, NOBODY)
     assert answers(receive_with_terms(node, 3, 0.3, reply)) == [(1, 1, NOBODY)]
 
 
@@ -100,4 +113,4 @@ def test_request_without_a_recipient_is_refused(node: Engine) -> None:
     node.writer(0.3).join(DEFAULT_SCOPE, "room", "ann")
     request = msg.Request(2, DEFAULT_SCOPE, "room", "ann", b"", id=2, within_ms=1)
     result = receive_with_terms(node, 3, 0.4, request)
-    assert [e for e in result if isinstance(e, ef.Deliver)] == [ef.Deliver(PEER, request, ("ann",))]
+    assert [e.segments[0][3] for e in result if isinstance(e, ef.Deliver)] == [("ann",)]

@@ -33,6 +33,7 @@ from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
+from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
@@ -135,10 +136,13 @@ class Victim:
             case ef.FramesAcked(endpoint, link, seq, resend_from):
                 if endpoint in self.links:
                     self.links[endpoint].release(link, seq, self.now, resend_from)
-            case ef.Deliver(sender, msg.Addressed() as asked, clients) if asked.counter:
-                self.engine.answered(sender, asked.counter, took=len(clients), full=0)
-            case ef.Replied(sender, reply):
-                self.engine.answered(sender, reply.counter, took=reply.id % 2, full=0)
+            case ef.Deliver() | ef.Invited() if effect.legacy_counter:
+                counter = effect.legacy_counter
+                self.engine.legacy.receiver.answered(effect.sender, counter, counter % 2)
+            case ef.Deliver():
+                routed = [to for to, start, end, _ in effect.segments for _ in range(start, end)]
+                assert routed == [row[0] for row in effect.batch.rows()]
+                self.counters.update(f"rows of kind {to.kind}" for to in routed)
             case ef.Exited(scope, channel, client, _):
                 key = (scope, channel, client)
                 assert key in self.joined, f"an Exit of {key}, which is no member"
@@ -392,6 +396,15 @@ class Attacker:
         """Rewrite a message so that it refers to the victim's state."""
         if isinstance(value, msg.DigestEntry):
             return replace(value, owner=self.bent_node_id(), ranges=self.bent_ranges(), count=1)
+        if isinstance(value, msg.Batch):
+            numbers = value.numbers or (1,) * len(value.payloads)
+            value = replace(value, numbers=numbers, values=value.values or numbers)
+        if isinstance(value, msg.Envelope):
+            kind = self.rng.randint(msg.MESSAGE, msg.ANSWER)
+            client = value.client and f"c{self.rng.randrange(7)}"
+            group = "" if kind == msg.REQUEST else value.group
+            names = self.scope(), self.rng.choice("abc"), client, group
+            return envelope_of(kind) if kind >= msg.REPLY else envelope_of(kind, *names, *value[6:])
         if isinstance(value, msg.Live):
             ranges = self.bent_ranges()
             seqs = {b: self.rng.choice((0, 1, 2**32 - 1)) for b in ranges[::2][:50]}

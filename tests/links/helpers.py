@@ -11,11 +11,11 @@ from crdtpubsub.names import NodeId
 
 
 def publication(record: bytes) -> Entry:
-    return record, 1, NO_STAMP
+    return record, 1, NO_STAMP, 1
 
 
 def gossip(record: bytes) -> Entry:
-    return record, GOSSIP, NO_STAMP
+    return record, GOSSIP, NO_STAMP, 0
 
 
 def send_counters() -> SendCounters:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.accounting import Inbound
+from crdtpubsub.links.batch import entries_of
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder
+from crdtpubsub.wire.envelope import envelope_of
 from tests.engine.helpers import ME
 from tests.links.helpers import send_counters
 
@@ -33,6 +35,8 @@ class Publisher:
         engine: Any = SimpleNamespace(
             config=config,
             me=ME,
+            counters=Counter(),
+            legacy=SimpleNamespace(serves=lambda _: False),
             knows=lambda *_: True,
             is_visible=lambda node_id: self.peers[node_id].visible,
             cluster=SimpleNamespace(peers={}),
@@ -55,7 +59,8 @@ class Publisher:
         sender, numbers = self.sender, range(self.count, self.count + count)
         self.count += count
         payloads = [(b"%d" % number).ljust(size) for number in numbers]
-        entry = sender.entry(sender.encoder.publications("s", "c", payloads), count, max_age_ms)
+        envelope = envelope_of(msg.MESSAGE, "s", "c", max_age_ms=max_age_ms)
+        (entry,) = entries_of(sender.encoder, [(envelope, x, {}, 0, 0) for x in payloads], self.now)
         for peer in to:
             if not sender.publish(peer.id, entry, self.waits):
                 peer.refused += numbers
@@ -126,7 +131,7 @@ class Peer:
         if lost or flagged:
             self.got.append(GAP)
         for message in inbound.take(ME, whole.messages)[0]:
-            if isinstance(message, msg.Publications):
+            if isinstance(message, msg.Batch | msg.Publications):
                 self.got += map(int, message.payloads)
         ack = inbound.ack(ME)
         assert ack is not None

@@ -50,7 +50,7 @@ class Pair:
     gaps: int = 0
 
     def put(self) -> None:
-        taken = self.outbox.put((b"publication", 1, NO_STAMP))
+        taken = self.outbox.put((b"publication", 1, NO_STAMP, 1))
         self.queued += taken
         self.refused += not taken
 

@@ -20,7 +20,7 @@ def test_node_gets_its_scopes_and_its_own_messages_in_order() -> None:
 def test_log_keeps_the_newest_and_counts_the_rest() -> None:
     log = ReplayLog(100)
     for number in range(1000):
-        log.add((bytes(10), 3, NO_STAMP), Audience("chat", f"room {number}"))
+        log.add((bytes(10), 3, NO_STAMP, 3), Audience("chat", f"room {number}"))
     assert (log.bytes, log.publications, log.dropped) == (100, 30, 2970)
     assert len(log.served) <= 20
     log.add(publication(bytes(500)), Audience("chat", "room"))

@@ -89,6 +89,40 @@ def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(lossy: bool
             raise
 
 
+@pytest.mark.parametrize("reconnect", [False, True])
+@pytest.mark.parametrize("gaps", [31, 32, 33, 64])
+def test_gap_is_signalled_if_lost_frames_wrap_the_count(gaps: int, reconnect: bool) -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    for _ in range(gaps):
+        publisher.sender.flag_gap(peer.id)
+        publisher.publish(peer)
+        publisher.drain()
+    peer.frames.clear()
+    if reconnect:
+        peer.unlink()
+    peer.settle()
+    assert [*dict.fromkeys(peer.got)] == [GAP, *range(gaps)]
+
+
+def test_only_unsent_entries_of_a_held_queue_can_change() -> None:
+    publisher = Publisher(Config())
+    peer = publisher.add_peer()
+    publisher.publish(peer, count=2)
+    publisher.drain()
+    peer.unlink()
+    for _ in range(3):
+        publisher.publish(peer)
+    held = publisher.sender.held[peer.id]
+    sent, two, three, four = held.entries
+    assert [*map(held.withdraw, (sent, three, three))] == [False, True, False]
+    assert held.unsent() == [two, four]
+    held.replace_unsent([four])
+    assert (held.publications, held.bytes) == (3, len(sent[0] + four[0]))
+    peer.settle()
+    assert (peer.got, publisher.memory_bytes) == ([0, 1, 4], 0)
+
+
 def test_only_unacknowledged_publications_are_resent() -> None:
     publisher = Publisher(Config())
     peer = publisher.add_peer()
@@ -174,7 +208,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
 
 def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
     sent, budget = send_counters(), Publisher(Config()).sender.spare
-    held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0))
+    held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0), 2)
     held.add(entry)
     held.add(entry)
     assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + budget.entry_bytes)

@@ -86,12 +86,12 @@ def liveness_of(engine: Engine) -> Liveness:
 
 def confirmed_sender_of(engine: Engine) -> ConfirmedSender:
     """Return the publisher's side of confirmed messages."""
-    return engine.confirmed_sender
+    return engine.legacy.sender
 
 
 def confirmed_receiver_of(engine: Engine) -> ConfirmedReceiver:
     """Return the receiver's side of confirmed messages."""
-    return engine.confirmed_receiver
+    return engine.legacy.receiver
 
 
 def hide(here: Node, there: Node) -> None:
