@@ -34,6 +34,7 @@ class Ticket(Waiter):
         self.ungrouped: dict[NodeId, Outcome] = {}  # as `owners`, without the queue groups
         self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
         self.held: tuple[NodeId, ...] = ()
+        self.logged = False  # nodes that are found later get it from the replay log
         self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
 
     def settle(
@@ -69,6 +70,8 @@ class Ticket(Waiter):
                 failures.append(f"{who}: {_reason(outcome)}")
         failures += [f"{name}: its members are not known yet" for name in self.unanswered]
         members, owners = sum(self.clients.values()), self.owners
+        if self.logged and not (members or failures or self.held):
+            failures.append("some are not known yet; the message is held, and may still arrive")
         groups = {group: outcome for group, outcome in self.groups.items() if group != NO_GROUP}
         return Receipt(members, owners, self.clients, groups, tuple(failures), held=self.held)
 
