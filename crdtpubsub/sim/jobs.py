@@ -1,380 +1,329 @@
-"""A random workload of queue groups, confirmed jobs and requests, with its checks.
+"""A random workload of every kind of message, and the checks of their order and outcomes.
 
-The workload picks members as the real driver does, records each job and request, and compares them
-with the deliveries. It has its own random generator, so that it does not shift the random choices
-of the main script.
+The real `Dispatcher` routes them. The workload has its own random generator, so that it does not
+shift the random choices of the main script.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from operator import methodcaller
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from crdtpubsub.wire.messages import Addressed, Reply, Request
+from crdtpubsub.errors import NoMembersError, QueueFullError, UnreachableError
+from crdtpubsub.links.admission import Waits
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.queues import Turn
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.links.requests import PendingRequest
+from crdtpubsub.links.ticket import Ticket
+from crdtpubsub.names import NodeId
+from crdtpubsub.sim.process import Process
+from crdtpubsub.sim.world import World
 
-if TYPE_CHECKING:
-    from crdtpubsub.sim.process import Process
-    from crdtpubsub.sim.world import World
-
-
+_SCOPE: Final = "work"
 _CHANNEL: Final = "work"
-_GROUP_OF: Final = {"p0": "pack", "p1": "pack", "s0": "ship"}
+_GROUP_OF: Final = {"p0": "pack", "p1": "pack", "s0": "ship", "plain": ""}
 """Clients never change groups: a client that did could get one message from both groups."""
 
-_REPLY_S: Final = 5.0
-_SLACK_S: Final = 0.5
+_Got = list[tuple[str, NodeId]]
 
 
 @dataclass(slots=True)
-class _Job:
-    """A confirmed publication to one member of a queue group."""
+class _Call:
+    """A message, and what its caller learned."""
 
-    asker: Process
-    group: str
-    payload: bytes
-    number: int  # the key in `Process.settled`
-    deadline: float  # on the world's clock
-    last: bool  # sent after the faults stopped, to a group with a reachable member
-
-
-@dataclass(slots=True)
-class _Question:
-    """A request and the members that it was sent to."""
-
-    asker: Process
-    request: Request
-    deadline: float
-    last: bool
-    member: GroupMember = ("", NodeId(""))  # the latest recipient
-    counter: int = 0
-    refused: list[GroupMember] = field(default_factory=list)
-    outcome: Outcome | None = None
-    over: bool = False
+    process: Process
+    message: Outgoing
+    learning: bool  # the node may not know all members yet
+    last: bool  # sent after the faults stopped
+    receipt: Receipt | None = None
+    ticket: Ticket | None = None
+    attempts: list[PendingRequest] = field(default_factory=list)
+    waits: Waits = field(default_factory=list)
 
 
 class Work:
-    """The queue group and request workload of one simulation."""
+    """The mixed workload of one simulation, in a scope that is full, sharded or mixed."""
 
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
         self._rng = Random(f"work {seed}")
-        self._payload_count = 0
-        self._jobs: list[_Job] = []
-        self._questions: list[_Question] = []
-        self._open: list[_Question] = []
-        self._answered: dict[NodeId, int] = {}  # number of requests that each node has answered
+        self._sharded_share = self._rng.choice((0.0, 0.0, 0.5, 1.0))
+        self._calls: dict[bytes, _Call] = {}  # by payload, in call order
+        self._requests: list[_Call] = []  # open ones
+        self._answered = Counter[NodeId]()
+        self._drained: set[NodeId] = set()
 
     # ---------------------------------------------------------------- what users do
 
     def operate(self) -> None:
         """Sometimes perform a random operation on a random node, then let the workers answer."""
         rng = self._rng
-        if rng.random() < 0.65:
+        if rng.random() < 0.5 or not (active := self._active()):
             return
-        active = [process for process in self._world.running() if not process.paused]
-        if not active:
-            return
-        process = rng.choice(active)
-        suspects = any(p.state is PeerState.SUSPECT for p in process.engine.peers())
-        roll = 1.0 if suspects else rng.random()  # suspicions are brief: send a request now
-        if roll < 0.35:
+        process = self._open(rng.choice(active))
+        if any(peer.state is PeerState.SUSPECT for peer in process.engine.peers()):
+            self._request(self._call(process), 1.0)  # suspicions are brief
+        if rng.random() < 0.35:
             self._change_worker(process)
-        elif roll < 0.45:
-            self._world.publish(process.index, _CHANNEL, self._payload())
-        elif roll < 0.75:
-            self._ask_groups(process, rng.choice((0.2, 1.0, 3.0)))
+        elif rng.random() < 0.02:
+            self._flood(process)
         else:
-            self._request(process, rng.choice((0.3, 1.0, 4.0)))
-        self._advance(active, 0.6)
+            with process.burst() if rng.random() < 0.7 else nullcontext():
+                for _ in range(rng.choice((1, 1, 3, 8))):
+                    self._send_any(process)
+        self._advance(0.6)
 
-    def _payload(self) -> bytes:
-        self._payload_count += 1
-        return b"work %d" % self._payload_count
+    def _active(self) -> list[Process]:
+        return [p for p in self._world.running() if not p.paused and p.node not in self._drained]
+
+    def _open(self, process: Process) -> Process:
+        if _SCOPE not in process.engine.scopes():
+            sharded = self._rng.random() < self._sharded_share
+            process.feed(methodcaller("open_scope", _SCOPE, sharded=sharded))
+        process.feed(methodcaller("follow", _SCOPE, _CHANNEL))
+        return process
 
     def _change_worker(self, process: Process) -> None:
-        """Let a worker join or leave, or change which workers have full queues."""
-        world, rng, i = self._world, self._rng, process.index
-        client = rng.choice(tuple(_GROUP_OF))
-        match rng.randrange(8):
-            case 0 | 1 | 2 | 3:
-                world.join(i, _CHANNEL, client, group=_GROUP_OF[client])
-            case 4:
-                world.join(i, _CHANNEL, "plain")
-            case 5:
-                world.leave(i, _CHANNEL, client)
-            case 6:
-                process.full = set(rng.sample(tuple(_GROUP_OF), rng.randint(1, 3)))
-            case _:
-                process.full = set()
+        rng = self._rng
+        client, roll = rng.choice(tuple(_GROUP_OF)), rng.random()
+        if roll < 0.55:
+            process.feed(methodcaller("join", _SCOPE, _CHANNEL, client, _GROUP_OF[client]))
+        elif roll < 0.62:
+            process.feed(methodcaller("join", _SCOPE, "wo*", "all", "", PATTERN))
+        elif roll < 0.75:
+            process.feed(methodcaller("leave", _SCOPE, _CHANNEL, client))
+        elif roll < 0.98 or self._drained:
+            process.full = set(rng.sample(tuple(_GROUP_OF), rng.choice((0, 0, 1, 3))))
+        else:
+            self._drained.add(process.node)
+            self._world.rare["drained"] += 1
+            process.drain(_SCOPE)
 
-    def _ask_groups(self, process: Process, wait_s: float, *, last: bool = False) -> None:
-        payload = self._payload()
-        process.push_pending_changes(DEFAULT_SCOPE)
-        for group, members in process.engine.route(DEFAULT_SCOPE, _CHANNEL).groups:
-            message = Addressed(0, DEFAULT_SCOPE, _CHANNEL, "", payload, group=group)
-            number = process.ask_one(message, wait_s)
-            reached = last and bool(self._in_reach(process, members))
-            deadline = self._world.now + wait_s
-            self._jobs.append(_Job(process, group, payload, number, deadline, reached))
+    def _flood(self, process: Process) -> None:
+        """Fill the buffer for a peer that reads nothing, on a node with a tiny total budget."""
+        world = self._world
+        process.sender.spare.bytes_max = 2 * world.outbox_bytes_max
+        world.lag(process.index, self._rng.choice(world.slots).index)
+        world.later(self._rng.choice((0.3, 1.5)), world.unlag)
+        for _ in range(30):
+            self._send_any(process)
 
-    def _request(self, process: Process, wait_s: float, *, last: bool = False) -> None:
-        payload = self._payload()
-        request = Request(
-            0,
-            DEFAULT_SCOPE,
-            _CHANNEL,
-            "",
-            payload,
-            id=self._payload_count,
-            within_ms=int(wait_s * 1000),
+    def _call(self, process: Process, size_bytes: int = 0, *, last: bool = False) -> _Call:
+        payload = (b"work %d" % len(self._calls)).ljust(size_bytes)
+        learning = process.engine.route(_SCOPE, _CHANNEL).learning
+        self._calls[payload] = _Call(process, Outgoing(_SCOPE, _CHANNEL, payload), learning, last)
+        return self._calls[payload]
+
+    def _send_any(self, process: Process) -> None:
+        rng = self._rng
+        call = self._call(process, rng.choice((0, 0, 0, 900)))
+        owner, client = rng.choice(self._world.slots).node, rng.choice(tuple(_GROUP_OF))
+        message = replace(
+            call.message,
+            headers=rng.choice(({}, {"trace": "1"})),
+            max_age_ms=rng.choice((0, 0, 0, 200)),
         )
-        question = _Question(process, request, self._world.now + wait_s, last)
-        self._questions.append(question)
-        self._open.append(question)
-        self._dispatch(question)
+        direct = replace(message, channel="", owner=owner, client="direct")
+        keyed = replace(message, key=rng.randbytes(1))
+        excluding = replace(message, exclude=(owner, client))
+        call.message = rng.choice((message, message, direct, keyed, excluding))
+        roll, wait_s = rng.random(), rng.choice((0.2, 1.0, 3.0))
+        if roll < 0.5:
+            waits = call.waits if roll < 0.4 else None
+            (call.receipt,) = process.publish(call.message, waits=waits)
+        elif roll < 0.75:
+            with suppress(QueueFullError):
+                call.ticket = process.confirm(call.message, wait_s)
+        else:
+            self._request(call, wait_s)
 
-    def _dispatch(self, question: _Question) -> None:
-        """Send the request to the next member in turn, as `Node.request` does."""
-        process, request = question.asker, question.request
-        engine = process.engine
-        process.push_pending_changes(DEFAULT_SCOPE)
-        all_members = engine.router(DEFAULT_SCOPE).all_members(_CHANNEL)
-        round_robin = engine.router(DEFAULT_SCOPE).round_robin
-        for member in round_robin.order(_CHANNEL, NO_GROUP, all_members):
-            if member in question.refused:
-                continue
-            self._check_pick(process, member, all_members, question.refused)
-            round_robin.took(_CHANNEL, NO_GROUP, member)
-            question.member = member
-            client, owner = member
-            attempt = Request(
-                0,
-                DEFAULT_SCOPE,
-                _CHANNEL,
-                client,
-                request.payload,
-                id=request.id,
-                within_ms=request.within_ms,
-            )
-            if owner == process.node:
-                question.outcome = process.ask_own(attempt)
-            else:
-                left_s = question.deadline - self._world.now
-                question.counter = process.ask(attempt, (owner,), left_s)
+    def _request(self, call: _Call, wait_s: float) -> None:
+        process, message, fail = call.process, call.message, self._world.checks.fail
+        excluded = [*message.excluded, *[(x.client, x.owner) for x in call.attempts]]
+        peers = [peer for peer in process.engine.peers() if peer.linked]
+        healthy = {p.node for p in peers if p.state is PeerState.ALIVE and not p.lagging}
+        suspects = {p.node for p in peers if p.state is PeerState.SUSPECT}
+        members = process.engine.members(_SCOPE, _CHANNEL)
+        owners = {owner for owner, client, *_ in members if (client, owner) not in excluded}
+        full_before = process.engine.counters["requests_full"]
+        try:
+            pending = process.request(message, wait_s, excluded)
+        except QueueFullError:
             return
-        question.over = True
-        if not all_members and process.engine.members(DEFAULT_SCOPE, _CHANNEL):
-            self._world.checks.fail(f"node {process.index} says that nobody is there to ask")
+        had_room = process.engine.counters["requests_full"] == full_before
+        if had_room and not (message.owner or message.key) and owners & {*healthy, process.node}:
+            self._world.rare["suspect_passed"] += bool(owners & suspects)
+            if pending is None:
+                fail(f"node {process.index} says that nobody is there to ask")
+            elif pending.owner in suspects:
+                fail(f"node {process.index} asks a suspect, and not a healthy member")
+        if pending is not None:
+            call.attempts.append(pending)
+            self._requests.append(call)
 
-    def _check_pick(
-        self,
-        process: Process,
-        member: GroupMember,
-        all_members: tuple[GroupMember, ...],
-        refused: list[GroupMember],
-    ) -> None:
-        """Fail if a suspect or lagging member was picked while a healthy one is reachable."""
-        peers = {peer.node: peer for peer in process.engine.peers()}
-        doubtful = [
-            other
-            for other in all_members
-            if (peer := peers.get(other[1])) is not None
-            and peer.linked
-            and (peer.lagging or peer.state is not PeerState.ALIVE)
-        ]
-        good = [
-            other
-            for other in all_members
-            if other not in doubtful
-            and other not in refused
-            and (other[1] == process.node or process.engine.link_of(other[1]) is not None)
-        ]
-        if member in doubtful and good:
-            self._world.checks.fail(f"node {process.index} asks {member}, a suspect, not {good[0]}")
-        self._world.rare["suspect_passed"] += bool(doubtful and good)
-
-    # ---------------------------------------------------------------- replies and retries
-
-    def _advance(self, active: Iterable[Process], answering: float) -> None:
-        """Let workers reply with probability `answering`, then poll the open requests."""
-        for process in active:
-            done = self._answered.get(process.node, 0)
-            while done < len(process.asked) and self._rng.random() < answering:
-                asker, request = process.asked[done]
-                done += 1
-                reply = Reply(0, request.id, b"re " + request.payload)
-                if asker == process.node:
-                    process.replies.append((asker, reply))
-                elif process.engine.is_visible(asker):
-                    process.ask(reply, (asker,), _REPLY_S)
-            self._answered[process.node] = done
-        for question in self._open:
-            self._poll(question)
-        self._open = [question for question in self._open if not question.over]
-
-    def _poll(self, question: _Question) -> None:
-        process, (_, owner) = question.asker, question.member
-        if process.paused or not process.running:
-            question.over = not process.running
-            return
-        if question.counter:
-            outcomes = process.settled[question.counter].get(owner)
-            question.outcome = None if outcomes is None else outcomes[0]
-        if question.outcome is not None and question.outcome.refused:
-            question.refused.append(question.member)
-            question.outcome, question.counter = None, 0
-            question.over = self._world.now >= question.deadline
-            if not question.over:
+    def _advance(self, answering: float) -> None:
+        """Let workers reply with probability `answering`, and callers repeat refused requests."""
+        for process in self._world.running():
+            for caller, row in process.asked[self._answered[process.node] :]:
+                if process.paused or self._rng.random() >= answering:
+                    break
+                self._answered[process.node] += 1
+                with suppress(QueueFullError):
+                    process.reply(caller, row, b"re " + row[1])
+        requests, self._requests, active = self._requests, [], self._active()
+        for call in requests:
+            pending = call.attempts[-1]
+            if not pending.ready or call.process not in active:
+                self._requests.append(call)
+            elif pending.outcome and pending.outcome.refused and not call.message.owner:
                 self._world.rare["asked_again"] += 1
-                self._dispatch(question)
-        elif any(reply.id == question.request.id for _, reply in process.replies):
-            question.over = True
-        elif owner != process.node and not process.engine.is_visible(owner):
-            question.over = True  # the lost member may have handled the request: do not retry
-            self._world.rare["asked_gone"] += 1
-        elif self._world.now >= question.deadline:
-            question.over = True
+                self._request(call, 1.0)
+            else:
+                self._world.rare["asked_gone"] += pending.gone
 
     # ---------------------------------------------------------------- when the faults stopped
 
     def last_round(self) -> None:
         """Send jobs and requests that must succeed after convergence, then check all results."""
-        world = self._world
-        running = world.running()
-        for process in running:
-            process.full = set()
-        self._advance(running, 1.0)
-        for process in self._rng.sample(running, min(2, len(running))):
-            self._ask_groups(process, 3.0, last=True)
-            self._request(process, 3.0, last=True)
-        fair = self._publish_fairly(self._rng.choice(running))
+        world, active = self._world, self._active()
+        for process in active:
+            self._open(process).full = set()
+        self._advance(1.0)
+        self._requests.clear()
+        world.run_for(4.0)
+        for process in self._rng.sample(active, min(2, len(active))):
+            call = self._call(process, last=True)
+            with suppress(QueueFullError):
+                call.ticket = process.confirm(call.message, 3.0)
+            self._request(self._call(process, last=True), 3.0)
         world.run_for(1.0)
-        self._advance(running, 1.0)
-        world.run_for(1.0)
-        self._advance(running, 1.0)
-        self._judge(fair)
-
-    def _in_reach(self, process: Process, members: Iterable[GroupMember]) -> list[GroupMember]:
-        passes, number = self._world.network.passes, self._world.number
-        i = process.index
-        return [
-            (client, owner)
-            for client, owner in members
-            if owner == process.node
-            or (
-                process.engine.link_of(owner) is not None
-                and passes(i, number(owner))
-                and passes(number(owner), i)
-            )
-        ]
-
-    def _publish_fairly(self, process: Process) -> dict[str, tuple[set[bytes], int]]:
-        """Publish at least two rounds; return the payloads and size of each healthy group."""
-        engine = process.engine
-        groups = dict(engine.route(DEFAULT_SCOPE, _CHANNEL).groups)
-        good = {peer.node for peer in engine.peers() if peer.state is PeerState.ALIVE}
-        fair = {
-            group: len(members)
-            for group, members in groups.items()
-            if self._in_reach(process, members) == list(members)
-            and all(owner == process.node or owner in good for _, owner in members)
-        }
-        payloads = {self._payload() for _ in range(2 * max(fair.values(), default=0))}
-        for payload in sorted(payloads):
-            self._world.publish(process.index, _CHANNEL, payload)
-        return {group: (payloads, size) for group, size in fair.items()}
-
-    def _judge(self, fair: dict[str, tuple[set[bytes], int]]) -> None:
-        fail = self._world.checks.fail
-        took = Counter[tuple[str, bytes]]()
-        for process in self._world.processes:
+        self._advance(1.0)
+        self._check_shares(self._rng.choice(active))
+        got = defaultdict[bytes, _Got](list)
+        for process in world.processes:
+            self._check_order(process)
+            for client, _, payload in process.delivered:
+                got[payload].append((client, process.node))
             for group, client, payload in process.worked:
-                took[group, payload] += 1
                 if _GROUP_OF[client] != group:
-                    fail(f"{client} of node {process.index} got {payload!r}, which was for {group}")
-        if twice := sorted(job for job, times in took.items() if times > 1):
-            fail(f"a group got it twice: {twice[:3]}")
-        for job in self._jobs:
-            self._judge_job(job, took[job.group, job.payload])
-        for question in self._questions:
-            self._judge_question(question)
-        for process in self._world.processes:
-            replies = Counter(reply.id for _, reply in process.replies)
-            if twice_replied := [number for number, times in replies.items() if times > 1]:
-                fail(f"node {process.index}: two answers to {twice_replied[:3]}")
-        for group, (payloads, size) in sorted(fair.items()):
+                    world.checks.fail(f"{client} got {payload.strip()!r}, which was for {group}")
+        for payload, call in self._calls.items():
+            for check in (_wrong_delivery, self._wrong_receipt, self._wrong_request):
+                if wrong := check(call, got[payload]):
+                    world.checks.fail(f"{payload.strip()!r} of node {call.process.index}: {wrong}")
+
+    def _in_reach(self, process: Process, owner: NodeId) -> bool:
+        passes, i, j = self._world.network.passes, process.index, self._world.number(owner)
+        linked = process.engine.link_of(owner) and self._world.slots[j].engine.link_of(process.node)
+        return owner == process.node or bool(linked and passes(i, j) and passes(j, i))
+
+    def _must_succeed(self, call: _Call, owner: NodeId) -> bool:
+        """An earlier release drops the first question of a publisher that it has purged."""
+        there = self._world.slots[self._world.number(owner)]
+        forgot = there.engine.counters["purged"] and not (there.batches and call.process.batches)
+        return call.last and self._in_reach(call.process, owner) and not forgot
+
+    def _check_shares(self, process: Process) -> None:
+        """Publish at least two rounds of jobs, which each healthy group must share equally."""
+        doubtful = {p.node for p in process.engine.peers() if p.state is not PeerState.ALIVE}
+        sizes = {
+            group: len(members)
+            for group, members in process.engine.route(_SCOPE, _CHANNEL).groups
+            if all(self._in_reach(process, x) and x not in doubtful for _, x in members)
+        }
+        calls = [self._call(process) for _ in range(2 * max(sizes.values(), default=0))]
+        for call in calls:
+            (call.receipt,) = process.publish(call.message, waits=call.waits)
+        self._world.run_for(2.5)
+        payloads = {call.message.payload for call in calls}
+        for group, size in sizes.items():
             each = Counter(
-                (process.node, client)
-                for process in self._world.processes
-                for of, client, payload in process.worked
+                (worker.node, client)
+                for worker in self._world.processes
+                for of, client, payload in worker.worked
                 if of == group and payload in payloads
             )
-            if (
-                sorted(each.values()) != [len(payloads) // size] * size
-                and len(payloads) % size == 0
-            ):
-                fail(f"of {size} in {group} each got {sorted(each.values())} of {len(payloads)}")
-            if sum(each.values()) != len(payloads):
-                fail(f"{group} got {sum(each.values())} of {len(payloads)}, and all was well")
+            if sorted(each.values()) != [(len(calls) + n) // size for n in range(size)]:
+                self._world.checks.fail(f"of {size} in {group} each got {[*each.values()]}")
 
-    def _judge_job(self, job: _Job, times: int) -> None:
-        if not job.asker.running:
-            return  # a stopped publisher gets no receipt
-        fail, outcomes = self._world.checks.fail, job.asker.settled[job.number]
-        what = f"{job.payload!r} of node {job.asker.index} to {job.group}"
-        if not outcomes:
-            if self._world.now > job.deadline + _SLACK_S:
-                fail(f"{what}: never settled")
-            return
-        ((owner, (outcome, clients)),) = outcomes.items()
-        if outcome is Outcome.DELIVERED and (times, clients) != (1, 1):
-            fail(f"{what}: said to be delivered to {clients}, came {times} times")
-        if outcome.refused and times:
-            fail(f"{what}: {outcome}, and delivered")
-        if job.last and outcome is not Outcome.DELIVERED and not self._forgot(owner, outcome):
-            fail(f"{what}: {outcome}, though all was well")
+    def _check_order(self, receiver: Process) -> None:
+        latest: dict[Process, int] = {}
+        for client, _, payload in receiver.delivered:
+            if (call := self._calls.get(payload)) is None or len(call.attempts) > 1:
+                continue
+            sender, number = call.process, int(payload.split()[1])
+            if call.receipt is None and not (sender.batches and receiver.batches):
+                continue  # an earlier release confirms on another sequence
+            is_job = not call.attempts and (_GROUP_OF.get(client) or call.message.key)
+            moved = sender.engine.counters["picked_again" if call.ticket else "jobs_rerouted"]
+            if is_job and (moved or call.learning):
+                continue
+            if number < latest.get(sender, 0):
+                pair = f"node {receiver.index}, of node {sender.index}"
+                self._world.checks.fail(f"{pair}: work {number} arrived out of order")
+            latest[sender] = number
 
-    def _forgot(self, owner: NodeId, outcome: Outcome | None) -> bool:
-        """Return whether a purge at the owner explains an UNKNOWN outcome.
+    def _wrong_receipt(self, call: _Call, got: _Got) -> str | None:
+        ticket = call.ticket
+        receipt = ticket.receipt(list) if ticket and ticket.ready else call.receipt
+        if receipt is None:
+            return None
+        # A job that is held for one node may move to another, whatever that one has refused.
+        nodes = Counter(x for client, x in got if ticket or not _GROUP_OF.get(client))
+        groups = {_GROUP_OF.get(client) for client, _ in got}
+        for owner, outcome in receipt.owners.items():
+            if outcome.refused and nodes[owner]:
+                return f"{outcome}, and delivered"
+            if nodes[owner] < receipt.clients.get(owner, 0):
+                return f"said to be delivered to {receipt.clients[owner]}, came to {nodes[owner]}"
+            if outcome is not Outcome.DELIVERED and self._must_succeed(call, owner):
+                return f"{outcome}, though all was well"
+        for group, outcome in receipt.groups.items():
+            if outcome.refused and group in groups:
+                return f"{outcome}, and delivered to {group}"
+        return "check() says that nothing was sent" if ticket and got and _unsent(receipt) else None
 
-        The publisher learns only now that it was purged: its message referred to a table of answers
-        that the owner has dropped (seed 847).
-        """
-        processes = [process for process in self._world.processes if process.node == owner]
-        return outcome is Outcome.UNKNOWN and processes[0].engine.counters["purged"] > 0
+    def _wrong_request(self, call: _Call, got: _Got) -> str | None:
+        if call.attempts and len(got) > 1:
+            return f"was handled {len(got)} times"
+        for pending in call.attempts:
+            has_it = (pending.client, pending.owner) in got
+            if pending.outcome and pending.outcome.refused and has_it:
+                return f"{pending.outcome}, and delivered"
+            if pending.outcome is Outcome.DELIVERED and not has_it:
+                return f"{pending.client} is said to have it"
+            if pending.reply and pending.reply[1] != b"re " + call.message.payload:
+                return f"answered {pending.reply[1]!r}"
+            if pending.reply is None and self._must_succeed(call, pending.owner):
+                return f"no answer of {pending.client}, though all was well"
+        return None
 
-    def _judge_question(self, question: _Question) -> None:
-        fail, process = self._world.checks.fail, question.asker
-        payload = question.request.payload
-        what = f"request {payload!r} of node {process.index}"
-        got = [
-            (request.client, process.node)
-            for process in self._world.processes
-            for _, request in process.asked
-            if request.payload == payload
-        ]
-        if len(got) > 1:
-            fail(f"{what} was handled {len(got)} times: {got}")
-        if lied := [member for member in got if member in question.refused]:
-            fail(f"{what}: {lied} refused it, and has it")
-        replies = [r for r in process.replies if r[1].id == question.request.id]
-        for sender, reply in replies:
-            if sender != question.member[1] or got != [question.member]:
-                fail(f"{what}: {sender[:6]} answered, {question.member} was asked")
-            if reply.payload != b"re " + payload:
-                fail(f"{what}: answered {reply.payload!r}")
-        if not process.running:
-            return
-        if question.outcome is Outcome.DELIVERED and got != [question.member]:
-            fail(f"{what}: {question.member} is said to have it")
-        if question.last and not replies and question.member[0]:
-            reached = bool(self._in_reach(process, [question.member]))
-            if reached and not self._forgot(question.member[1], question.outcome):
-                fail(f"{what}: no answer of {question.member}, though all was well")
+
+def _wrong_delivery(call: _Call, got: _Got) -> str | None:
+    groups = [group for client, _ in got if (group := _GROUP_OF.get(client))]
+    if len(groups) > len({*groups}):
+        return "a group got it twice"
+    if {*got} & {*call.message.excluded}:
+        return "the excluded member got it"
+    if got and not (call.receipt or call.ticket or call.attempts):
+        return "the call failed with nothing sent, and it was delivered"
+    waiters = [call.ticket, *call.attempts, *[x for x in call.waits if isinstance(x, Turn)]]
+    if call.process.running and not all(x.ready for x in waiters if x):
+        return "never settled"
+    return None
+
+
+def _unsent(receipt: Receipt) -> bool:
+    try:
+        receipt.check()
+    except (NoMembersError, UnreachableError) as error:
+        return isinstance(error, NoMembersError)
+    return False

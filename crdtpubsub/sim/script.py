@@ -39,6 +39,7 @@ def _draw_config(rng: Random) -> Config:
         push_interval_s=rng.choice((0.005, 0.005, 0.05)),
         sums_births=rng.choice((8, 4096)),
         frame_bytes=128 if mult == 2.0 else 65_536,  # nearly everything is cut into chunks
+        outbox_high_water_bytes=1024 if mult == 1.0 else 2**20,  # publishers wait in line
         resume_s=rng.choice((3.0, 60.0)),
     )
 
@@ -200,7 +201,13 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     try:
         earlier = 0.4 if seed % _EARLIER_IN == 3 else 0.0
         world = world_type(
-            seed, summary.nodes, weather=weather, config=config, trace=trace, earlier_share=earlier
+            seed,
+            summary.nodes,
+            weather=weather,
+            config=config,
+            trace=trace,
+            earlier_share=earlier,
+            earlier_resumes=seed // 10 % 2 == 1,
         )
         script = _Script(world, rng, summary)
         if partition and Fault.PARTITION not in script.kinds:

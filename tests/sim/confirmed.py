@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from crdtpubsub.config import Config
+from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
-from crdtpubsub.wire.messages import Addressed
 from tests.sim.queues import QueueCheck, Verdict
 
 QUICK = Config(
@@ -21,6 +21,9 @@ QUICK = Config(
 )
 """Dead nodes are detected and forgotten within seconds of simulated time."""
 
+EARLIER = {"earlier_share": 1.0, "earlier_resumes": True}
+"""All nodes speak the confirmed protocol of the earlier releases."""
+
 
 class Confirmed:
     """A world in which all nodes send confirmed publications, with a journal of them."""
@@ -30,6 +33,7 @@ class Confirmed:
         self.check = QueueCheck()
         self.open: list[tuple[int, int, str]] = []  # publisher process, counter, payload
         self.asked = 0
+        self.unasked = {}
 
     def join(self, *members: int, clients: int = 1) -> None:
         """Join members of these nodes to the room, and let the joins replicate."""
@@ -44,12 +48,15 @@ class Confirmed:
             return
         what = f"m{self.asked}"
         self.asked += 1
-        # Not `World.ask`, which also holds the message for nodes that the receipt does not name.
         process = self.world.slots[i]
-        route = process.engine.route(DEFAULT_SCOPE, "room")
-        owners = (*(owner for owner, _ in route.links), *route.unlinked)
-        message = Addressed(0, DEFAULT_SCOPE, "room", "", what.encode())
-        counter = process.ask(message, owners, confirm_s)
+        learning = process.engine.route(DEFAULT_SCOPE, "room").learning
+        try:
+            counter, owners = self.world.ask(i, "room", what.encode(), confirm_s=confirm_s)
+        except QueueFullError:
+            return
+        # Local clients, and hidden or unknown nodes, get it without an answer on the wire.
+        held = process.tickets[-1].held
+        self.unasked[what] = lambda x: x not in owners and (learning or x in (*held, process.node))
         self.open.append((self.world.processes.index(process), counter, what))
         for owner in owners:
             self.check.asked(what, self.process_number(owner))
@@ -70,11 +77,13 @@ class Confirmed:
         for n, process in enumerate(self.world.processes):
             for client, channel, payload in process.delivered:
                 assert channel == "room"
-                self.check.received(payload.decode(), n, client)
+                what = payload.decode()
+                if what not in self.unasked or not self.unasked[what](process.node):
+                    self.check.received(what, n, client)
         return self.check.verdict(given_up=dead)
 
 
-def storm(seed: int, *, messages: int = 200) -> tuple[Confirmed, Verdict]:
+def storm(seed: int, *, messages: int = 200, earlier: bool = True) -> tuple[Confirmed, Verdict]:
     """Inject loss, resets with late frames, cuts, pauses and restarts; then settle and check."""
     rng = Random(seed)
     weather = Weather(
@@ -83,7 +92,9 @@ def storm(seed: int, *, messages: int = 200) -> tuple[Confirmed, Verdict]:
         shuffle=rng.choice((0.0, 0.05)),
     )
     nodes = rng.randint(2, 4)
-    world = World(seed=seed, nodes=nodes, weather=weather, config=QUICK)
+    world = World(
+        seed=seed, nodes=nodes, weather=weather, config=QUICK, **(EARLIER if earlier else {})
+    )
     confirmed = Confirmed(world)
     confirmed.join(*range(nodes), clients=rng.randint(1, 2))
     for _ in range(messages):

@@ -10,8 +10,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import CutMode, World
 from tests.conftest import NIGHTLY, scaled
-from tests.sim.confirmed import Confirmed, storm
-from tests.support.internals import confirmed_receiver_of
+from tests.sim.confirmed import EARLIER, Confirmed, storm
 
 QUICK = Config(suspicion_mult=1.0, suspicion_max_mult=1.0, forget_after_s=6.0)
 
@@ -43,6 +42,12 @@ def storms(seeds: range) -> None:
         assert seen[path], f"{path} never happened in these worlds: {seen}"
 
 
+@pytest.mark.parametrize("seed", range(21 if NIGHTLY else 3))
+def test_confirmations_on_the_sequence_are_true(seed):
+    _, verdict = storm(seed, earlier=False)
+    assert not verdict.lost + verdict.duplicated + verdict.unexpected + verdict.open, verdict
+
+
 def test_confirmations_are_true_during_random_faults() -> None:
     storms(range(21 if NIGHTLY else 4))
 
@@ -55,7 +60,7 @@ def test_reports_are_true_in_many_worlds(block: int) -> None:
 
 def room(seed: int = 1, nodes: int = 2) -> Confirmed:
     """Node 1 owns the one member of the room."""
-    confirmed = Confirmed(World(seed=seed, nodes=nodes, config=QUICK))
+    confirmed = Confirmed(World(seed=seed, nodes=nodes, config=QUICK, **EARLIER))
     confirmed.join(1)
     confirmed.ask(0, confirm_s=5.0)
     confirmed.world.run_for(1.0)
@@ -208,6 +213,6 @@ def test_acknowledgements_are_forgotten_once_received() -> None:
         confirmed.ask(0, confirm_s=5.0)
         world.run_for(0.002)
     world.run_for(1.0)
-    (table,) = confirmed_receiver_of(world.slots[1].engine)._tables.values()
+    (table,) = world.slots[1].engine.legacy.receiver._tables.values()
     assert len(table.answers) < 20
     assert confirmed.verdict().acknowledged == 501

@@ -12,6 +12,7 @@ from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.messaging import accounting
 from crdtpubsub.engine.replication.unsynced import Unsynced
+from crdtpubsub.links.confirmations import Confirmations
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.streams import SendCounters, Stream
@@ -173,12 +174,12 @@ def test_messages_for_a_script_without_members_are_no_loss_when_it_ends() -> Non
 
 
 def test_refused_message_to_one_client_is_a_gap() -> None:
-    world = World(1, nodes=2, settle=True)
+    world = World(1, nodes=2, settle=True, config=Config(outbox_high_water_bytes=1024))
     world.join(1, "room", "ann")
     world.run_for(1.0)
     world.lag(0, 1)
     to_ann = Outgoing("default", "", bytes(500), owner=world.slots[1].node, client="ann")
-    receipts = [world.slots[0]._dispatcher.send(to_ann, []) for _ in range(10)]
+    receipts = [world.slots[0].dispatcher.send(to_ann, None) for _ in range(10)]
     world.unlag()
     world.run_for(1.0)
     assert 0 < sum(receipt.members for receipt in receipts) < 10
@@ -308,6 +309,7 @@ def held_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 
 def unanswered_confirmation_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Confirmations, "_flag_gap", lambda *_: None)
     patch.setattr(ConfirmedSender, "_is_missed", lambda *_: False)
 
 

@@ -8,15 +8,15 @@ from random import Random
 import pytest
 
 from crdtpubsub.engine.messaging.outcome import Outcome
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
-from crdtpubsub.wire.messages import Addressed
 from tests.sim.confirmed import QUICK
 
 GROUP = "workers"
 PublishedJobs = dict[str, tuple[int, int]]
-"""Job -> the publisher's process, and the number under which the job is settled."""
+"""Job -> the publisher's process, and the index of its ticket."""
 
 
 def done(world: World) -> Counter[str]:
@@ -30,9 +30,9 @@ def done(world: World) -> Counter[str]:
 
 
 def ask(world: World, i: int, job: str, confirm_s: float) -> tuple[int, int]:
-    message = Addressed(0, DEFAULT_SCOPE, "jobs", "", job.encode(), group=GROUP)
     process = world.slots[i]
-    return world.processes.index(process), process.ask_one(message, confirm_s)
+    process.confirm(Outgoing(DEFAULT_SCOPE, "jobs", job.encode()), confirm_s)
+    return world.processes.index(process), len(process.tickets) - 1
 
 
 def crew(nodes: int, seed: int, *, each: int = 1, weather: Weather | None = None) -> World:
@@ -111,10 +111,14 @@ def judge(world: World, asked: PublishedJobs) -> Counter[Outcome]:
     assert not [job for job, n in times.items() if n > 1]
     for job, (asker, number) in asked.items():
         process = world.processes[asker]
-        settled = process.settled[number]
+        ticket = process.tickets[number]
         if not process.running:
             continue  # a dead publisher gets no outcome
-        ((outcome, clients),) = settled.values()
+        assert ticket.ready, job
+        if GROUP not in ticket.groups:  # no worker was known
+            assert ticket.held or ticket.logged or not times[job], job
+            continue
+        outcome, clients = ticket.groups[GROUP], sum(ticket.clients.values())
         told[outcome] += 1
         if outcome is Outcome.DELIVERED:
             assert (times[job], clients) == (1, 1), job

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
 
 import pytest
 
-from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin
-from crdtpubsub.engine.messaging.queue_groups_confirmed import ConfirmedGroups, _Pick
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication import scopes
-from crdtpubsub.engine.replication.scopes import ScopeState
+from crdtpubsub.links import receiver
+from crdtpubsub.links.admission import Admission
+from crdtpubsub.links.batch import OpenBatch
+from crdtpubsub.links.confirmations import Confirmations
+from crdtpubsub.links.questions import Questions
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import run_world
-from crdtpubsub.wire.messages import Addressed, Publication
+from crdtpubsub.wire.envelope import envelope_of
+from tests.conftest import NIGHTLY
 from tests.sim.test_planted_confirmed import duplicates_not_recognised
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -28,17 +30,15 @@ WORLDS: Final = 40
 
 
 def unknown_outcome_retried_elsewhere(patch: pytest.MonkeyPatch) -> None:
-    plain = ConfirmedGroups._answer
+    plain = Confirmations.on_outcome
 
-    def answer(
-        self: ConfirmedGroups, pick: _Pick, owner: NodeId, outcome: Outcome, clients: int
-    ) -> None:
-        if outcome is Outcome.UNKNOWN:
+    def on_outcome(self, question, outcome, clients):
+        if outcome is Outcome.UNKNOWN and question.group:
             outcome = Outcome.REFUSED_NOBODY
-            pick.deadline = self._cluster.clock.monotonic + 1.0
-        plain(self, pick, owner, outcome, clients)
+            question.ticket.deadline += 1.0
+        plain(self, question, outcome, clients)
 
-    patch.setattr(ConfirmedGroups, "_answer", answer)
+    patch.setattr(Confirmations, "on_outcome", on_outcome)
 
 
 def round_robin_position_not_stored(patch: pytest.MonkeyPatch) -> None:
@@ -75,40 +75,51 @@ def new_members_not_asked(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Router, "all_members", everybody)
 
 
-def full_queue_reported_as_delivered(patch: pytest.MonkeyPatch) -> None:
-    plain = Engine.answered
-
-    def answered(self: Engine, sender: NodeId, counter: int, *, took: int, full: int) -> None:
-        plain(self, sender, counter, took=took or full, full=0)
-
-    patch.setattr(Engine, "answered", answered)
+def full_queue_reported_as_delivered(patch):
+    plain = receiver.answer_of
+    patch.setattr(receiver, "answer_of", lambda took, full: plain(took or full, 0))
 
 
-def delivery_reported_as_full_queue(patch: pytest.MonkeyPatch) -> None:
-    """Bug: a delivery is reported as a full queue, so the next worker gets the job too."""
-    plain = Engine.answered
-
-    def answered(self: Engine, sender: NodeId, counter: int, *, took: int, full: int) -> None:
-        plain(self, sender, counter, took=0, full=took or full)
-
-    patch.setattr(Engine, "answered", answered)
+def delivery_reported_as_full_queue(patch):
+    plain = receiver.answer_of
+    patch.setattr(receiver, "answer_of", lambda took, full: plain(0, took or full))
 
 
-def delivered_to_the_wrong_group(patch: pytest.MonkeyPatch) -> None:
-    plain = ScopeState.clients_for
+def delivered_to_the_wrong_group(patch):
+    plain = Router.clients_for
 
-    def clients_for(self: ScopeState, publication: Publication | Addressed) -> tuple[str, ...]:
-        if isinstance(publication, Addressed) and publication.group:
-            for other, _ in self.router.route(publication.channel).mine:
-                if other != publication.group:
-                    publication = replace(publication, group=other)
-        return plain(self, publication)
+    def clients_for(self, to):
+        others = [group for group, _ in self.route(to.channel).mine if group != to.group]
+        if to.group and others:
+            to = envelope_of(to.kind, to.scope, to.channel, to.client, others[0])
+        return plain(self, to)
 
-    patch.setattr(ScopeState, "clients_for", clients_for)
+    patch.setattr(Router, "clients_for", clients_for)
+
+
+def batch_sorted_by_kind(patch):
+    plain = OpenBatch.by_link
+
+    def by_link(self, count):
+        return [(to, sorted(rows, key=lambda row: row[0].kind)) for to, rows in plain(self, count)]
+
+    patch.setattr(OpenBatch, "by_link", by_link)
+
+
+def withdrawn_message_still_sent(patch):
+    patch.setattr(Admission, "withdraw", lambda *_: True)
+
+
+def questions_never_time_out(patch):
+    patch.setattr(Questions, "give_up", lambda *_: None)
+    patch.setattr(Questions, "check_at", lambda *_: None)
 
 
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
+    (batch_sorted_by_kind, "out of order"),
+    (withdrawn_message_still_sent, "and delivered|twice|was handled"),
+    (questions_never_time_out, "never settled"),
     (round_robin_position_not_stored, "each got"),
     (round_robin_never_advances, "each got"),
     (suspect_graded_as_good, "a suspect"),
@@ -120,13 +131,13 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("plant", "failure"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
+@pytest.mark.parametrize(("plant", "failure"), PLANTS if NIGHTLY else PLANTS[1:3])
 def test_planted_bug_is_noticed_by_simulated_work(
     plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    for seed in range(WORLDS):
+    with_earlier_releases = range(3, 5 * WORLDS, 5)
+    for seed in with_earlier_releases if plant is duplicates_not_recognised else range(WORLDS):
         summary = run_world(seed, work=True)
         if not summary.converged:
             assert re.search(failure, summary.failure), summary.failure

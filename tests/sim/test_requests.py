@@ -8,17 +8,12 @@ from random import Random
 import pytest
 
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.requests import PendingRequest
+from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.faults import Weather
-from crdtpubsub.wire.messages import Invite, Reply, Request
-from tests.sim.confirmed import QUICK
-
-
-def request(number: int, wait_s: float) -> Request:
-    payload = str(number).encode()
-    within_ms = int(wait_s * 1000)
-    return Request(0, DEFAULT_SCOPE, "work", "ann", payload, id=number, within_ms=within_ms)
+from tests.sim.confirmed import EARLIER, QUICK
 
 
 def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
@@ -29,9 +24,7 @@ def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
     process_number = world.processes.index(process)
     for asker, said in process.asked[done[process_number, -1] :]:
         done[process_number, -1] += 1
-        done[process_number, said.id] += 1
-        if process.engine.is_visible(asker):
-            process.ask(Reply(0, said.id, b"re " + said.payload), (asker,), 5.0)
+        process.reply(asker, said, b"re " + said[1])
 
 
 def accident(world: World, rng: Random) -> None:
@@ -50,24 +43,25 @@ def accident(world: World, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
+@pytest.mark.parametrize("release", [{}, EARLIER], ids=["current", "earlier"])
+def test_request_gets_at_most_one_reply_during_faults(seed, release) -> None:
     """Node 0 asks the others while links break, frames are lost, and owners are killed."""
     rng = Random(seed)
     weather = Weather(loss=rng.choice((0.0, 0.05, 0.2)), duplicate=0.05, shuffle=0.05)
-    world = World(seed=seed, nodes=3, weather=weather, config=QUICK)
+    world = World(seed=seed, nodes=3, weather=weather, config=QUICK, **release)
     for i in (1, 2):
         world.join(i, "work", "ann")
     world.run_until_quiet()
     asker = world.slots[0]
-    asked: dict[int, tuple[int, int, NodeId]] = {}  # id -> counter, target node
+    asked = {}
     done: Counter[tuple[int, int]] = Counter()
     for number in range(1, 1001):
         if number > 100 and len(asked) > 20:  # links are down for much of the time
             break
         owner = world.slots[rng.choice((1, 2))]
         if owner.running and asker.engine.link_of(owner.node) is not None:
-            counter = asker.ask(request(number, 4.0), (owner.node,), 4.0)
-            asked[number] = counter, world.processes.index(owner), owner.node
+            to = Outgoing(DEFAULT_SCOPE, "work", b"%d" % number, owner=owner.node, client="ann")
+            asked[number] = asker.request(to, 4.0), world.processes.index(owner)
         world.run_for(rng.choice((0.0, 0.001, 0.05)))
         for i in (1, 2):
             if rng.random() < 0.7:
@@ -81,26 +75,16 @@ def test_request_gets_at_most_one_reply_during_faults(seed: int) -> None:
         world.run_for(0.1)
     world.run_until_quiet()
 
-    replies = Counter(reply.id for _, reply in asker.replies)
     assert len(asked) > 20
-    assert replies
-    assert max(replies.values()) == 1, "two answers to one request"
-    assert replies.keys() <= asked.keys()
-    for sender, reply in asker.replies:
-        assert sender == asked[reply.id][2], "somebody else answered"
-        assert reply.payload == f"re {reply.id}".encode()
-    for number, (counter, process_number, node) in asked.items():
-        outcome, clients = asker.settled[counter][node]  # always settled
-        times = done[process_number, number]
+    assert any(pending.reply for pending, _ in asked.values())
+    for number, (pending, process_number) in asked.items():
+        assert pending.ready  # `Process.wake` fails if it is settled twice
+        times = sum(int(row[1]) == number for _, row in world.processes[process_number].asked)
         assert times <= 1, "a request was handled twice"
-        if outcome is Outcome.DELIVERED:
-            assert clients == 1
-            got = [said for _, said in world.processes[process_number].asked if said.id == number]
-            assert len(got) == 1
-        elif outcome.refused:
-            assert not times, "refused, and handled"
-        if replies[number]:
-            assert times == 1
+        if pending.outcome is not Outcome.UNKNOWN:
+            assert times == (pending.outcome is Outcome.DELIVERED)
+        if pending.reply:
+            assert (times, pending.reply[1]) == (1, b"re %d" % number)
 
 
 def invited(world: World, i: int) -> set[str]:
@@ -111,29 +95,31 @@ def test_invitations_through_loss_are_joins() -> None:
     world = World(seed=5, nodes=3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
     world.run_until_quiet()
     here, there = world.slots[0], world.slots[1]
-    invitations = there.engine._invitations
+    invitations = there.engine.legacy._arrivals._invitations
     there.may_invite = lambda _scope, client, _needs_messages: client == "ann"
     accept = invitations.accept
 
-    def journalled(invite: Invite, sender: NodeId, now: float) -> tuple[int, int]:
+    def journalled(invite, *rest) -> tuple[int, int]:
         if invite.client != "ann":
-            return accept(invite, sender, now)
+            return accept(invite, *rest)
         with world.checks.joining(there, invite.scope, invite.channel, invite.client):
-            return accept(invite, sender, now)
+            return accept(invite, *rest)
 
     invitations.accept = journalled  # type: ignore[method-assign]
     sent = {}
     for n in range(40):
-        invite = Invite(0, DEFAULT_SCOPE, f"room-{n}", "ann" if n % 4 else "bob")
-        sent[n] = here.ask(invite, (there.node,), 30.0)
+        world.run_until(lambda: here.engine.link_of(there.node), within=30.0)
+        client, sent[n] = "ann" if n % 4 else "bob", PendingRequest()
+        to = Outgoing(DEFAULT_SCOPE, f"room-{n}", b"", owner=there.node, client=client)
+        with here.burst():
+            here.dispatcher.invite(sent[n], to, "", False, 30.0)
         world.run_for(0.01)
     world.run_for(20.0)
     world.network.calm()
     world.run_until_quiet()
     expected = {f"room-{n}" for n in range(40) if n % 4}
-    for n, counter in sent.items():
-        wanted = (Outcome.DELIVERED, 1) if n % 4 else (Outcome.REFUSED_NOBODY, 0)
-        assert here.settled[counter][there.node] == wanted
+    for n, pending in sent.items():
+        assert pending.outcome is (Outcome.DELIVERED if n % 4 else Outcome.REFUSED_NOBODY)
     for i in range(3):
         assert invited(world, i) == expected
     assert there.engine.member_set(DEFAULT_SCOPE).size(there.node) == len(expected)

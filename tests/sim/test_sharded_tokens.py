@@ -8,8 +8,9 @@ from dataclasses import replace
 import pytest
 
 from crdtpubsub.crdt.token import Token
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.sim import World
-from crdtpubsub.wire.messages import Invite
 from tests.sim.test_sharding import CHAT, follow, join, leave, sharded_world, state
 from tests.sim.test_tokens import ask_seen
 
@@ -99,7 +100,9 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
     world.lag(OWNER, FOLLOWER)
     seqs = [(owner.node, (1, 2))]
     if change == "invitation":
-        third.ask(Invite(0, CHAT, "room", "bob"), [owner.node], 5.0)
+        to = Outgoing(CHAT, "room", b"", owner=owner.node, client="bob")
+        with third.burst():
+            third.dispatcher.invite(PendingRequest(), to, "", False, 5.0)
     elif full:
         third.feed(lambda writer: writer.delete_channel(CHAT, "room", seqs))
     else:

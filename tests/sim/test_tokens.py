@@ -17,7 +17,6 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.crdt import token as tokens
 from crdtpubsub.crdt.token import Token, Writes
-from crdtpubsub.engine.effects import Deliver
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.replication.tokens import NO_LINK, SeenTokens
@@ -266,12 +265,12 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     known: list[tuple[set[str], set[str]]] = []  # members that node 2 must and must not list
     delivered = 0
 
-    def deliver(self: Process, effect: Deliver) -> None:
+    def deliver(self, sender, batch, segment, age_ms) -> None:
         nonlocal delivered
-        plain(self, effect)
-        if self.index == 2:
+        plain(self, sender, batch, segment, age_ms)
+        for payload in batch.payloads[segment[1] : segment[2]] if self.index == 2 else ():
             delivered += 1
-            there, gone = known[int.from_bytes(effect.publication.payload) - 1]
+            there, gone = known[int.from_bytes(payload) - 1]
             held = self.engine.member_set(DEFAULT_SCOPE).clients(world.slots[0].node, "news")
             assert there <= held.keys()
             assert gone.isdisjoint(held)

@@ -74,6 +74,12 @@ def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
         assert summary.converged, summary.failure
 
 
+@pytest.mark.parametrize("seed", [3, 7, 13])  # 3 and 13 have the two kinds of earlier releases
+def test_worlds_with_every_kind_of_message_hold(seed):
+    summary = run_world(seed, work=True)
+    assert summary.converged, summary.failure
+
+
 def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     """It was sent under an answer table that no longer exists (seed 847)."""
     summary = run_world(847, work=True)
