@@ -70,6 +70,8 @@ class Admission:
         for node_id, line in [*self._lines.items()]:
             while line and queues.has_room(node_id, line[0].entry, first=True):
                 queues.enqueue(node_id, line[0].entry, [])
+                if line[0].gap_follows:
+                    queues.queue_gap(node_id)
                 self._driver.wake(line[0])
                 del line[0]
             if not line:
@@ -91,13 +93,14 @@ class Admission:
 
     def refuse(self, turn: Turn) -> None:
         """Give up a message, unless it has left its line already."""
+        turn.gap_follows |= bool(turn.entry[3])
         if not self._leave(turn):
             return
         turn.refused = True
         self._driver.wake(turn)
         if turn.entry[3]:
             self._queues.sent.refuse(turn.node_id)
-            self.report_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
+            self._count_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
         if turn.on_refused is not None:
             turn.on_refused()
 
@@ -117,14 +120,21 @@ class Admission:
         line = self._lines.get(turn.node_id)
         if line is None or turn not in line:
             return False
-        line.remove(turn)
+        if at := line.index(turn):
+            line[at - 1].gap_follows |= turn.gap_follows
+        elif turn.gap_follows and turn.node_id in self._engine.cluster.peers:
+            self._queues.queue_gap(turn.node_id)
+        del line[at]
         if not line:
             del self._lines[turn.node_id]
         return True
 
     def report_refusal(self, node_id: NodeId, outcome: Outcome) -> None:
         """Report a refused publication to the operator here, and to the subscribers there."""
-        self._engine.counters["publications_refused"] += 1
-        self._driver.report(Report(_REPORTS[outcome], node_id))
+        self._count_refusal(node_id, outcome)
         if node_id in self._engine.cluster.peers:
             self._queues.flag_gap(node_id)
+
+    def _count_refusal(self, node_id: NodeId, outcome: Outcome) -> None:
+        self._engine.counters["publications_refused"] += 1
+        self._driver.report(Report(_REPORTS[outcome], node_id))
