@@ -230,8 +230,9 @@ class QueueFullError(CrdtPubSubError, RuntimeError):
     """A queue on this node is at its limit, and the call does not wait for space.
 
     Raised by `publish_nowait` if no node accepted the message; by `publish` and `send` with
-    `confirm=`, `request`, `reply`, and `join` of a remote client if too many messages are
-    unanswered; and by `token` after too many unconfirmed changes.
+    `confirm=`, `request`, and `join` of a remote client if all receivers are stalled and their send
+    buffers are full; by these and `reply` if a node of an earlier release owes too many answers;
+    and by `token` after too many unconfirmed changes.
 
     Nothing was queued, and the loss is counted. Publish less often, use `await publish(...)` for
     backpressure, or raise the limit.

@@ -23,7 +23,6 @@ from crdtpubsub.cli.__main__ import _parser as command_line
 from crdtpubsub.cli.options import EXITS
 from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
-from crdtpubsub.runtime.operations.requests import REQUESTS_MAX
 from crdtpubsub.runtime.reports.notices import FEED_MAX
 from crdtpubsub.transport.options import FDS_PER_LINK
 from crdtpubsub.wire import limits
@@ -206,19 +205,18 @@ def limits_page() -> Iterator[str]:
             (
                 "messages to one node",
                 f"{default.outbox_bytes_max // mib} MiB (`Config.outbox_bytes_max`), plus one",
-                "refused in the receipt; `Refused`",
+                "callers wait; for a stalled node, refused in the receipt; `Refused`",
             ),
             (
                 "messages to all nodes",
                 f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`), plus one",
-                "refused in the receipt; `Refused`",
+                "callers wait; for a stalled node, refused in the receipt; `Refused`",
             ),
             (
-                "confirmed messages, requests and replies to one node, unanswered",
+                "unanswered confirmed messages, requests and replies to a node of an older release",
                 f"{OPEN_MAX:,}, or `Config.outbox_bytes_max` bytes",
                 "`QueueFullError`",
             ),
-            ("requests open on a node", f"{REQUESTS_MAX:,}", "`QueueFullError`"),
             (
                 "changes for a `watch`",
                 f"{CHANGES_MAX:,}, or {ROWS_MAX:,} members",

@@ -25,7 +25,7 @@ async def work(node: Node) -> None:
         async for job in jobs:
             print(f"worker: {job.data}", flush=True)
             await asyncio.sleep(0.05)  # the work
-            job.reply("done")  # only now, so that a job counts as done when it is
+            await job.reply("done")  # only now, so that a job counts as done when it is
 
 
 async def do(node: Node, job: str) -> Message:
@@ -35,7 +35,7 @@ async def do(node: Node, job: str) -> Message:
     """
     while True:
         try:
-            return await node.request("jobs", job, timeout=DONE_WITHIN_S)
+            return await node.request("jobs", job, timeout=DONE_WITHIN_S, max_age_s=DONE_WITHIN_S)
         except NoMembersError:
             await node.wait_for("jobs")
         except (UnreachableError, TimeoutError) as error:
@@ -45,7 +45,6 @@ async def do(node: Node, job: str) -> Message:
 
 async def produce(node: Node, count: int) -> None:
     """Have the jobs done, and print how many nodes did them."""
-    await node.met(timeout=60)  # so that every worker gets its share
     await node.wait_for("jobs", 1, timeout=60)
     places = asyncio.Semaphore(AT_A_TIME)
 

@@ -18,14 +18,16 @@ class Outcome(StrEnum):
         QUEUED: it is in the send queue for that node, or held for it, until it is acknowledged.
         DELIVERED: it is in the queues of the clients on that node.
         REFUSED_NO_LINK: there is no direct connection to that node, and nothing is held for it.
-        REFUSED_LAGGING: that node reads too slowly, and its send queue is full.
+        REFUSED_LAGGING: the send queue for that node is full, and the node has stalled or the call
+            could wait no longer.
         REFUSED_SILENT: that node accepts a connection but does not answer, so it was not sent.
+            Only for nodes of earlier releases.
         REFUSED_NOBODY: that node has no such member any more.
         REFUSED_FULL: the queue of the client is full.
         REFUSED_RESTARTED: that process ended before it was sent, and a new one has its endpoint.
         REFUSED_LEFT: that node was closed before it was sent.
         UNKNOWN: it was sent, but not answered in time, or before that node ended. It may have
-            arrived.
+            arrived, or may still arrive, in order.
     """
 
     QUEUED = "queued"
