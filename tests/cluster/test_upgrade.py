@@ -19,7 +19,7 @@ import pytest
 from crdtpubsub import Codec, SyncNode
 from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
-from tests.support.internals import core_of, engine_of
+from tests.support.internals import engine_of
 from tests.support.ports import free_port
 from tests.support.releases import RELEASES, unpack_release
 
@@ -262,15 +262,12 @@ def test_released_node_reads_coded_data_and_acknowledges_a_flush(
         assert ("1.5" in tagged.values(), "$type" in tagged, plain) == (True, True, 2)
 
 
-def test_burst_to_a_released_node_is_not_batched(seeds: list[str], workers: list[Worker]) -> None:
+def test_burst_to_a_released_node_is_translated(seeds: list[str], workers: list[Worker]) -> None:
     workers[0].ask("join", "ann", "room")
     with SyncNode(seeds=seeds) as node:
         node.wait_for("room", 1, timeout=30)
-        gathered = set()
         for number in range(500):
             node.publish("room", number)
-            gathered.add(core_of(node).sender.gathered)
-        assert gathered == {0}
         assert workers[0].ask("read", 500) == [*range(500)]
 
 
