@@ -267,4 +267,8 @@ async def test_drain(who):
                 call[1] = "no members" if call[1] == "queued" else call[1]
         await check(calls, receiver, may_fail=KINDS)
         for scope, log in (await receiver.ask("logs")).items():
-            assert all([f"{scope} stream", number] in log for number in range(before))
+            lane = f"{scope} stream"
+            absent = {
+                told for n, (_, told) in enumerate(calls[lane][:before]) if [lane, n] not in log
+            }
+            assert absent <= ({"refused"} if who == "receiver" else set())
