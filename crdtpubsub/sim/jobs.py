@@ -206,15 +206,16 @@ class Work:
             self._request(self._call(process, last=True), 3.0)
         world.run_for(1.0)
         self._advance(1.0)
+        for process in world.processes:
+            for group, client, payload in process.worked:
+                if _GROUP_OF[client] != group:
+                    world.checks.fail(f"{client} got {payload.strip()!r}, which was for {group}")
         self._check_shares(self._rng.choice(active))
         got = defaultdict[bytes, _Got](list)
         for process in world.processes:
             self._check_order(process)
             for client, _, payload in process.delivered:
                 got[payload].append((client, process.node))
-            for group, client, payload in process.worked:
-                if _GROUP_OF[client] != group:
-                    world.checks.fail(f"{client} got {payload.strip()!r}, which was for {group}")
         for payload, call in self._calls.items():
             for check in (_wrong_delivery, self._wrong_receipt, self._wrong_request):
                 if wrong := check(call, got[payload]):

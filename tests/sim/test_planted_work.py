@@ -18,6 +18,7 @@ from crdtpubsub.links.admission import Admission
 from crdtpubsub.links.batch import OpenBatch
 from crdtpubsub.links.confirmations import Confirmations
 from crdtpubsub.links.questions import Questions
+from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import run_world
 from crdtpubsub.wire.envelope import envelope_of
@@ -115,10 +116,15 @@ def questions_never_time_out(patch):
     patch.setattr(Questions, "check_at", lambda *_: None)
 
 
+def logged_message_called_unsent(patch):
+    patch.setattr(Ticket, "logged", property(lambda _: False, lambda *_: None), raising=False)
+
+
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
     (batch_sorted_by_kind, "out of order"),
     (withdrawn_message_still_sent, "and delivered|twice|was handled"),
+    (logged_message_called_unsent, "nothing was sent"),
     (questions_never_time_out, "never settled"),
     (round_robin_position_not_stored, "each got"),
     (round_robin_never_advances, "each got"),
