@@ -26,7 +26,6 @@ class Receiver:
         driver: Driver,
     ) -> None:
         self.answers_due = False  # the driver sends them before it wakes the readers
-        self.received = 0  # messages since the driver last reset this
         self._engine = engine
         self._sender = sender
         self._questions = questions
@@ -37,7 +36,6 @@ class Receiver:
         driver, peer, batch = self._driver, effect.sender, effect.batch
         age_ms = effect.waited_ms + effect.unread_ms
         answers: list[Row] = []
-        self.received += len(batch.payloads)
         self._sender.response_due = True
         for segment in effect.segments:
             envelope, start, end, clients = segment
