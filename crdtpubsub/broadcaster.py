@@ -5,11 +5,14 @@ Install it with `pip install 'crdtpubsub[broadcaster]'`.
 
 from __future__ import annotations
 
+import inspect
 import logging
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from crdtpubsub import Client, DrainError, Exit, Node, Scope
+from crdtpubsub.api.joining import begin_join, join_and_wait
 from crdtpubsub.api.starting import check_node, is_discovering
 from crdtpubsub.api.undelivered import (
     Reach,
@@ -21,7 +24,7 @@ from crdtpubsub.api.undelivered import (
 from crdtpubsub.names import quote
 
 try:
-    from broadcaster import BroadcastBackend, Event
+    from broadcaster import Broadcast, BroadcastBackend, Event
 except ImportError as error:
     raise ImportError(
         "crdtpubsub.broadcaster needs broadcaster: pip install 'crdtpubsub[broadcaster]'"
@@ -57,11 +60,14 @@ class Backend(BroadcastBackend):
         self._has_subscribed = False
         self._unheard = False  # the last message reached nobody, and that is yet to be checked
         self._reach = Reach()
+        self._broadcast: Broadcast | None = None
         self._scope: Scope
         self._client: Client
 
     async def connect(self) -> None:
         """Start the node of this process unless one was given, and wait up to 2 s for its peers."""
+        if (broadcast := _calling_broadcast()) is not None and broadcast is not self._broadcast:
+            self._wait_in_subscribe(broadcast)
         node = await Node.shared(**self._options) if self._given is None else self._given
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
         with suppress(TimeoutError):  # a peer hangs
@@ -70,6 +76,24 @@ class Backend(BroadcastBackend):
             on_gap=gap_warning(_log, "subscribers may have missed messages")
         )
         self._has_subscribed = False
+
+    def _wait_in_subscribe(self, broadcast: Broadcast) -> None:
+        """Make `broadcast.subscribe` wait for the peers, after it has registered the subscriber.
+
+        If the backend's `subscribe` suspends instead, `Broadcast` keeps only the last of
+        overlapping first subscribers, and turns a cancellation into a `KeyError`.
+        """
+        register = broadcast.subscribe
+
+        @asynccontextmanager
+        async def subscribe(channel: str) -> AsyncIterator[Any]:
+            async with register(channel) as subscriber:
+                if (name := quote(channel)) in self._channels:
+                    await join_and_wait(self._client, name)
+                yield subscriber
+
+        self._broadcast = broadcast
+        vars(broadcast)["subscribe"] = subscribe
 
     async def disconnect(self) -> None:
         """Wait until the other processes have all messages, and receive no more."""
@@ -84,8 +108,10 @@ class Backend(BroadcastBackend):
         name = quote(channel)
         self._channels[name] = channel
         self._has_subscribed = True
-        # This must not suspend: of overlapping first subscribers, `Broadcast` keeps only the last.
-        await self._client.join(name)
+        if self._broadcast is None:
+            await join_and_wait(self._client, name)
+        else:
+            begin_join(self._client, name)
 
     async def unsubscribe(self, channel: str) -> None:
         """Receive no more messages of a channel."""
@@ -121,3 +147,14 @@ class Backend(BroadcastBackend):
             else:
                 return Event(channel, item.data)
         raise ConnectionError("the node of this process was closed")
+
+
+def _calling_broadcast() -> Broadcast | None:
+    """Return the `Broadcast` whose method is running. It does not pass itself to its backend."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code is Broadcast.connect.__code__:
+            broadcast: Broadcast = frame.f_locals["self"]
+            return broadcast
+        frame = frame.f_back
+    return None

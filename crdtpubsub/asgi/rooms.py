@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol
 
-from crdtpubsub import Change, ClosedError, Exit, Message, Node, NotSeenError, Scope, Snapshot
+from crdtpubsub import Change, ClosedError, Exit, Message, Node, Scope, Snapshot
 from crdtpubsub.api.grace import identify_by
+from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.outbox import SEND_BYTES, Outbox
 from crdtpubsub.asgi.people import MemberId, People, identity_of
@@ -18,9 +19,6 @@ from crdtpubsub.asgi.types import Presence
 
 MERGE_S: Final = 0.05
 """The window for merging presence changes: when a worker dies, all its users return at once."""
-
-KNOWN_S: Final = 1.0
-"""The longest wait of the first browser of a topic for nodes that do not answer."""
 
 SENDS_MAX: Final = 256
 """The fan-out yields to other tasks after this many short deliveries, of some 20 us each."""
@@ -155,16 +153,13 @@ class Rooms:
             on_gap=self._rejoin_all,
         )
         self._open = True
-        self._asking = False
-        self._unannounced: asyncio.Future[None] | None = None
         self._attempts: set[Attempt] = set()
         self._reader = tasks.spawn(self._read())
         self._subscribed = tasks.spawn(self._subscribe())
 
     async def _subscribe(self) -> None:
         with suppress(ClosedError):  # `_read` gets the same error
-            await self._client.join(REMOVALS, visible=False)
-            await self._announced()
+            await join_and_wait(self._client, REMOVALS, visible=False)
 
     @contextmanager
     def attempt(self, topic: str) -> Iterator[Attempt]:
@@ -255,8 +250,7 @@ class Rooms:
     async def _keep(self, room: Room) -> None:
         """Open a room, and follow who is online, until it is closed."""
         try:
-            await self._client.join(room.channel, visible=False)
-            await self._announced()
+            await join_and_wait(self._client, room.channel, visible=False)
             watch = self.node.watch(room.channel, interval=MERGE_S, grace_s=self._grace_s)
             identify_by(watch, identity_of)
             async for item in watch:
@@ -269,24 +263,6 @@ class Rooms:
             self._end()  # nobody may wait for this room in vain
             self._reader.cancel()
             raise
-
-    async def _announced(self) -> None:
-        """Wait until all nodes send the messages of the channels here that were joined so far."""
-        if self._unannounced is None:
-            self._unannounced = asyncio.get_running_loop().create_future()
-            if not self._asking:
-                self.tasks.spawn(self._ask())
-        await asyncio.shield(self._unannounced)
-
-    async def _ask(self) -> None:
-        """Ask the other nodes once for all rooms that wait: many may open at the same time."""
-        self._asking = True
-        while (waiting := self._unannounced) is not None:
-            self._unannounced = None
-            with suppress(NotSeenError, TimeoutError, ClosedError):  # a node that hangs, say
-                await self.node.synced(timeout=KNOWN_S)
-            waiting.set_result(None)
-        self._asking = False
 
     async def _read(self) -> None:
         """Deliver all messages, until the last room is closed, or the node."""

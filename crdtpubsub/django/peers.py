@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from crdtpubsub import (
     Address,
-    Client,
     NodeId,
-    NotSeenError,
     Outcome,
     QueueFullError,
     Receipt,
     Scope,
 )
+from crdtpubsub.api.joining import hung_peers, skip_peers
 from crdtpubsub.api.starting import can_hold, confirmed, wait_for_links
 from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.django.isolation import log
@@ -24,16 +23,12 @@ from crdtpubsub.system import monotonic
 
 START_S: Final = 0.6
 """The longest wait of a new process for a process that hangs."""
-JOIN_S: Final = 0.7
-"""The longest wait of `group_add` for a process that hangs."""
 SEND_S: Final = 0.5
 """The longest wait of a sender for a process that hangs."""
 PROBE_S: Final = 0.1
 """The last part of `SEND_S`, in which the sender finds out which processes of a group hang."""
 HUNG_S: Final = 2.0
 """After a timeout a process counts as hung for this time, and then while its node is suspected."""
-HUNG_JOIN_S: Final = 0.05
-"""Replaces `JOIN_S` while a process hangs: enough for the healthy processes."""
 HUNG_SEND_S: Final = 0.005
 """Replaces `SEND_S` for a group with a process that hangs: enough for a message to leave."""
 
@@ -53,23 +48,7 @@ class Peers:
             peers = self._scope.node.peers()
             unlinked = [peer.node for peer in peers if not peer.linked and peer.state != "down"]
             self._note_hung([*unlinked, *map(NodeId, silent)])
-
-    async def join(self, channel: str, who: Client | Address, **options: Any) -> None:
-        """Join, and return when the other processes know."""
-        try:
-            await self._scope.join(channel, who, wait="all", timeout=self._join_s(), **options)
-        except NotSeenError as error:
-            self._note_hung(NodeId(node) for node in error.missing)
-
-    async def synced(self) -> None:
-        """Return when the other processes know the changes of this one."""
-        try:
-            await self._scope.synced(timeout=self._join_s())
-        except NotSeenError as error:
-            self._note_hung(NodeId(node) for node in error.missing)
-
-    def _join_s(self) -> float:
-        return HUNG_JOIN_S if self.hanging() else JOIN_S
+            skip_peers(self._scope, unlinked)
 
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or hangs."""
@@ -120,8 +99,8 @@ class Peers:
                 return
         self._note_hung([node])
 
-    def hanging(self) -> dict[NodeId, float]:
-        """Return the nodes that timed out recently, or that timed out and are still suspected."""
+    def hanging(self) -> set[NodeId]:
+        """Return the nodes that joins skip, and those for which a send has timed out."""
         if self._hung:
             now = monotonic()
             if min(self._hung.values()) <= now:
@@ -129,7 +108,7 @@ class Peers:
                 suspects = {peer.node for peer in peers if peer.state == "suspect"}
                 hung = self._hung.items()
                 self._hung = {who: until for who, until in hung if until > now or who in suspects}
-        return self._hung
+        return hung_peers(self._scope).union(self._hung)
 
     def _note_hung(self, nodes: Iterable[NodeId]) -> None:
         self._hung = {**self._hung, **dict.fromkeys(nodes, monotonic() + HUNG_S)}

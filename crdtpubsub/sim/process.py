@@ -22,7 +22,9 @@ from crdtpubsub.engine.effects import (
     Exited,
     FramesAcked,
     Greet,
+    JoinsAcked,
     Learned,
+    Missed,
     PeerChanged,
     Redial,
     Replied,
@@ -530,14 +532,15 @@ class Process(NoClients):
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
 
-    def on_missed(self) -> None:
+    def on_missed(self, effect: Missed) -> None:
+        del effect
         self.gaps_at.append(len(self.delivered))
         self.gap_times.append(self.world.now)
 
     def on_learned(self, effect: Learned) -> None:
         self._dispatcher.on_learned(effect)
 
-    def on_progress(self, effect: DigestMatched | Bind | FramesAcked) -> None:
+    def on_progress(self, effect: DigestMatched | JoinsAcked | Bind | FramesAcked) -> None:
         """Do nothing: the script asks `peers_out_of_sync` itself."""
 
     def on_surveyed(self, effect: Surveyed) -> None:

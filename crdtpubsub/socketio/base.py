@@ -26,6 +26,7 @@ from crdtpubsub import (
     SyncScope,
     WouldBlockError,
 )
+from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.api.node import LOOPBACK
 from crdtpubsub.api.starting import check_node, has_receivers
 from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning, warn_of_setup
@@ -145,7 +146,7 @@ class Base(BaseManager):
                 self._state = NodeState(node, self.channel, on_gap)
             state = self._state
         if state.inbox is not None:
-            await state.inbox.join(EMITS)
+            await join_and_wait(state.inbox, EMITS)
         return state
 
     async def _open(self) -> NodeState:

@@ -14,6 +14,7 @@ from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
+from crdtpubsub.engine.replication import join_acks
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
@@ -42,7 +43,6 @@ async def test_messages_reach_subscribers_in_other_processes() -> None:
         for name in NAMES:
             for text in ("first", "again, after unsubscribing"):
                 async with b.subscribe(name) as here, a.subscribe(name) as there:
-                    await (await Node.shared(name="b")).scope("broadcaster").synced(timeout=WAIT_S)
                     await a.publish(name, text)
                     for reader in (here, there):
                         event = await asyncio.wait_for(reader.get(), WAIT_S)
@@ -142,3 +142,23 @@ async def test_gaps_are_logged_once(caplog) -> None:
             await a.publish("room", text)
             assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == text
     assert caplog.text.count("subscribers may have missed messages") == 1
+
+
+@async_test
+async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch):
+    async def receive():
+        async with b.subscribe("room") as messages:
+            await a.publish("room", "hello")
+            return (await messages.get()).message
+
+    async with broadcasts("a", "b") as (a, b), asyncio.timeout(WAIT_S):
+        monkeypatch.setattr(join_acks, "HUNG_S", WAIT_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(join_acks.JoinAcks, "on_seen", lambda *_: None)
+            first, second = asyncio.create_task(receive()), asyncio.create_task(receive())
+            await (await Node.shared(name="a")).scope("broadcaster").wait_for("room")
+            first.cancel()
+            await asyncio.wait([first])
+            assert first.cancelled()
+            assert not second.done()
+        assert await second == "hello"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from crdtpubsub.crdt.token import Token
+from crdtpubsub.engine.replication.join_acks import HUNG_S as HUNG_S  # noqa: PLC0414
 from crdtpubsub.engine.replication.tokens import NO_LINK as NO_LINK  # noqa: PLC0414  (for `api/`)
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
@@ -70,6 +71,15 @@ class Consistency:
         if enough is not None and not lacking:
             lacking[""] = (f"{enough - len(confirmed)} more", "fewer peers are alive than wait=")
         return lacking
+
+    def hung(self) -> set[NodeId]:
+        """Return the live peers that subscribers do not wait for, until they answer."""
+        engine = self._core.engine
+        return set(filter(engine.is_visible, engine.replication.join_acks.hung.copy()))
+
+    def skip(self, node_ids: Collection[NodeId]) -> None:
+        """Count these peers, and the open dials of the start, as hung."""
+        self._core.write(lambda writer: writer.join_acks.skip(node_ids), lambda: None)
 
     # ---------------------------------------------------------------- digests
 

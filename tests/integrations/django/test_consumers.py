@@ -491,13 +491,13 @@ async def test_sweep_spares_an_inbox_that_is_about_to_join(call, later, monkeypa
     channel = await asyncio.create_task(layer.new_channel())
     assert layer._local is not None
     layer._local.inbox("jobs", 1)  # as after a first `receive` that was cancelled
-    join = layer._local.peers.join
+    join = local.join_and_wait
 
     async def sweep_and_join(*arguments: Any, **options: Any) -> None:
         await swept(layer)
         await join(*arguments, **options)
 
-    monkeypatch.setattr(layer._local.peers, "join", sweep_and_join)
+    monkeypatch.setattr(local, "join_and_wait", sweep_and_join)
     later(EXPIRY_S + 1)
     if call == "group_add":
         await layer.group_add("room", channel)

@@ -1,0 +1,71 @@
+"""Joins for the integrations, which wait for peers as `subscribe` does."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from crdtpubsub.api.client import Client
+from crdtpubsub.api.scope_base import ScopeBase
+from crdtpubsub.api.types import Address
+from crdtpubsub.api.waits import wait_for_round, wait_until_seen
+from crdtpubsub.crdt.delta import HIDDEN
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.errors import NotSeenError
+from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.runtime.operations.consistency import HUNG_S
+
+_INVITE_HUNG_S: Final = 0.05
+"""Enough for an invitation to leave."""
+
+
+async def join_and_wait(
+    client: Client, channel: str, *, queue: str = "", visible: bool = True
+) -> None:
+    """Join, and wait until the peers know this member. A cancelled call has joined."""
+    runtime, rows = client._runtime, [(check_channel(channel), None if visible else HIDDEN)]
+    awaited = runtime.memberships.subscribe(client._mailbox, rows, queue, listed=True)
+    await wait_for_round(runtime, awaited)
+
+
+def begin_join(client: Client, channel: str) -> None:
+    """Join, and start the round trip that a later `join_and_wait` waits for."""
+    rows = [(check_channel(channel), None)]
+    client._runtime.memberships.subscribe(client._mailbox, rows, "", listed=True)
+
+
+async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
+    """Like `join_and_wait`, for a client of any node. Errors are those of `join`."""
+    timeout_s = _INVITE_HUNG_S if address.node in hung_peers(scope) else HUNG_S
+    await scope.join(channel, address, timeout=timeout_s)
+    member = scope._scope_name, channel, address.node, address.client
+    await _wait_unless_hung(scope, scope._runtime.consistency.membership_token(*member))
+
+
+async def wait_for_changes(scope: ScopeBase) -> None:
+    """Wait until the peers that do not hang know all changes of this node."""
+    if (token := scope._runtime.consistency.token(scope._scope_name)) is not None:
+        await _wait_unless_hung(scope, token)
+        return
+    with suppress(NotSeenError, TimeoutError):  # too many changes for a token
+        await scope.synced(timeout=HUNG_S)
+
+
+async def _wait_unless_hung(scope: ScopeBase, token: Token) -> None:
+    try:
+        await wait_until_seen(scope._runtime, token, timeout_s=HUNG_S, skip_hung=True)
+    except NotSeenError as error:
+        skip_peers(scope, [*map(NodeId, error.missing)])
+
+
+def hung_peers(scope: ScopeBase) -> set[NodeId]:
+    """Return the peers that joins do not wait for, until they answer."""
+    return scope._runtime.consistency.hung()
+
+
+def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId]) -> None:
+    """Let joins skip these peers and the unanswered dials: the caller has waited for them."""
+    scope._runtime.consistency.skip(node_ids)
