@@ -52,10 +52,10 @@ class Driver(Protocol):
     def on_exited(self, effect: ef.Exited) -> None:
         """Notify a client that its membership was ended by others."""
 
-    def on_missed(self) -> None:
+    def on_missed(self, effect: ef.Missed) -> None:
         """Signal a gap to the clients that want to know."""
 
-    def on_progress(self, effect: ef.DigestMatched | ef.Bind | ef.FramesAcked | ef.Learned) -> None:
+    def on_progress(self, effect: ef.Progress) -> None:
         """Wake callers that wait for peers to connect, to synchronise, or to acknowledge."""
 
     def on_surveyed(self, effect: ef.Surveyed) -> None:

@@ -11,17 +11,15 @@ from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import (
-    Bind,
     Changed,
     Connect,
-    DigestMatched,
     Disconnect,
     Effect,
     Exited,
-    FramesAcked,
     Greet,
-    Learned,
+    Missed,
     PeerChanged,
+    Progress,
     Redial,
     Report,
     Segment,
@@ -565,11 +563,12 @@ class Process(NoClients):
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
 
-    def on_missed(self) -> None:
+    def on_missed(self, effect: Missed) -> None:
+        del effect
         self.gaps_at.append(len(self.delivered))
         self.gap_times.append(self.world.now)
 
-    def on_progress(self, effect: DigestMatched | Bind | FramesAcked | Learned) -> None:
+    def on_progress(self, effect: Progress) -> None:
         """Do nothing: the script asks `peers_out_of_sync` itself."""
 
     def on_surveyed(self, effect: Surveyed) -> None:
