@@ -36,6 +36,7 @@ class Stream:
     flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
     gaps: int = 0
     gaps_acknowledged: int = 0
+    link: int = 0  # the number of the newest connection that was bound to the node
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
 
