@@ -67,16 +67,16 @@ def check(node: Node) -> None:
         members = core.engine.member_set(DEFAULT_SCOPE)
         members.check()
         router = replication_of(core.engine).scopes[DEFAULT_SCOPE].router
-        for channel, route in router._routes.items():
+        for channel, route in router.routes.items():
             assert route == router._build(channel), channel
         for channel, seen in views_of(node).listed.items():
             assert seen == views_of(node)._build(channel), channel
         for line in core.sender.links.values():
-            queued = sum(len(record) for record, _, _ in line.outbox._records)
+            queued = sum(len(record) for record, *_ in line.outbox._records)
             assert line.outbox.queued_bytes == queued
         for held in core.sender.held.values():
-            assert held.bytes == sum(len(record) for record, _, _ in held.entries)
-            assert held.publications == sum(max(kind, 0) for _, kind, _ in held.entries)
+            assert held.bytes == sum(len(record) for record, *_ in held.entries)
+            assert held.publications == sum(entry[3] for entry in held.entries)
         replay = core.sender.replay
         assert replay.bytes == sum(len(entry[0]) for entry, _ in replay.entries)
         mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]
