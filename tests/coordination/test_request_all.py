@@ -29,13 +29,13 @@ from crdtpubsub import (
 )
 from crdtpubsub.api import scatter
 from crdtpubsub.coordination import request_all, request_each
-from crdtpubsub.engine.messaging import confirmed_sender
+from crdtpubsub.engine.legacy import confirmed_sender
 from crdtpubsub.support.speedups import FREE_THREADED
 from tests.api.adapters import KINDS, Awaited, create_node, scope_of, scopes
 from tests.conftest import NIGHTLY
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, stalled
+from tests.support.internals import core_of, open_questions, stalled, use_legacy_protocol
 from tests.support.interrupts import interrupted
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
@@ -220,13 +220,17 @@ async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them() -> No
         assert summary(await asking) == {"ann": "ann", "bob": "bob", "cid": "ClosedError"}
 
 
+@pytest.mark.parametrize("legacy", [False, True])
 @async_test
 async def test_members_beyond_the_limits_wait_for_their_turn(
+    legacy: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(scatter, "OPEN_PER_NODE_MAX", 3)
     monkeypatch.setattr(confirmed_sender, "OPEN_MAX", 2)
     async with nodes(2) as (here, hanging):
+        if legacy:
+            use_legacy_protocol(here, hanging)
         clients = [await joined(here, f"a{n}", "work") for n in range(7)]
         silent = [await joined(hanging, f"h{n}", "work") for n in range(5)]
         async with echoing(*clients):
@@ -235,7 +239,7 @@ async def test_members_beyond_the_limits_wait_for_their_turn(
         assert summary(results) == expected
         assert [client.pending for client in silent] == [1, 1, 1, 0, 0]
         unsent = [m.id for m, result in results.items() if "nothing was sent" in str(result)]
-        assert (unsent, core_of(here).requests) == (["h3", "h4"], {})
+        assert (unsent, open_questions(here)) == (["h3", "h4"], 0)
 
 
 @async_test

@@ -19,6 +19,7 @@ from tests.support.internals import (
     expecting,
     feed_of,
     mailbox_of,
+    open_questions,
     reader_of,
     runtime_of,
     stalled,
@@ -283,7 +284,7 @@ async def test_cancelled_confirmed_message_is_delivered_at_most_once() -> None:
                 got.append(item.data)
             # It was queued before anything could be cancelled, and the next came behind it.
             assert sorted(map(str, got)) == [str(sent), "last"], outcome
-            await until(lambda: not core_of(node).pending)
+            await until(lambda: not open_questions(node))
 
         def publish(number: int) -> Coroutine[Any, Any, Any]:
             return node.publish("room", number, confirm=WAIT_S)

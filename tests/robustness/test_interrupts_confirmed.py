@@ -17,12 +17,18 @@ import pytest
 
 from crdtpubsub import Message, Node, Receipt, SyncClient, SyncNode
 from crdtpubsub.concurrency.threads import run
+from crdtpubsub.links.driver import Waiter
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.receipts import Ticket
 from crdtpubsub.transport.zmq import ZmqTransport
 from tests.robustness.test_interrupts import PLACES_MIN, SPARED, check
 from tests.support.coroutines import async_test
-from tests.support.internals import confirmed_receiver_of, confirmed_sender_of, core_of, node_of
+from tests.support.internals import (
+    confirmed_receiver_of,
+    confirmed_sender_of,
+    core_of,
+    node_of,
+    use_legacy_protocol,
+)
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, at_once, wait_until
 
@@ -46,7 +52,7 @@ def started(call: Coroutine[Any, Any, Receipt]) -> asyncio.Future[None] | None:
 
 def left_open(core: Core) -> dict[str, object]:
     """Return the state that a node keeps for unacknowledged messages."""
-    asking, confirmed_groups = confirmed_sender_of(core.engine), core.engine.confirmed_groups
+    asking = confirmed_sender_of(core.engine)
     with core.lock:
         owners = asking._owners.values()
         kept = {
@@ -55,8 +61,7 @@ def left_open(core: Core) -> dict[str, object]:
             "bytes": [owner.bytes for owner in owners if owner.bytes],
             "all bytes": asking._bytes,
             "at how many": dict(asking._asked),
-            "picked": [*confirmed_groups._asked, *confirmed_groups._mine],
-            "tickets": list(core.pending),
+            "questions": list(core.dispatcher.questions.open),
         }
     return {what: some for what, some in kept.items() if some}
 
@@ -64,7 +69,8 @@ def left_open(core: Core) -> dict[str, object]:
 def answers_kept(core: Core, asker: Node) -> int:
     """How many answers that owner keeps for `asker`, in case it asks again."""
     with core.lock:
-        return len(confirmed_receiver_of(core.engine)._tables[asker.id].answers)
+        table = confirmed_receiver_of(core.engine)._tables.get(asker.id)
+        return 0 if table is None else len(table.answers)
 
 
 class RemoteStage:
@@ -135,13 +141,15 @@ class RemoteStage:
 
 
 @contextmanager
-def remote_stage() -> Iterator[RemoteStage]:
+def remote_stage(*, legacy: bool = False) -> Iterator[RemoteStage]:
     """Two nodes that know each other."""
     with (
         SyncNode(name="here", seeds=["tcp://127.0.0.1:1"]) as here,
         SyncNode(name="there", seeds=[here.endpoint]) as there,
     ):
         wait_until(lambda: all(sum(p.linked for p in n.peers()) == 1 for n in (here, there)))
+        if legacy:
+            use_legacy_protocol(here, there)
         yield RemoteStage(here, there)
 
 
@@ -155,9 +163,10 @@ def remote_stage() -> Iterator[RemoteStage]:
         "send to a member",
     ],
 )
-def test_interrupt_anywhere_in_a_confirmed_message(what: str) -> None:
+@pytest.mark.parametrize("legacy", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_interrupt_anywhere_in_a_confirmed_message(what: str, legacy: bool) -> None:
     """From its first line to its return, the wait for the answer included."""
-    with remote_stage() as stage:
+    with remote_stage(legacy=legacy) as stage:
         ask, who = stage.asks()[what]
         for place in count():
             call = ask(place)
@@ -207,12 +216,12 @@ def test_interrupt_while_waking_waiters_forgets_none() -> None:
         node.close()  # or the I/O thread may deliver the wake-ups first
         while broken:
             woken_names: list[str] = []
-            tickets = [Ticket(), Ticket()]
+            tickets = [Waiter(), Waiter()]
             for ticket, name in zip(tickets, ("one", "two"), strict=True):
                 ticket.bell.subscribe(partial(woken_names.append, name))
             with core.lock:
                 for ticket in tickets:
-                    core.wake_waiter(ticket)
+                    core._driver.wake(ticket)
             broken = interrupted(place, lambda: core.run_deferred(wake=False), spared=SPARED)
             if broken:
                 core.wake_all()

@@ -18,32 +18,42 @@ from crdtpubsub import (
 from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
 from tests.api.test_groups import jobs_of, workers
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, hide, runtime_of, stalled
+from tests.support.internals import (
+    core_of,
+    hide,
+    open_questions,
+    runtime_of,
+    stalled,
+    use_legacy_protocol,
+)
 from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
 
+@pytest.mark.parametrize("legacy", [False, True])
 @async_test
-async def test_too_many_unacknowledged_confirmed_messages_are_refused() -> None:
+async def test_only_an_earlier_release_limits_the_unanswered_messages(legacy: bool) -> None:
+    count = OPEN_MAX if legacy else OPEN_MAX + 100
     async with nodes(2, config=PATIENT) as [a, b]:
+        if legacy:
+            use_legacy_protocol(a, b)
         client = b.client("ann")
         await client.join("room")
         await a.wait_for("room", 1, timeout=10)
         assert (await a.publish("room", -1, confirm=10)).members == 1
         async with stalled(b):
-            waiting = [
-                asyncio.create_task(a.publish("room", n, confirm=60)) for n in range(OPEN_MAX)
-            ]
-            await until(lambda: len(core_of(a).pending) == OPEN_MAX)
-            with pytest.raises(QueueFullError, match="nothing was sent"):
-                await a.publish("room", "too many", confirm=60)
+            waiting = [asyncio.create_task(a.publish("room", n, confirm=60)) for n in range(count)]
+            await until(lambda: open_questions(a) == count)
+            if legacy:
+                with pytest.raises(QueueFullError, match="nothing was sent"):
+                    await a.publish("room", "too many", confirm=60)
         receipts = await asyncio.gather(*waiting)
         assert {tuple(receipt.clients.values()) for receipt in receipts} == {(1,)}
-        got = [(await message(client)).data for _ in range(OPEN_MAX + 1)]
-        assert got == list(range(-1, OPEN_MAX))
+        got = [(await message(client)).data for _ in range(count + 1)]
+        assert got == list(range(-1, count))
         assert (await a.publish("room", "again", confirm=10)).members == 1
-        assert not core_of(a).pending
+        assert not open_questions(a)
 
 
 @async_test
@@ -59,9 +69,9 @@ async def test_missing_acknowledgement_is_unknown_and_frees_its_ticket() -> None
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            await until(lambda: not core_of(a).pending)
+            await until(lambda: not open_questions(a))
             last = asyncio.create_task(a.publish("room", 3, confirm=60))
-            await until(lambda: core_of(a).pending)
+            await until(lambda: open_questions(a))
             core_of(a).close_max_s = 0.0
             await a.close()
             assert (await last).owners == {b.id: Outcome.UNKNOWN}
@@ -111,22 +121,22 @@ async def test_cancelled_publisher_leaves_no_ticket_behind() -> None:
                 await asyncio.sleep(0)
             task.cancel()
             await asyncio.wait([task])
-        runtime = runtime_of(a)
-        await until(lambda: not runtime.core.pending)
+        await until(lambda: not open_questions(a))
         jobs = jobs_of([worker])[b.id, "worker"]
         assert len(jobs) == len(set(jobs))
 
 
 @async_test
-async def test_too_many_open_are_refused_before_anything_is_sent() -> None:
+async def test_too_many_open_bytes_for_an_earlier_release_are_refused() -> None:
     async with nodes(2) as (a, b):
+        use_legacy_protocol(a, b)
         await workers(b)
         await a.wait_for("jobs", 1, timeout=WAIT_S)
         big = b"x" * (15 * 1024 * 1024)
         tasks = [asyncio.create_task(a.publish("jobs", big, confirm=WAIT_S)) for _ in range(8)]
         done = await asyncio.gather(*tasks, return_exceptions=True)
         assert any(isinstance(result, QueueFullError) for result in done)
-        assert not core_of(a).pending
+        assert not open_questions(a)
 
 
 @async_test

@@ -11,7 +11,10 @@ import pytest
 from crdtpubsub import LIMITS, Node
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.links.outbox import URGENT_MAX
+from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
+from crdtpubsub.wire.envelope import envelope_of
+from crdtpubsub.wire.messages import MESSAGE
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of
 from tests.support.nodes import WAIT_S, nodes, until
@@ -24,12 +27,13 @@ async def test_dropped_counters_stay_when_a_peer_has_left() -> None:
     """Prometheus takes a counter that falls for a restart, which spoils its rates."""
     async with nodes(2) as [here, there]:
         core = core_of(here)
+        row = envelope_of(MESSAGE, DEFAULT_SCOPE, "room"), bytes(1 << 20), {}, 0, 0
         with core.lock:  # nothing is sent meanwhile
             for _ in range(URGENT_MAX + 3):
                 core.sender.put_urgent(there.endpoint, b"x")
             for _ in range(70):
                 core.sender.put_gossip(there.endpoint, bytes(1 << 20))
-                core.sender.publish(there.id, core.sender.entry(bytes(1 << 20)), [])
+                core.sender.publish(there.id, core.sender.entry(row), [])
             before = core.snapshot()
         dropped = ("dropped_urgent", "dropped_gossip", "dropped_publications")
         assert all(before[counter] for counter in dropped)

@@ -11,6 +11,7 @@ from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Header, Message, Terms
 from tests.runtime.test_gaps import GAP, Log
 from tests.support.coroutines import async_test
+from tests.support.internals import use_legacy_protocol
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
 
 pytestmark = pytest.mark.net
@@ -59,6 +60,7 @@ async def test_confirmed_messages_go_on_after_a_damaged_lowest(
     bit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with nodes(2, config=PATIENT) as (here, there):
+        use_legacy_protocol(here, there)
         ann = await joined(there, "ann", "room")
         (await here.publish("room", 0, confirm=WAIT_S)).check()
         encode, damaged = Encoder.message, list[Terms]()

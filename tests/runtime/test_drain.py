@@ -19,7 +19,12 @@ from crdtpubsub import (
 from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, runtime_of, stalled
+from tests.support.internals import (
+    core_of,
+    open_questions,
+    runtime_of,
+    stalled,
+)
 from tests.support.nodes import PATIENT, WAIT_S, Resources, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -187,7 +192,7 @@ async def test_flush_timeout_counts_unanswered_confirmed_messages() -> None:
         await here.wait_for("room", 1, timeout=WAIT_S)
         with core_of(there).lock:
             publishing = asyncio.create_task(here.publish("room", "hello", confirm=WAIT_S))
-            await until(lambda: bool(core_of(here).pending))
+            await until(lambda: open_questions(here))
             with pytest.raises(DrainError) as caught:
                 await here.flush(timeout=0.05)
         assert caught.value.publications == {there.id: ("n1", 1)}

@@ -17,7 +17,6 @@ from crdtpubsub.engine.membership.allowance import BURST
 from crdtpubsub.engine.replication import scopes
 from crdtpubsub.links.outbox import URGENT_MAX
 from crdtpubsub.names import DEFAULT_SCOPE
-from crdtpubsub.runtime.operations import requests
 from crdtpubsub.transport import accept
 from crdtpubsub.transport.zmq import ZmqTransport
 from crdtpubsub.wire import messages as msg
@@ -26,7 +25,14 @@ from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, confirmed_receiver_of, core_of, engine_of
+from tests.support.internals import (
+    cluster_of,
+    confirmed_receiver_of,
+    core_of,
+    engine_of,
+    stalled,
+    use_legacy_protocol,
+)
 from tests.support.nodes import WAIT_S, nodes, until
 
 SMALL: Final = Config(
@@ -98,8 +104,10 @@ async def chunks_refused(here: Node, there: Node) -> str:
 
 
 async def confirmed_beyond_limit(here: Node, there: Node) -> str:
+    use_legacy_protocol(here, there)
+    await there.send(here.client().address, "opens a table", confirm=WAIT_S)
     asked = [
-        msg.Addressed(n, DEFAULT_SCOPE, "room", "", b"", {}) for n in range(1, ANSWERS_MAX + 2)
+        msg.Addressed(n, DEFAULT_SCOPE, "room", "", b"", {}) for n in range(2, ANSWERS_MAX + 3)
     ]
     with core_of(here).lock:
         table = confirmed_receiver_of(engine_of(here))._tables[there.id].id
@@ -170,16 +178,14 @@ async def invites_full(here: Node, there: Node) -> str:
     return there.id
 
 
-async def requests_full(here: Node, _there: Node) -> str:
-    await here.client("ann").join("room")
-    none = pytest.MonkeyPatch()
-    none.setattr(requests, "REQUESTS_MAX", 0)
-    try:
-        with pytest.raises(QueueFullError):
-            await here.request("room", 1, timeout=WAIT_S)
-    finally:
-        none.undo()
-    return ""
+async def requests_full(here: Node, there: Node) -> str:
+    ann, data = there.client("ann"), bytes(1 << 20)
+    async with stalled(there):
+        while (await here.send(ann.address, data)).members:
+            pass
+        with pytest.raises(QueueFullError, match="nothing was sent"):
+            await here.request(ann.address, data, timeout=WAIT_S)
+    return there.id
 
 
 async def owner_full(here: Node, there: Node) -> str:

@@ -15,7 +15,8 @@ import pytest
 
 from crdtpubsub import ConfigError, Message, Outcome, UnreachableError
 from crdtpubsub.api import requests
-from crdtpubsub.engine.effects import PeerChanged
+from crdtpubsub.links.requests import PendingRequest
+from crdtpubsub.links.requests import Requests as LinkRequests
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.request import OpenRequest, RequestMessage
 from crdtpubsub.runtime.core import Core
@@ -23,10 +24,9 @@ from crdtpubsub.runtime.io import driver
 from crdtpubsub.runtime.operations.delivery import offer
 from crdtpubsub.runtime.operations.replies import Replies
 from crdtpubsub.runtime.operations.requests import Requests
-from crdtpubsub.runtime.receipts import PendingRequest
-from crdtpubsub.wire.messages import Reply
+from crdtpubsub.wire.messages import Row
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.internals import open_questions
 from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
@@ -38,21 +38,23 @@ Scenario = Callable[[], None]
 
 
 def accept_reply_from_any_node(patch: pytest.MonkeyPatch) -> None:
-    plain = Requests.take_reply
+    plain = LinkRequests.on_reply
 
-    def take(self: Requests, sender: NodeId, reply: Reply) -> bool:
-        asked = self._core.requests.get(reply.id)
-        return plain(self, sender if asked is None else asked.owner, reply)
+    def on_reply(self: LinkRequests, sender: NodeId, row: Row) -> bool:
+        owners = {number: owner for owner, number in self._questions.open}
+        return plain(self, owners.get(row[3], sender), row)
 
-    patch.setattr(Requests, "take_reply", take)
+    patch.setattr(LinkRequests, "on_reply", on_reply)
 
 
 def skip_wake_up_on_peer_down(patch: pytest.MonkeyPatch) -> None:
-    def moved(self: Requests, peer: PeerChanged) -> None:
-        for asked in self._core.requests.values():
-            asked.gone = asked.gone or asked.owner == peer.node
+    plain = driver.NodeDriver.wake
 
-    patch.setattr(Requests, "on_peer_changed", moved)
+    def wake(self: driver.NodeDriver, pending: PendingRequest) -> None:
+        if not pending.gone:
+            plain(self, pending)
+
+    patch.setattr(driver.NodeDriver, "wake", wake)
 
 
 def treat_departure_as_refusal(patch: pytest.MonkeyPatch) -> None:
@@ -62,7 +64,7 @@ def treat_departure_as_refusal(patch: pytest.MonkeyPatch) -> None:
     def reply_of(self: requests.Requester, asked: PendingRequest, timeout: float) -> Message | None:
         if not asked.gone:
             return plain(self, asked, timeout)
-        asked.outcome = asked.outcome or Outcome.REFUSED_NOBODY
+        asked.outcome = Outcome.REFUSED_NOBODY
         return None
 
     patch.setattr(requests.Requester, "reply_of", reply_of)
@@ -75,11 +77,9 @@ def leak_pending_requests(patch: pytest.MonkeyPatch) -> None:
 def allow_a_second_reply(patch: pytest.MonkeyPatch) -> None:
     plain = Replies._reply
 
-    def reply(
-        self: Replies, request: OpenRequest, payload: bytes, headers: dict[str, str]
-    ) -> bool | None:
+    def reply(self: Replies, request: OpenRequest, *args: object) -> bool | None:
         request.replied = False
-        return plain(self, request, payload, headers)
+        return plain(self, request, *args)
 
     patch.setattr(Replies, "_reply", reply)
 
@@ -139,8 +139,6 @@ async def request_fails_when_its_peer_leaves() -> None:
         await here.wait_for("work", 1, timeout=WAIT_S)
         asking = asyncio.create_task(here.request("work", 1, timeout=600))
         _unanswered = await message(ann)
-        # It is known that the peer received the request.
-        await until(lambda: not core_of(here).pending)
         await there.close()
         await until(lambda: not any(peer.state == "alive" for peer in here.peers()))
         try:
@@ -177,22 +175,20 @@ async def ended_request_leaves_no_entry() -> None:
         ann = there.client("ann")
         await ann.join("work")
         await here.wait_for("work", 1, timeout=WAIT_S)
-        core = core_of(here)
         with pytest.raises(TimeoutError):
             await here.request("work", 1, timeout=0.3)
-        assert not core.requests, "an entry is left of what timed out"
+        assert not open_questions(here), "an entry is left of what timed out"
         asking = asyncio.create_task(here.request("work", 2, timeout=WAIT_S))
-        await until(lambda: core.requests)
+        await until(lambda: open_questions(here))
         asking.cancel()
         await asyncio.wait([asking])
-        assert not core.requests
+        assert not open_questions(here), "an entry is left of what was cancelled"
         question = await message(ann)
         while question.data != 2:  # the first request may have expired before it was sent
             question = await message(ann)
         question.reply("late")
-        await until(lambda: not core_of(there).pending)
-        assert not core.requests
-        assert not core.pending
+        await there.flush(timeout=WAIT_S)
+        assert not open_questions(here)
 
 
 @async_test

@@ -19,20 +19,26 @@ from crdtpubsub import (
     Replied,
     UnreachableError,
 )
-from crdtpubsub.api.waits import wait_for_outcome
 from crdtpubsub.engine.messaging.queue_groups import Grade
 from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.request import RequestMessage
-from crdtpubsub.runtime.operations import requests
-from crdtpubsub.runtime.receipts import PendingRequest
+from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_RESUME, Counted
 from tests.api.test_invited import ann_of
 from tests.api.test_requests import answering
 from tests.robustness.test_interrupts import PLACES_MIN, SPARED
+from tests.runtime.test_resume import pair_of
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import confirmed_sender_of, core_of, engine_of, runtime_of
+from tests.support.internals import (
+    confirmed_sender_of,
+    engine_of,
+    open_questions,
+    runtime_of,
+    use_legacy_protocol,
+)
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, at_once, joined, message, nodes, until
 
@@ -76,7 +82,7 @@ async def test_cancelled_invitation_can_be_repeated() -> None:
             nonlocal tried
             tried += 1
             await cancelling(here.join(f"room-{tried}", member, wait="all"))  # type: ignore[operator]
-            assert not core_of(here).pending
+            assert not open_questions(here)
             await here.join(f"room-{tried}", member)
             assert here.count(f"room-{tried}") == 1
 
@@ -113,9 +119,8 @@ async def test_request_gets_the_reply_of_a_remote_member() -> None:
             question.reply(3)
         with pytest.raises(ConfigError, match="only a request can be answered"):
             answer.reply(3)
-        assert not core_of(here).requests
-        assert not core_of(here).pending
-        await until(lambda: not core_of(there).pending)
+        assert not open_questions(here)
+        await there.flush(timeout=WAIT_S)
 
 
 def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
@@ -138,11 +143,24 @@ async def test_suspect_member_is_the_last_choice() -> None:
             assert (await here.request("work", n, timeout=WAIT_S)).data == [n, "n2"]
         grade(here, {there.id: Grade.DOUBTFUL, far.id: Grade.UNLINKED})
         assert (await here.request("work", 1, timeout=WAIT_S)).data == [1, "n1"]
-        grade(here, {there.id: Grade.UNLINKED, far.id: Grade.UNLINKED})
-        with pytest.raises(UnreachableError, match="no connection to the nodes of the 2 members"):
-            at_once(here.request("work", 1, timeout=600))
         for worker in workers:
             worker.cancel()
+
+
+@async_test
+async def test_request_fails_if_a_broken_connection_does_not_return(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("crdtpubsub.links.requests.RECONNECT_S", 0.3)
+    async with pair_of("node") as pair:
+        await pair.cut()
+        with pytest.raises(UnreachableError, match=r"no link|no connection"):
+            await pair.here.request("room", 1, timeout=600)
+        with pytest.raises(UnreachableError, match="no connection to the nodes of the 1 members"):
+            at_once(pair.here.request("room", 2, timeout=600))
+        pair.line.mend()
+        await pair.here.publish("room", 3)
+        assert await pair.read_until(3) == [3]
 
 
 @async_test
@@ -151,6 +169,7 @@ async def test_member_with_too_many_open_requests_is_skipped() -> None:
         for node in (there, far):
             await node.client(node.name).join("work")
         await here.wait_for("work", 2, timeout=WAIT_S)
+        use_legacy_protocol(here, there, far)
         engine = engine_of(here)
         ask = confirmed_sender_of(engine).ask
         full = {there.id}
@@ -167,7 +186,7 @@ async def test_member_with_too_many_open_requests_is_skipped() -> None:
         full.add(far.id)
         with pytest.raises(QueueFullError, match="4096"):
             await here.request("work", 3, timeout=WAIT_S)
-        assert not core_of(here).requests
+        assert not open_questions(here)
 
 
 @async_test
@@ -187,7 +206,7 @@ async def test_request_without_a_member_fails_at_once() -> None:
             await here.request(type(stranger)(there.id, "nobody"), 1, timeout=600)
         with pytest.raises(UnreachableError, match="no such member"):
             at_once(here.request(type(stranger)(here.id, "nobody"), 1, timeout=600))
-        assert not core_of(here).requests
+        assert not open_questions(here)
 
 
 @async_test
@@ -214,20 +233,18 @@ async def test_request_timeout_names_the_member_and_drops_a_late_reply() -> None
         await asyncio.wait([asking])
         assert question.reply(2)  # this node has not been notified
         await until(lambda: here.stats().counters.get("replies_late") == 1)
-        assert not core_of(here).requests
+        assert not open_questions(here)
 
 
 @async_test
-async def test_open_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "REQUESTS_MAX", 2)
+async def test_open_requests_are_limited_by_the_queue_of_their_recipient() -> None:
     async with nodes(1) as (node,):
-        ann = node.client("ann")
+        ann = node.client("ann", max_pending=2)
         await ann.join("work")
         asking = [asyncio.create_task(node.request("work", n, timeout=WAIT_S)) for n in range(2)]
         await until(lambda: ann.pending == 2)
-        with pytest.raises(QueueFullError, match="2 requests of this node are open"):
+        with pytest.raises(UnreachableError, match="full queue"):
             await node.request("work", 2, timeout=WAIT_S)
-        assert node.stats().counters["requests_full"] == 1
         for _ in asking:
             (await message(ann)).reply("done")
         assert [answer.data for answer in await asyncio.gather(*asking)] == ["done", "done"]
@@ -271,8 +288,7 @@ async def test_request_cancelled_anywhere_leaves_nothing_behind() -> None:
             outcome = await cancelling(here.request("work", 1, timeout=WAIT_S))  # type: ignore[operator]
             if not outcome.cancelled:
                 assert outcome.result.data == [1, "ann"]
-            assert not core_of(here).requests
-            assert not core_of(here).pending
+            assert not open_questions(here)
 
         assert await cancelled_everywhere(attempt) >= 2
         assert len(runtime_of(here).bell) == 0
@@ -295,7 +311,7 @@ async def interrupted_replies(step: int) -> None:
             assert (await asking).data == "done"
             place += step
         assert place > PLACES_MIN
-        await until(lambda: not core_of(there).pending)
+        await there.flush(timeout=WAIT_S)
 
 
 @async_test
@@ -324,10 +340,10 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
             ask = partial(table.ask, asked, to, (), WAIT_S)
             broken = interrupted(place, ask, spared=SPARED)
             if not broken:
-                await wait_for_outcome(asked, WAIT_S)
+                await wait_until_ready(asked)
                 assert asked.reply is not None
             table.forget(asked)
-            assert not core_of(here).requests
+            assert not open_questions(here)
             assert (await here.request("work", place, timeout=WAIT_S)).data == [place, "ann"]
             place += 1
         assert place > PLACES_MIN
@@ -337,6 +353,7 @@ async def test_interrupt_anywhere_in_a_request_leaves_no_entry() -> None:
 @async_test
 async def test_caller_of_an_earlier_release_gets_no_discard() -> None:
     async with nodes(2) as (caller, node):
+        use_legacy_protocol(caller)
         engine_of(node).handshake.own_capabilities = KNOWS_AGE | KNOWS_RESUME
         worker = await joined(node, "ann", "work")
         asking = asyncio.create_task(caller.request("work", 1, timeout=WAIT_S))

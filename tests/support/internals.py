@@ -24,6 +24,7 @@ from crdtpubsub.runtime.operations.views import Views
 from crdtpubsub.runtime.reports.notices import NoticeFeed
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
+from crdtpubsub.wire.messages import KNOWS_BATCH
 
 
 def node_of(node: Node | SyncNode) -> Node:
@@ -92,6 +93,19 @@ def confirmed_sender_of(engine: Engine) -> ConfirmedSender:
 def confirmed_receiver_of(engine: Engine) -> ConfirmedReceiver:
     """Return the receiver's side of confirmed messages."""
     return engine.legacy.receiver
+
+
+def open_questions(node: Node | SyncNode) -> int:
+    """Count the confirmed messages, requests and invitations that await a response."""
+    core = core_of(node)
+    with core.lock:
+        return len(core.dispatcher.questions.open)
+
+
+def use_legacy_protocol(*nodes: Node | SyncNode) -> None:
+    """Make these nodes confirm messages as they do with a peer of an earlier release."""
+    for node in nodes:
+        engine_of(node).handshake.own_capabilities &= ~KNOWS_BATCH
 
 
 def hide(here: Node, there: Node) -> None:
