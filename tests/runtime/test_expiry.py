@@ -102,6 +102,8 @@ async def test_expired_messages_are_not_sent() -> None:
         hold(there, here, held=True)
         await there.publish("room", "old", max_age_s=0.01)
         await there.send(member, "old", max_age_s=0.01)
+        await until(lambda: core_of(there).sender.open is None)  # a batch expires as a whole
+        await there.publish("room", "old", max_age_s=0.01)
         await there.publish("room", "kept", max_age_s=HOUR_S)
         began = monotonic()
         await until(lambda: monotonic() > began + WAITED_S)
@@ -110,7 +112,9 @@ async def test_expired_messages_are_not_sent() -> None:
         assert [(await room.get(timeout=WAIT_S)).data for _ in range(2)] == ["kept", "last"]
         await there.flush(timeout=WAIT_S)
         counters = there.stats().counters
-        assert (counters["expired"], counters["publications_unsent"]) == (2, 0), "this is no loss"
+        assert counters["expired"] >= 2
+        assert counters["expired"] + here.stats().counters["expired"] == 3
+        assert counters["publications_unsent"] == 0, "this is no loss"
 
 
 @pytest.mark.parametrize("remote", [False, True])

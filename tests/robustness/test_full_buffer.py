@@ -1,0 +1,237 @@
+"""Interrupts, cancellation and closing while a message waits in line at a full send buffer."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from crdtpubsub import ClosedError, ConfigError, Outcome
+from tests.robustness.test_interrupts import SPARED, check, everywhere
+from tests.robustness.test_interrupts_confirmed import started
+from tests.runtime.test_expiry import hold
+from tests.runtime.test_gaps import GAP, Log
+from tests.support.cancelling import cancelled_everywhere
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of, open_questions
+from tests.support.interrupts import interrupted
+from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until, wait_until
+
+pytestmark = [
+    pytest.mark.net,
+    # Python itself swallows what comes while it drops a generator that was not run to its end.
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
+
+BUFFER_BYTES = 64 * 1024
+SMALL = replace(
+    PATIENT,
+    outbox_bytes_max=BUFFER_BYTES,
+    outbox_high_water_bytes=BUFFER_BYTES // 4,
+    frame_bytes=BUFFER_BYTES // 4,
+    publish_stall_s=600.0,
+    publish_wait_max_s=600.0,
+)
+NEVER_S = 3600.0
+
+CALLS = {
+    "publish": lambda stage: stage.here.publish("room", "it"),
+    "job": lambda stage: stage.here.publish("jobs", "it"),
+    "send": lambda stage: stage.here.send(stage.ann.address, "it"),
+    "confirmed": lambda stage: stage.here.publish("room", "it", confirm=NEVER_S),
+    "request": lambda stage: stage.here.request("room", "it", timeout=NEVER_S),
+}
+
+
+class Stage:
+    def __init__(self, here, there):
+        self.here, self.there, self.log = here, there, Log()
+        self.ann = there.client("ann", on_gap=self.log.gap)
+        self.lines = core_of(here).sender.lines
+
+    def fill(self):
+        """Block the link, and fill its buffer."""
+        hold(self.here, self.there, held=True)
+        wait_until(lambda: core_of(self.here).sleeping)  # it may have been draining the link
+        assert self.here.publish_nowait("room", bytes(BUFFER_BYTES))
+
+    def release(self):
+        hold(self.here, self.there, held=False)
+
+    async def read(self):
+        """Answer requests, and return the messages and gaps between the filler and "last"."""
+        self.log.clear()
+        while "last" not in self.log:
+            item = await message(self.ann)
+            self.log.append(item.data)
+            if item.wants_reply:
+                item.reply("done")
+        assert self.log[0] == bytes(BUFFER_BYTES)
+        return self.log[1:-1]
+
+    async def finish(self):
+        """Send "last" behind the line, and check that nothing remains."""
+        last = asyncio.create_task(self.here.publish("room", "last", confirm=WAIT_S))
+        await asyncio.sleep(0)
+        self.release()
+        (await last).check()
+        await self.here.flush(timeout=WAIT_S)
+        await until(lambda: not open_questions(self.here))
+        assert not self.lines
+        check(self.here)
+
+    async def arrived(self):
+        return (await asyncio.gather(self.read(), self.finish()))[0]
+
+
+@asynccontextmanager
+async def staged():
+    async with nodes(2, config=SMALL) as (here, there):
+        stage = Stage(here, there)
+        await stage.ann.join("room")
+        await stage.ann.join("jobs", queue="workers", wait="all", timeout=WAIT_S)
+        await here.converged(timeout=WAIT_S)
+        yield stage
+        assert core_of(here).counters["internal_errors"] == 0
+
+
+@pytest.mark.parametrize("kind", CALLS)
+@async_test
+async def test_interrupt_anywhere_on_the_way_into_the_line(kind):
+    async with staged() as stage:
+
+        async def at(place):
+            stage.fill()
+            call = CALLS[kind](stage)
+            broken = interrupted(place, partial(started, call), spared=SPARED)
+            check(stage.here)
+            assert broken or stage.lines
+            assert await stage.arrived() in ([[], [GAP], ["it"]] if broken else [["it"]]), place
+            call.close()
+            return broken
+
+        await everywhere(at)
+
+
+@pytest.mark.parametrize("kind", ["publish", "request"])
+@async_test
+async def test_interrupt_anywhere_on_the_way_out_of_the_line(kind):
+    """Ctrl-C comes while a cancelled call takes its message back."""
+    async with staged() as stage:
+
+        async def at(place):
+            stage.fill()
+            started(call := CALLS[kind](stage))
+
+            def cancel():
+                with suppress(asyncio.CancelledError):
+                    call.throw(asyncio.CancelledError())
+
+            broken = interrupted(place, cancel, spared=SPARED)
+            call.close()
+            assert await stage.arrived() in ([], [GAP], ["it"]), place
+            return broken
+
+        await everywhere(at)
+
+
+@pytest.mark.parametrize("kind", CALLS)
+@async_test
+async def test_cancelled_call_leaves_the_line_unless_it_is_confirmed(kind):
+    taken_back = {"confirmed": ["it"], "request": []}.get(kind, [GAP])
+    async with staged() as stage:
+
+        async def attempt(cancelling):
+            stage.fill()
+            calling = asyncio.create_task(cancelling(CALLS[kind](stage)))
+            for _ in range(5):  # it joins the line, and an early cancellation takes effect
+                await asyncio.sleep(0)
+            arrived, outcome = await stage.arrived(), await calling
+            early = not (outcome.place or outcome.late)
+            assert arrived == (taken_back if early else ["it"]), outcome
+
+        assert await cancelled_everywhere(attempt) >= 2
+
+
+async def received_request(stage, worker):
+    asking = asyncio.create_task(stage.there.request(worker.address, 1, timeout=WAIT_S))
+    return asking, await message(worker)
+
+
+@async_test
+async def test_interrupt_anywhere_in_a_reply_that_waits_in_line():
+    async with staged() as stage:
+        worker = stage.here.client()
+
+        async def at(place):
+            asking, request = await received_request(stage, worker)
+            stage.fill()
+            broken = interrupted(place, partial(request.reply, "done"), spared=SPARED)
+            with suppress(ConfigError):  # it was answered
+                request.reply("done")
+            assert stage.lines
+            assert (await stage.arrived(), (await asking).data) == ([], "done"), place
+            return broken
+
+        await everywhere(at)
+
+
+@async_test
+async def test_reply_stays_in_line_if_its_wait_is_cancelled():
+    async def wait(replied):
+        return await replied
+
+    async with staged() as stage:
+        worker = stage.here.client()
+
+        async def attempt(cancelling):
+            asking, request = await received_request(stage, worker)
+            stage.fill()
+            waiting = asyncio.create_task(cancelling(wait(request.reply("done"))))
+            for _ in range(5):
+                await asyncio.sleep(0)
+            assert (await stage.arrived(), (await asking).data) == ([], "done")
+            outcome = await waiting
+            assert outcome.cancelled or outcome.result is True
+
+        assert await cancelled_everywhere(attempt) >= 2
+
+
+@async_test
+async def test_closing_the_node_ends_every_wait_in_line():
+    async with staged() as stage:
+        here, there = stage.here, stage.there
+        stage.fill()
+        calls = {kind: asyncio.create_task(call(stage)) for kind, call in CALLS.items()}
+        await until(lambda: len(stage.lines.get(there.id, ())) == len(calls))
+        core_of(here).close_max_s = 0.0
+        await here.close()
+        async with asyncio.timeout(WAIT_S):
+            with pytest.raises(ClosedError):
+                await calls.pop("request")
+            assert not (await calls.pop("confirmed")).complete
+            for receipt in await asyncio.gather(*calls.values()):
+                assert (receipt.members, receipt.owners) == (0, {there.id: Outcome.REFUSED_LAGGING})
+
+
+@async_test
+async def test_one_stall_may_empty_the_lines_of_several_peers():
+    """They wait for the shared budget, of which stalled peers have another share."""
+    config = replace(PATIENT, outboxes_bytes_max=17 * 1024 * 1024)
+    async with nodes(3, config=config) as (here, *others):
+        lines, sends, data = core_of(here).sender.lines, [], bytes(256 * 1024)
+        addresses = [node.client().address for node in others]
+        for node in others:
+            hold(here, node, held=True)
+        while unfilled := [to for to in addresses if to.node not in lines]:
+            sends += [asyncio.create_task(here.send(to, data)) for to in unfilled]
+            await asyncio.sleep(0)
+            if any(send.done() and not send.result().members for send in sends):
+                break  # on a busy machine, they stall before their lines form
+        await asyncio.gather(*sends)
+        for node in others:
+            hold(here, node, held=False)
+        assert (lines, core_of(here).counters["internal_errors"]) == ({}, 0)
