@@ -17,7 +17,9 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_members
 from crdtpubsub.errors import ConfigError, short_repr
 from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.names import check_channel
+from crdtpubsub.runtime.operations.publisher import wait_until_ready
+from crdtpubsub.runtime.operations.requests import Outcome
 from crdtpubsub.wire.payload import check_headers
 
 
@@ -66,27 +68,39 @@ async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> boo
     return bool(await wait_until_known(scope, timeout_s, found)) or found()
 
 
-def can_hold(scope: ScopeBase, node: NodeId) -> bool:
-    """Return whether an unconfirmed message would be kept for a node that is not listed."""
-    runtime = scope._runtime
-    return runtime.queries.is_held(node) or bool(runtime.awaited(scope._scope_name))
+async def confirm_or_hold(scope: ScopeBase, to: Address, data: object, limit_s: float) -> Outcome:
+    """Send with confirmation; for a node that may be paused, hold the message unconfirmed.
+
+    Either is queued before the call suspends, so concurrent calls keep their order.
+    """
+    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
+    message = addressed(to, scope._outgoing("", payload, {}, None, None))
+    ticket = runtime.publisher.confirm(message, limit_s)
+    if not ticket.ready:
+        await wait_until_ready(ticket)
+    elif ticket.owners[to.node] is Outcome.REFUSED_NO_LINK and (
+        runtime.queries.is_held(to.node) or runtime.awaited(scope._scope_name)
+    ):
+        await scope.send(to, data, max_age_s=limit_s)
+        return Outcome.UNKNOWN
+    else:
+        await scope._pace(payload)
+    return ticket.owners[to.node]
 
 
 async def confirmed(
     scope: ScopeBase,
-    to: str | Address,
+    channel: str,
     data: object,
     confirm_s: float,
     max_age_s: float | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> Receipt:
-    """Like `publish` or `send` with `confirm`, but without waiting for the members of new nodes.
+    """Like `publish` with `confirm`, but without waiting for the members of new nodes.
 
     Each node looks up its own clients instead, and answers with their number.
     """
     payload = scope._packers.packer.pack(data, scope._payload_max)
-    channel = check_channel(to) if isinstance(to, str) else ""
+    channel = check_channel(channel)
     message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
-    if isinstance(to, Address):
-        message = addressed(to, message)
     return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))

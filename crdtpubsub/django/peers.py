@@ -16,7 +16,7 @@ from crdtpubsub import (
     Scope,
 )
 from crdtpubsub.api.joining import hung_peers, skip_peers
-from crdtpubsub.api.starting import can_hold, confirmed, wait_for_links
+from crdtpubsub.api.starting import confirm_or_hold, confirmed, wait_for_links
 from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.django.isolation import log
 from crdtpubsub.system import monotonic
@@ -52,20 +52,15 @@ class Peers:
 
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or hangs."""
-        scope = self._scope
         patience_s = 0.0 if address.node in self.hanging() else SEND_S
         try:
             async with time_limit(patience_s):
-                receipt = await confirmed(scope, address, data, self._expiry_s)
-            outcome = receipt.owners.get(address.node, Outcome.REFUSED_NOBODY)
-            if outcome is not Outcome.REFUSED_NO_LINK or not can_hold(scope, address.node):
-                return outcome
-            await scope.send(address, data, max_age_s=self._expiry_s)  # its process may be paused
+                return await confirm_or_hold(self._scope, address, data, self._expiry_s)
         except TimeoutError:
             if patience_s:
                 self._note_hung([address.node])
-        except QueueFullError:  # thousands at once: wait for queue space
-            await scope.send(address, data)
+        except QueueFullError:  # an earlier release takes it unconfirmed; else a reported loss
+            await self._scope.send(address, data)
         return Outcome.UNKNOWN
 
     async def publish(
@@ -73,8 +68,7 @@ class Peers:
     ) -> Receipt | None:
         """Publish, and return when the processes of the members have the message.
 
-        Return None if a process hangs. That process receives the message later and in order,
-        because the message is confirmed even when the sender does not wait for the answer.
+        Return None if a process hangs. That process receives the message later and in order.
         """
         hung = self.hanging()
         one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
@@ -84,7 +78,7 @@ class Peers:
         except TimeoutError:
             if not one_hangs:
                 await asyncio.gather(*map(self._probe, sorted(self._nodes_of(channel))))
-        except QueueFullError:  # thousands at once: wait for queue space
+        except QueueFullError:  # an earlier release takes it unconfirmed; else a reported loss
             await self._scope.publish(channel, data, max_age_s=max_age_s)
         return None
 
@@ -92,10 +86,10 @@ class Peers:
         return {member.node for member in self._scope.members(channel)}
 
     async def _probe(self, node: NodeId) -> None:
-        """Send to a client that does not exist, and note the node as hung if no refusal comes."""
+        """Send to a client that does not exist, and note the node as hung if no answer comes."""
         with suppress(QueueFullError):
             receipt = await self._scope.send(Address(node, "probe"), None, confirm=PROBE_S)
-            if Outcome.UNKNOWN not in receipt.owners.values():
+            if receipt.owners[node] not in (Outcome.UNKNOWN, Outcome.REFUSED_LAGGING):
                 return
         self._note_hung([node])
 

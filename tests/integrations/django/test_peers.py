@@ -1,0 +1,41 @@
+"""Sending to a process that is hidden, or whose send buffer is full."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from crdtpubsub.django.peers import Peers
+from tests.robustness.test_full_buffer import staged
+from tests.runtime.test_gaps import GAP
+from tests.runtime.test_resume import pair_of
+from tests.support.coroutines import async_test
+from tests.support.internals import silence
+
+pytestmark = pytest.mark.net
+
+
+@pytest.mark.parametrize("hung", [False, True])
+@async_test
+async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
+    async with pair_of("node") as pair:
+        peers, burst = Peers(pair.here, 60.0), [bytes([n]) * 20_000 for n in range(100)]
+        await pair.cut()
+        silence(pair.here, pair.peer)
+        peers._note_hung([pair.peer] if hung else [])
+        await asyncio.gather(*[peers.send(pair.ann.address, data) for data in burst])
+        await pair.here.send(pair.ann.address, b"\xff")
+        pair.line.mend()
+        got = await pair.read_until(b"\xff")  # a node that was marked as down signals a gap
+        assert [data[0] for data in got if data != GAP] == [*range(100), 255]
+
+
+@async_test
+async def test_process_with_a_full_buffer_counts_as_hung():
+    async with staged() as stage:
+        peers = Peers(stage.here, 60.0)
+        stage.fill()
+        receipt, hanging = await peers.publish("room", b"it"), peers.hanging()
+        assert await stage.arrived() == [b"it"]
+        assert (receipt, hanging) == (None, {stage.there.id})
