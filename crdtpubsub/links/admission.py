@@ -82,6 +82,8 @@ class Admission:
         self.advance()
         queues = self._queues
         for node_id, line in [*self._lines.items()]:
+            if not line:  # the stall of another peer has made room
+                continue
             silent_s = now - max(line[0].since, queues.progress_at(node_id))
             if stalled := silent_s >= queues.config.publish_stall_s:
                 queues.stall(node_id)

@@ -291,7 +291,7 @@ async def test_cancelled_or_abandoned_call_leaves_nothing_open() -> None:
 
         async def attempt(cancelling: Callable[..., Any]) -> None:
             await cancelling(call())
-            assert core.requests == {}
+            assert core.dispatcher.questions.open == {}
 
         async with echoing(*clients):
             tasks = asyncio.all_tasks()
@@ -299,10 +299,10 @@ async def test_cancelled_or_abandoned_call_leaves_nothing_open() -> None:
                 assert await cancelled_everywhere(attempt)
             await joined(there, "silent", "work")
             async for _ in request_each(here, "work", 1, timeout=NEVER_S):
-                assert core.requests
+                assert core.dispatcher.questions.open
                 assert asyncio.all_tasks() == tasks
                 break
-            await until(lambda: not core.requests and asyncio.all_tasks() == tasks)
+            await until(lambda: not core.dispatcher.questions.open and asyncio.all_tasks() == tasks)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # interrupted before `run`
@@ -320,15 +320,15 @@ def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open() -> None:
                 for at in count():
                     if not interrupted(at, call):
                         break
-                    assert core.requests == {}, at
+                    assert core.dispatcher.questions.open == {}, at
                 assert at > 10
             node.client("silent").join("work")
             threads = threading.active_count()
             for _ in request_each(node, "work", 1, timeout=NEVER_S):
-                assert core.requests
+                assert core.dispatcher.questions.open
                 assert threading.active_count() <= threads + 1  # the node's log thread
                 break
-            assert core.requests == {}
+            assert core.dispatcher.questions.open == {}
         finally:
             ann.client.leave("work")
             ann.close()

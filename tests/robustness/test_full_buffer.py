@@ -120,6 +120,7 @@ async def test_interrupt_anywhere_on_the_way_into_the_line(kind):
 @async_test
 async def test_interrupt_anywhere_on_the_way_out_of_the_line(kind):
     """Ctrl-C comes while a cancelled call takes its message back."""
+    allowed = [[], ["it"]] if kind == "request" else [[GAP], ["it"], ["it", GAP], [GAP, "it", GAP]]
     async with staged() as stage:
 
         async def at(place):
@@ -132,7 +133,7 @@ async def test_interrupt_anywhere_on_the_way_out_of_the_line(kind):
 
             broken = interrupted(place, cancel, spared=SPARED)
             call.close()
-            assert await stage.arrived() in ([], [GAP], ["it"]), place
+            assert await stage.arrived() in allowed, place
             return broken
 
         await everywhere(at)
@@ -226,12 +227,12 @@ async def test_one_stall_may_empty_the_lines_of_several_peers():
         addresses = [node.client().address for node in others]
         for node in others:
             hold(here, node, held=True)
-        while unfilled := [to for to in addresses if to.node not in lines]:
-            sends += [asyncio.create_task(here.send(to, data)) for to in unfilled]
+        counters = core_of(here).counters
+        while len(lines) < len(others) and not counters["stalled"]:
+            sends += [asyncio.create_task(here.send(to, data, confirm=WAIT_S)) for to in addresses]
             await asyncio.sleep(0)
-            if any(send.done() and not send.result().members for send in sends):
-                break  # on a busy machine, they stall before their lines form
-        await asyncio.gather(*sends)
+        await until(lambda: not lines)
         for node in others:
             hold(here, node, held=False)
-        assert (lines, core_of(here).counters["internal_errors"]) == ({}, 0)
+        assert all(receipt.complete for receipt in await asyncio.gather(*sends))
+        assert counters["internal_errors"] == 0

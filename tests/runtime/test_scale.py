@@ -16,9 +16,10 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.operations.clients import Clients
 from crdtpubsub.runtime.operations.views import Views
-from crdtpubsub.wire.messages import Addressed
+from crdtpubsub.wire.envelope import envelope_of
+from crdtpubsub.wire.messages import MESSAGE, Batch
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, replication_of
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, at_once, nodes, until
 from tests.support.steps import steps
 
@@ -105,11 +106,10 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
             await late
 
 
-def deliver_job(node: Node, record: Addressed) -> None:
+def deliver_job(node: Node, record: Batch) -> None:
     """Deliver a job as if it came from another node."""
     core = core_of(node)
-    clients = replication_of(core.engine).scopes[record.scope].clients_for(record)
-    core.performer._driver.deliver(Deliver(node.id, record, clients))
+    core.receiver.deliver(Deliver(node.id, record, core.engine._arrivals.route(record)))
 
 
 @async_test
@@ -122,7 +122,8 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
             await node.join_many((("jobs", worker) for worker in workers), queue="workers")
             node.publish_nowait("jobs", "first")
             publish = partial(node.publish_nowait, "jobs", 1, exclude=workers[7])
-            record = Addressed(0, DEFAULT_SCOPE, "jobs", "050", b"\x01", {}, group="workers")
+            to = envelope_of(MESSAGE, DEFAULT_SCOPE, "jobs", "050", "workers")
+            record = Batch((to,), (b"\x01",))
             costs.append((steps(publish), steps(partial(deliver_job, node, record))))
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]
