@@ -19,6 +19,7 @@ MOVED: Final = {
     "runtime.limits": "runtime.reports.notices",
     "runtime.message": "runtime.clients.message",
     "runtime.notices": "runtime.reports.notices",
+    "runtime.receipts": "links.receipt",
     "runtime.requests": "runtime.operations.requests",
     "scope": "api.scope",
     "sync": "api.sync",
