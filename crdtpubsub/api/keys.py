@@ -42,6 +42,11 @@ class KeyGate:
         # A message with a key is not kept for replay, so it must not go to nobody.
         return [] if runtime.queries.has_key_owners(self._scope, channel) else overdue
 
+    @property
+    def idle(self) -> bool:
+        """Whether a call need not wait, provided that the node has finished its start."""
+        return self.shard is None and not self._lines
+
     def check(self, channel: str, key: bytes) -> None:
         """Raise `QueueFullError` if a call would have to wait."""
         if missing := self._missing(channel):

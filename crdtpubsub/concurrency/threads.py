@@ -73,11 +73,7 @@ def in_blocking_call() -> bool:
     return state.blocking and state.loop is _running_loop()
 
 
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+_running_loop = asyncio._get_running_loop  # noqa: SLF001  (it returns None, where the other raises)
 
 
 class OneShotEvent(Protocol):

@@ -73,6 +73,14 @@ class Jobs:
                     (not after and sender.put(frozenset((owner,)), row))
                     or self._admission.put(owner, sender.entry(row, after), waits, group=group)
                 )
+                batch = sender.open
+                if (
+                    batch is not None
+                    and owner in batch.nodes
+                    and owner not in batch.healthy
+                    and not (router.round_robin.grade(owner) or sender.is_slow(owner))
+                ):
+                    batch.healthy.add(owner)
                 if not took:
                     full = sender.reaches(owner)
                     outcome = Outcome.REFUSED_LAGGING if full else Outcome.REFUSED_NO_LINK
@@ -98,12 +106,8 @@ class Jobs:
 
     def _is_slow(self, member: GroupMember) -> bool:
         client, owner = member
-        if (
-            (batch := self._sender.open) is not None
-            and owner in batch.nodes
-            and not self._sender.spare.bytes
-        ):
-            return False  # it was below its mark when it joined the batch
+        if (batch := self._sender.open) is not None and owner in batch.healthy:
+            return False
         if owner == self._engine.me:
             return not self._driver.has_room(client, self._size_bytes)
         return self._sender.is_slow(owner)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from crdtpubsub.engine.effects import Deliver, Invited
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import answer_of, read_answer
 from crdtpubsub.links.driver import Driver
 from crdtpubsub.links.questions import Questions
+from crdtpubsub.links.queues import STREAM_MESSAGES_MIN
 from crdtpubsub.links.requests import Requests
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, NO_HEADERS
 from crdtpubsub.wire.messages import ANSWER, CONFIRMED, MESSAGE, REPLY, REQUEST, Row
+
+CONCURRENT_S: Final = 0.02
+"""After a batch of calls, this node batches for so long. Frames sent singly would be answered
+singly, and never merge again."""
 
 
 class Receiver:
@@ -26,6 +33,7 @@ class Receiver:
         driver: Driver,
     ) -> None:
         self.answers_due = False  # the driver sends them before it wakes the readers
+        self.concurrent_until = 0.0
         self._engine = engine
         self._sender = sender
         self._questions = questions
@@ -37,6 +45,8 @@ class Receiver:
         age_ms = effect.waited_ms + effect.unread_ms
         answers: list[Row] = []
         self._sender.response_due = True
+        if len(batch.numbers) >= STREAM_MESSAGES_MIN:
+            self.concurrent_until = self._sender.clock() + CONCURRENT_S
         for segment in effect.segments:
             envelope, start, end, clients = segment
             if (kind := envelope.kind) == MESSAGE:
