@@ -13,8 +13,8 @@ from crdtpubsub.cli.options import Subparsers, whole
 from crdtpubsub.cli.output import notify, print_json, printable
 from crdtpubsub.cli.session import add_verb, joined, patience_s
 
-ACKNOWLEDGED_S: Final = 0.15
-"""A node acknowledges a received message within 100 ms."""
+ACKNOWLEDGED_S: Final = 0.3
+"""A node acknowledges a received message within 250 ms."""
 
 
 def add_parser(subparsers: Subparsers) -> None:
