@@ -24,7 +24,7 @@ COMPUTED: Final = {
 """The names that are no literals. A new one needs a family in `COUNTED`."""
 
 
-def _sites(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
+def _sites(node: ast.AST, module: str) -> Iterator[tuple[str, ast.expr]]:
     """Yield the prefix and the name of each counter that this piece of syntax increments."""
     match node:
         case ast.AugAssign(ast.Subscript(table, name)) if ast.unparse(table).endswith("counters"):
@@ -33,7 +33,7 @@ def _sites(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
             yield "internal_errors_", name
         case ast.Call(function, [name, *rest], keywords):
             called = ast.unparse(function)
-            in_assemblies = called == "self._count" and rest
+            in_assemblies = called == "self._count" and rest and module == "assembly"
             if in_assemblies or called.endswith(("cluster.count", ".report_limit")):
                 yield "", name
             elif called.endswith(("attempt", ".call_soon", "failures.note")):
@@ -58,7 +58,7 @@ def _names() -> tuple[set[str], set[str]]:
     literal, computed = set(), set()
     for path in [path for layer in LAYERS for path in (PACKAGE / layer).rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_bytes())):
-            for prefix, name in _sites(node):
+            for prefix, name in _sites(node, path.stem):
                 for value in _values(name):
                     if isinstance(value, ast.Constant):
                         literal.add(f"{prefix}{value.value}")
