@@ -44,6 +44,9 @@ class _Confirmation(Question):
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
         self.confirmations.on_outcome(self, outcome, clients)
 
+    def is_reported(self) -> bool:
+        return self.ticket.ready
+
     def should_move(self) -> bool:
         return self.confirmations.should_move(self)
 

@@ -44,6 +44,10 @@ class Question:
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
         """Handle the final outcome. Called at most once."""
 
+    def is_reported(self) -> bool:
+        """Return whether the caller has its result."""
+        return False
+
     def should_move(self) -> bool:
         """Return whether to take the unsent message back from its owner, which has no link."""
         return False
@@ -132,6 +136,12 @@ class Questions:
             question.on_outcome(outcome, clients)
             del self.open[key]
             self._engine.counters[_COUNTERS[outcome]] += question.owner != self._engine.me
+
+    def recover(self) -> None:
+        """Finish a `settle` that was interrupted after it woke the caller."""
+        for key in [key for key, question in self.open.items() if question.is_reported()]:
+            del self.open[key]
+        self.check_at(self._sender.clock())
 
     def give_up(self, question: Question) -> None:
         if not self._withdraw(question):

@@ -53,6 +53,9 @@ class PendingRequest(Question, Waiter):
         self.outcome = self.outcome or outcome
         self.requests.on_outcome(self)
 
+    def is_reported(self) -> bool:
+        return self.ready
+
     def should_move(self) -> bool:
         return self.requests.should_move(self)
 

@@ -235,7 +235,8 @@ class World:
                 given[name] = INVALID[wrong[name]](self)
             elif full or parameter.default is parameter.empty or name == "timeout":
                 assert name in RIGHT or parameter.default is not parameter.empty, f"RIGHT: {name}?"
-                given[name] = RIGHT[name](self) if name in RIGHT else parameter.default
+                listed = name in RIGHT and not isinstance(parameter.default, bool)  # two `wait`s
+                given[name] = RIGHT[name](self) if listed else parameter.default
         before = self._state()
         endless = len(wrong) > 1 and not ENDLESS.isdisjoint(wrong.values())
         limit = asyncio.timeout(10 * SOON_S if endless else WAIT_S)

@@ -67,7 +67,7 @@ PLANTED: Final = {
     ),
     "keys ignore queue groups": (
         "crdtpubsub.engine.messaging.routes.Router._key_candidates",
-        lambda router, channel, _group: router.all_members(channel),
+        lambda router, channel, _group, _hidden: router.all_members(channel),
     ),
     "a closed scope sends no exits": (
         "crdtpubsub.engine.replication.replication.Replication.close_scope",
