@@ -280,8 +280,10 @@ class Work:
         # A job that is held for one node may move to another, whatever that one has refused.
         nodes = Counter(x for client, x in got if ticket or not _GROUP_OF.get(client))
         groups = {_GROUP_OF.get(client) for client, _ in got}
+        found_later = groups - {*receipt.groups, "", None} if ticket and ticket.logged else set()
+        asked = {x for client, x in got if x in nodes and _GROUP_OF.get(client) not in found_later}
         for owner, outcome in receipt.owners.items():
-            if outcome.refused and nodes[owner]:
+            if outcome.refused and owner in asked:
                 return f"{outcome}, and delivered"
             if nodes[owner] < receipt.clients.get(owner, 0):
                 return f"said to be delivered to {receipt.clients[owner]}, came to {nodes[owner]}"

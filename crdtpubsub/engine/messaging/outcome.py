@@ -12,7 +12,9 @@ class Outcome(StrEnum):
     """What happened to a message at one node, as far as the publisher can know.
 
     Without `confirm=`, a message is `QUEUED` or refused. With it, the outcome is one of the others.
-    If a message was refused, no client on that node has it.
+    A refusal covers the members that the publisher asked on that node: none of them has the
+    message. A publisher that is still learning members may find another queue group there later,
+    which then gets it.
 
     Attributes:
         QUEUED: it is in the send queue for that node, or held for it, until it is acknowledged.
@@ -43,7 +45,7 @@ class Outcome(StrEnum):
 
     @property
     def refused(self) -> bool:
-        """Whether the message was refused, so that no client on that node has it."""
+        """Whether the message was refused, so that no member that was asked has it."""
         return self.startswith("refused")
 
     @property
