@@ -6,8 +6,10 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import islice
 
+from crdtpubsub.links.batch import batch_in
 from crdtpubsub.links.budget import Budget
 from crdtpubsub.links.streams import GAP, Entry, SendCounters, Stream
+from crdtpubsub.wire.messages import MESSAGE
 
 
 class Held:
@@ -107,10 +109,16 @@ class Held:
             else:
                 position += kind
                 lost.append(entry)
-        self._sent.skip(stream, lost, harmless=harmless)
+        self._sent.skip(stream, lost, harmless=harmless and not any(map(_is_addressed, lost)))
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""
         self.bytes = self.publications = 0
         for entry in self.entries:
             self._count(entry)
+
+
+def _is_addressed(entry: Entry) -> bool:
+    """Return whether an entry has a direct message or a job, which is never sent on a guess."""
+    batch = batch_in(entry)
+    return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)
