@@ -300,7 +300,7 @@ def dropped_messages_not_counted(patch: pytest.MonkeyPatch) -> None:
 
 
 def repeats_delivered(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(accounting, "without_first", lambda messages, _: (messages, 0))
+    patch.setattr(accounting, "_without_first", lambda messages, _: (messages, 0))
 
 
 def held_in_reverse(patch: pytest.MonkeyPatch) -> None:
@@ -315,7 +315,7 @@ def unanswered_confirmation_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 def gap_signalled_late(patch: pytest.MonkeyPatch) -> None:
     plain = Process.on_missed
-    patch.setattr(Process, "on_missed", lambda self: self.world.later(1.0, plain, self))
+    patch.setattr(Process, "on_missed", lambda self, x: self.world.later(1.0, plain, self, x))
 
 
 @pytest.mark.nightly
