@@ -43,7 +43,10 @@ class _Call:
     message: Outgoing
     learning: bool  # the node may not know all members yet
     last: bool  # sent after the faults stopped
+    at: float
+    losses: int  # that the node had reported before
     receipt: Receipt | None = None
+    owed: list[tuple[NodeId | None, str]] = field(default_factory=list)  # see `_owed`
     ticket: Ticket | None = None
     attempts: list[PendingRequest] = field(default_factory=list)
     waits: Waits = field(default_factory=list)
@@ -59,7 +62,8 @@ class Work:
         self._calls: dict[bytes, _Call] = {}  # by payload, in call order
         self._requests: list[_Call] = []  # open ones
         self._answered = Counter[NodeId]()
-        self._drained: set[NodeId] = set()
+        self._order: dict[bytes, tuple[Process, int]] = {}  # of the calls and the replies
+        self._drained: dict[NodeId, tuple[int, set[str]]] = {}  # length of `routed`, and clients
 
     # ---------------------------------------------------------------- what users do
 
@@ -71,6 +75,7 @@ class Work:
         process = self._open(rng.choice(active))
         if any(peer.state is PeerState.SUSPECT for peer in process.engine.peers()):
             self._request(self._call(process), 1.0)  # suspicions are brief
+        self._confirm_to_hidden(process)
         if rng.random() < 0.35:
             self._change_worker(process)
         elif rng.random() < 0.02:
@@ -79,7 +84,25 @@ class Work:
             with process.burst() if rng.random() < 0.7 else nullcontext():
                 for _ in range(rng.choice((1, 1, 3, 8))):
                     self._send_any(process)
+                    if rng.random() < 0.2:
+                        self._advance(0.6)  # replies within the batch
         self._advance(0.6)
+
+    def pause_until_hidden(self) -> None:
+        """Sometimes keep working while a node is paused for longer than most faults last."""
+        if self._rng.random() < 0.5 and (active := self._active()):
+            self._world.pause(self._rng.choice(active).index)
+            for _ in range(28):
+                self._world.run_for(0.25)
+                self.operate()
+
+    def _confirm_to_hidden(self, process: Process) -> None:
+        """Confirm a message to each channel whose only member is hidden."""
+        for peer in process.engine.peers():
+            if peer.state is PeerState.DOWN and peer.node in process.sender.held:
+                call = self._call(process)
+                call.message = replace(call.message, channel=peer.node)
+                self._confirm(call, 1.0)
 
     def _active(self) -> list[Process]:
         return [p for p in self._world.running() if not p.paused and p.node not in self._drained]
@@ -88,6 +111,7 @@ class Work:
         if _SCOPE not in process.engine.scopes():
             sharded = self._rng.random() < self._sharded_share
             process.feed(methodcaller("open_scope", _SCOPE, sharded=sharded))
+            process.feed(methodcaller("join", _SCOPE, process.node, "sole"))
         process.feed(methodcaller("follow", _SCOPE, _CHANNEL))
         return process
 
@@ -100,12 +124,21 @@ class Work:
             process.feed(methodcaller("join", _SCOPE, "wo*", "all", "", PATTERN))
         elif roll < 0.75:
             process.feed(methodcaller("leave", _SCOPE, _CHANNEL, client))
-        elif roll < 0.98 or self._drained:
+        elif roll < 0.95 or self._drained:
             process.full = set(rng.sample(tuple(_GROUP_OF), rng.choice((0, 0, 1, 3))))
         else:
-            self._drained.add(process.node)
-            self._world.rare["drained"] += 1
-            process.drain(_SCOPE)
+            self._drain(process)
+
+    def _drain(self, process: Process) -> None:
+        """Drain a node while messages are in flight."""
+        process.feed(methodcaller("join", _SCOPE, "wo*", "all", "", PATTERN))
+        publisher = self._open(self._rng.choice(self._active()))
+        for _ in range(8):
+            self._send_any(publisher)
+        clients = {row[1] for row in process.engine.member_set(_SCOPE).listing(process.node)}
+        self._drained[process.node] = len(process.routed), clients - {"sole"}
+        self._world.rare["drained"] += 1
+        process.drain(_SCOPE)
 
     def _flood(self, process: Process) -> None:
         """Fill the buffer for a peer that reads nothing, on a node with a tiny total budget."""
@@ -119,7 +152,9 @@ class Work:
     def _call(self, process: Process, size_bytes: int = 0, *, last: bool = False) -> _Call:
         payload = (b"work %d" % len(self._calls)).ljust(size_bytes)
         learning = process.engine.route(_SCOPE, _CHANNEL).learning
-        self._calls[payload] = _Call(process, Outgoing(_SCOPE, _CHANNEL, payload), learning, last)
+        message, now = Outgoing(_SCOPE, _CHANNEL, payload), self._world.now
+        self._calls[payload] = _Call(process, message, learning, last, now, len(process.losses))
+        self._order[payload] = process, len(self._order)
         return self._calls[payload]
 
     def _send_any(self, process: Process) -> None:
@@ -139,11 +174,15 @@ class Work:
         if roll < 0.5:
             waits = call.waits if roll < 0.4 else None
             (call.receipt,) = process.publish(call.message, waits=waits)
+            call.owed = _owed(call, call.receipt)
         elif roll < 0.75:
-            with suppress(QueueFullError):
-                call.ticket = process.confirm(call.message, wait_s)
+            self._confirm(call, wait_s)
         else:
             self._request(call, wait_s)
+
+    def _confirm(self, call: _Call, wait_s: float) -> None:
+        with suppress(QueueFullError):
+            call.ticket = call.process.confirm(call.message, wait_s)
 
     def _request(self, call: _Call, wait_s: float) -> None:
         process, message, fail = call.process, call.message, self._world.checks.fail
@@ -176,6 +215,7 @@ class Work:
                 if process.paused or self._rng.random() >= answering:
                     break
                 self._answered[process.node] += 1
+                self._order[b"re " + row[1]] = process, len(self._order)
                 with suppress(QueueFullError):
                     process.reply(caller, row, b"re " + row[1])
         requests, self._requests, active = self._requests, [], self._active()
@@ -200,9 +240,7 @@ class Work:
         self._requests.clear()
         world.run_for(4.0)
         for process in self._rng.sample(active, min(2, len(active))):
-            call = self._call(process, last=True)
-            with suppress(QueueFullError):
-                call.ticket = process.confirm(call.message, 3.0)
+            self._confirm(self._call(process, last=True), 3.0)
             self._request(self._call(process, last=True), 3.0)
         world.run_for(1.0)
         self._advance(1.0)
@@ -213,13 +251,72 @@ class Work:
         self._check_shares(self._rng.choice(active))
         got = defaultdict[bytes, _Got](list)
         for process in world.processes:
-            self._check_order(process)
+            self._check_drain(process)
             for client, _, payload in process.delivered:
                 got[payload].append((client, process.node))
         for payload, call in self._calls.items():
             for check in (_wrong_delivery, self._wrong_receipt, self._wrong_request):
                 if wrong := check(call, got[payload]):
                     world.checks.fail(f"{payload.strip()!r} of node {call.process.index}: {wrong}")
+        for process in world.processes:  # last, because a duplicate is also out of order
+            self._check_order(process)
+        self._check_losses(got)
+
+    def _check_losses(self, got: dict[bytes, _Got]) -> None:
+        """Check that each unconfirmed message that its receipt accepted arrives or is reported."""
+        nobody = defaultdict[bytes, list[tuple[NodeId, str]]](list)
+        for process in self._world.processes:
+            unwanted = [(to, payload) for to, payload, clients in process.routed if not clients]
+            if len(unwanted) > process.engine.counters["publications_nobody"]:
+                self._world.checks.fail(f"node {process.index} drops messages without counting")
+            for to, payload in unwanted:
+                nobody[payload].append((process.node, to.group))
+        for payload, call in self._calls.items():
+            ends = [(x, _GROUP_OF.get(client, "")) for client, x in got[payload]]
+            ends += [*_refused_turns(call), *nobody[payload]]
+            for owner, group in call.owed:
+                if any(of == group and owner in (None, x) for x, of in ends):
+                    continue
+                if owner is None and call.message.key and nobody[payload]:
+                    continue  # a keyed job travels without the name of its group
+                if not self._is_explained(call, owner):
+                    name = f"{payload.strip()!r} of node {call.process.index}"
+                    self._world.checks.fail(f"{name}: lost without a report")
+
+    def _is_explained(self, call: _Call, owner: NodeId | None) -> bool:
+        """Return whether a missing message was reported, has expired, or is still buffered."""
+        sender, receipt = call.process, call.receipt
+        assert receipt is not None
+        if not sender.running or (call.message.max_age_ms and sender.publications.expired):
+            return True
+        if owner and any(audience.owner == owner for _, audience in sender.sender.replay.entries):
+            return True
+        if owner in sender.guessed and not call.message.owner:
+            return True  # a broadcast
+        moved = owner is None and (call.learning or sender.engine.counters["jobs_rerouted"])
+        chosen = {owner} if owner else {*receipt.owners, *receipt.held}
+        for there in self._world.processes:
+            if there is sender or not (moved or there.node in chosen):
+                continue
+            if there.node in sender.losses[call.losses :] or there.node in sender.sender.held:
+                return True
+            if not (sender.resumes and there.resumes):
+                return True  # an earlier release neither acknowledges nor resends
+        return False
+
+    def _check_drain(self, process: Process) -> None:
+        if process.node not in self._drained:
+            return
+        since, members = self._drained[process.node]
+        for to, payload, clients in process.routed[since:]:
+            due = {
+                client
+                for client in members
+                if _GROUP_OF.get(client, "") == to.group or client == to.client
+                if to.client in ("", client) and (process.node, client) != to.exclude
+            }
+            if to.channel == _CHANNEL and (missed := sorted(due - {*clients})):
+                self._world.checks.fail(f"the draining {missed} did not get {payload.strip()!r}")
 
     def _in_reach(self, process: Process, owner: NodeId) -> bool:
         passes, i, j = self._world.network.passes, process.index, self._world.number(owner)
@@ -257,19 +354,20 @@ class Work:
 
     def _check_order(self, receiver: Process) -> None:
         latest: dict[Process, int] = {}
-        for client, _, payload in receiver.delivered:
-            if (call := self._calls.get(payload)) is None or len(call.attempts) > 1:
+        arrived = [(client, payload) for client, _, payload in receiver.delivered]
+        for position, payload in reversed(receiver.replies):
+            arrived.insert(position, ("", payload))
+        for client, payload in arrived:
+            if payload not in self._order:
                 continue
-            sender, number = call.process, int(payload.split()[1])
-            if call.receipt is None and not (sender.batches and receiver.batches):
+            (sender, number), call = self._order[payload], self._calls.get(payload)
+            if not (call and call.receipt) and not (sender.batches and receiver.batches):
                 continue  # an earlier release confirms on another sequence
-            is_job = not call.attempts and (_GROUP_OF.get(client) or call.message.key)
-            moved = sender.engine.counters["picked_again" if call.ticket else "jobs_rerouted"]
-            if is_job and (moved or call.learning):
+            if call and _may_have_moved(call, client):
                 continue
             if number < latest.get(sender, 0):
                 pair = f"node {receiver.index}, of node {sender.index}"
-                self._world.checks.fail(f"{pair}: work {number} arrived out of order")
+                self._world.checks.fail(f"{pair}: {payload.strip()!r} arrived out of order")
             latest[sender] = number
 
     def _wrong_receipt(self, call: _Call, got: _Got) -> str | None:
@@ -310,12 +408,36 @@ class Work:
         return None
 
 
+def _may_have_moved(call: _Call, client: str) -> bool:
+    if call.attempts:
+        return len(call.attempts) > 1
+    moved = call.process.engine.counters["picked_again" if call.ticket else "jobs_rerouted"]
+    return bool((_GROUP_OF.get(client) or call.message.key) and (moved or call.learning))
+
+
+def _owed(call: _Call, receipt: Receipt) -> list[tuple[NodeId | None, str]]:
+    """Return the nodes (None: any one) and queue groups for which a message was just accepted."""
+    message, route = call.message, call.process.engine.route(_SCOPE, _CHANNEL)
+    accepted = {*receipt.held, *[x for x, outcome in receipt.owners.items() if not outcome.refused]}
+    if message.owner or (message.key and not route.group_names):
+        return [(message.owner, "")] if accepted else []
+    ungrouped = sorted(accepted & {*dict(route.links), *route.held})
+    groups = [group for group, outcome in receipt.groups.items() if not outcome.refused]
+    return [*[(x, "") for x in ungrouped], *[(None, group) for group in groups]]
+
+
+def _refused_turns(call: _Call) -> list[tuple[NodeId, str]]:
+    return [(x.node_id, x.group) for x in call.waits if isinstance(x, Turn) and x.refused]
+
+
 def _wrong_delivery(call: _Call, got: _Got) -> str | None:
     groups = [group for client, _ in got if (group := _GROUP_OF.get(client))]
     if len(groups) > len({*groups}):
         return "a group got it twice"
     if {*got} & {*call.message.excluded}:
         return "the excluded member got it"
+    if {(x, _GROUP_OF.get(client, "")) for client, x in got} & {*_refused_turns(call)}:
+        return "refused after waiting in line, and delivered"
     if got and not (call.receipt or call.ticket or call.attempts):
         return "the call failed with nothing sent, and it was delivered"
     waiters = [call.ticket, *call.attempts, *[x for x in call.waits if isinstance(x, Turn)]]

@@ -13,6 +13,7 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine.effects import (
     Changed,
     Connect,
+    Deliver,
     Disconnect,
     Effect,
     Exited,
@@ -21,6 +22,7 @@ from crdtpubsub.engine.effects import (
     PeerChanged,
     Progress,
     Redial,
+    Release,
     Report,
     Segment,
     Send,
@@ -54,11 +56,13 @@ from crdtpubsub.wire.messages import (
     CAPABILITIES,
     KNOWS_BATCH,
     KNOWS_RESUME,
+    MESSAGE,
     REQUEST,
     Ack,
     Batch,
     Deltas,
     Echo,
+    Envelope,
     Frame,
     Live,
     RelayedAck,
@@ -145,7 +149,7 @@ class Process(NoClients):
     Sockets, the clock and the clients are simulated.
     """
 
-    def __init__(  # noqa: PLR0913
+    def __init__(  # noqa: PLR0913, PLR0915
         self,
         world: Surroundings,
         index: int,
@@ -175,6 +179,10 @@ class Process(NoClients):
         self.links: dict[str, Link] = {}
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
         self.delivered: list[tuple[str, str, bytes]] = []  # (client, channel, payload)
+        self.routed: list[tuple[Envelope, bytes, tuple[str, ...]]] = []  # unconfirmed, and to whom
+        self.replies: list[tuple[int, bytes]] = []  # with the length of `delivered` at the time
+        self.losses: list[NodeId] = []  # the receiver of each publication reported as lost
+        self.guessed: set[NodeId] = set()  # peers that ended before their members were known
         self.full: set[str] = set()  # clients whose queues have no room
         self.tickets: list[Ticket] = []  # of all confirmed messages
         self.gaps: dict[NodeId, int] = {}  # publications of others that never came
@@ -273,6 +281,7 @@ class Process(NoClients):
         if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
             self.engine.counters["received_in_order"] += 1
             self._performer.receiver.deliver(run)
+            self._record_routing(run)
             self.world.checks.after(self, [run], writes=writes)
             if self.engine.cluster.out:  # only then, as in production: the deadline stays cached
                 self._perform_effects(writes=writes)
@@ -387,7 +396,16 @@ class Process(NoClients):
         for effect in effects:
             if isinstance(effect, Send | Greet):
                 self.sent[type(effect.message).__name__] += 1
+            elif isinstance(effect, Deliver):
+                self._record_routing(effect)
+            elif isinstance(effect, Release) and effect.harmless:
+                self.guessed.add(effect.node_id)
         self.world.checks.after(self, effects, writes=writes)
+
+    def _record_routing(self, effect: Deliver) -> None:
+        for envelope, start, end, clients in effect.segments:
+            if envelope.kind == MESSAGE:
+                self.routed += [(envelope, x, clients) for x in effect.batch.payloads[start:end]]
 
     def _end_call(self) -> None:
         """Send from the caller's thread, as far as it may; the I/O thread does the rest."""
@@ -556,6 +574,8 @@ class Process(NoClients):
         if waiter.ready:
             self.world.checks.fail(f"node {self.index}: a {type(waiter).__name__} is settled twice")
         waiter.ready = True
+        if isinstance(waiter, PendingRequest) and waiter.reply is not None:
+            self.replies.append((len(self.delivered), waiter.reply[1]))
 
     def on_changed(self, effect: Changed) -> None:
         self.changes.append(effect)
@@ -575,6 +595,8 @@ class Process(NoClients):
         """Do nothing: no simulated node asks for statistics."""
 
     def report(self, effect: Report | PeerChanged) -> None:
+        if isinstance(effect, Report) and effect.kind in ("lost_unsent", "lost_unknown"):
+            self.losses += [NodeId(effect.subject)] * effect.count
         match effect:
             case Report("gap", subject, publications):
                 node = NodeId(subject)

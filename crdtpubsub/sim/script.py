@@ -223,6 +223,8 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
             world.run_for(max(0.0, until - world.now))
         if script.any_active():
             script.isolate_until_purged(listeners)
+        if shared is not None:
+            shared.pause_until_hidden()
         script.stop_faults()
         summary.converged_after_s = world.run_until_quiet(_QUIET_MAX_S)
         listeners.last_round()

@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Final
 
 import pytest
 
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.outcome import Outcome
-from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin
+from crdtpubsub.engine.messaging.queue_groups import Grade, GroupMember, RoundRobin, rotated
 from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.engine.replication import scopes
-from crdtpubsub.links import receiver
+from crdtpubsub.links import held, receiver
 from crdtpubsub.links.admission import Admission
 from crdtpubsub.links.batch import OpenBatch
 from crdtpubsub.links.confirmations import Confirmations
+from crdtpubsub.links.jobs import Jobs
 from crdtpubsub.links.questions import Questions
+from crdtpubsub.links.receipt import Receipt
+from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim import run_world
 from crdtpubsub.wire.envelope import envelope_of
+from crdtpubsub.wire.messages import MESSAGE, REPLY
 from tests.conftest import NIGHTLY
 from tests.sim.test_planted_confirmed import duplicates_not_recognised
 
@@ -99,10 +105,14 @@ def delivered_to_the_wrong_group(patch):
 
 
 def batch_sorted_by_kind(patch):
+    _batch_sorted(patch, lambda row: row[0].kind)
+
+
+def _batch_sorted(patch, key):
     plain = OpenBatch.by_link
 
     def by_link(self, count):
-        return [(to, sorted(rows, key=lambda row: row[0].kind)) for to, rows in plain(self, count)]
+        return [(to, sorted(rows, key=key)) for to, rows in plain(self, count)]
 
     patch.setattr(OpenBatch, "by_link", by_link)
 
@@ -120,6 +130,73 @@ def logged_message_called_unsent(patch):
     patch.setattr(Ticket, "logged", property(lambda _: False, lambda *_: None), raising=False)
 
 
+def _rows_dropped(patch, is_dropped):
+    plain = Sender.put
+    patch.setattr(
+        Sender,
+        "put",
+        lambda self, to, row, *more: is_dropped(row[0]) or plain(self, to, row, *more),
+    )
+
+
+def direct_message_dropped(patch):
+    _rows_dropped(patch, lambda to: to.kind == MESSAGE and not to.channel)
+
+
+def keyed_message_dropped(patch):
+    _rows_dropped(
+        patch, lambda to: to.kind == MESSAGE and to.channel and to.client and not to.group
+    )
+
+
+def rerouted_job_dropped(patch):
+    patch.setattr(Jobs, "forward", lambda *_: True)
+
+
+def addressed_loss_called_harmless(patch):
+    patch.setattr(held, "_is_addressed", lambda _: False)
+
+
+def replies_lead_their_batch(patch):
+    _batch_sorted(patch, lambda row: row[0].kind != REPLY)
+
+
+def refused_turn_still_sent(patch):
+    plain = Admission.refuse
+
+    def refuse(self, turn):
+        plain(self, turn)
+        if turn.refused and turn.on_refused is None and self._queues.reaches(turn.node_id):
+            self._queues.add_unlimited(turn.node_id, turn.entry)
+
+    patch.setattr(Admission, "refuse", refuse)
+
+
+def draining_node_routes_by_channel_alone(patch):
+    """The routing of c2cf8e1, which knows neither patterns nor `exclude`."""
+
+    def depart(self, rows):
+        def clients_for(to):
+            here = [
+                (client, extra[1]) for channel, client, _, extra in rows if channel == to.channel
+            ]
+            found = tuple(
+                client for client, group in here if group == to.group or client == to.client
+            )
+            if to.group:
+                return rotated(found, to.client)
+            return tuple(client for client in found if to.client in ("", client))
+
+        self.departed = SimpleNamespace(clients_for=clients_for)
+
+    patch.setattr(scopes.ScopeState, "depart", depart)
+
+
+def held_message_called_unsent(patch):
+    plain = Receipt.check
+    patch.setattr(Receipt, "check", lambda self: plain(replace(self, held=())))
+
+
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
     (batch_sorted_by_kind, "out of order"),
@@ -134,6 +211,11 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (delivery_reported_as_full_queue, "got it twice|was handled|refused"),
     (delivered_to_the_wrong_group, "which was for"),
     (duplicates_not_recognised, "got it twice|was handled|delivered twice|two answers"),
+    (direct_message_dropped, "lost without a report"),
+    (keyed_message_dropped, "lost without a report"),
+    (rerouted_job_dropped, "lost without a report"),
+    (replies_lead_their_batch, "out of order"),
+    (refused_turn_still_sent, "refused after waiting in line"),
 )
 
 
@@ -149,3 +231,17 @@ def test_planted_bug_is_noticed_by_simulated_work(
             assert re.search(failure, summary.failure), summary.failure
             return
     pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__}")
+
+
+@pytest.mark.parametrize(
+    ("revert", "seed", "failure"),
+    [
+        (draining_node_routes_by_channel_alone, 1, "the draining"),
+        (held_message_called_unsent, 2, "nothing was sent"),
+        (addressed_loss_called_harmless, 1, "lost without a report"),
+    ],
+)
+def test_reverted_fix_breaks_a_random_world(revert, seed, failure, monkeypatch):
+    assert run_world(seed, work=True).converged
+    revert(monkeypatch)
+    assert failure in run_world(seed, work=True).failure
