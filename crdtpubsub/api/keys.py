@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from typing import Final
 
-from crdtpubsub.concurrency.bell import Bell
-from crdtpubsub.concurrency.waits import loop_here, wait_until
-from crdtpubsub.errors import QueueFullError, WouldBlockError
+from crdtpubsub.api.call_order import CallOrder
+from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.errors import QueueFullError
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
@@ -27,8 +25,8 @@ class KeyGate:
         self._runtime = runtime
         self._scope = scope
         self.shard: Shard | None = None
-        self._lines: dict[tuple[object, str, bytes], deque[Bell]] = {}
-        """The waiting calls, by event loop, channel and key. Only that loop changes a line."""
+        self._order = CallOrder(runtime.status)
+        self._lines = self._order.lines
 
     def _missing(self, channel: str) -> list[str]:
         """Return the names of the nodes whose members are needed, and not known yet."""
@@ -51,17 +49,11 @@ class KeyGate:
         """Raise `QueueFullError` if a call would have to wait."""
         if missing := self._missing(channel):
             raise QueueFullError(f"{_describe(channel, missing)}: try again, or use publish()")
-        if self._lines and self._has_line(channel, key):
+        if self._lines and self._order.has_line((channel, key)):
             raise QueueFullError(
                 f"an earlier call with this key waits for the members of {channel!r}; nothing was "
                 "sent: try again, or use publish()"
             )
-
-    def _has_line(self, channel: str, key: bytes) -> bool:
-        try:
-            return (loop_here(), channel, key) in self._lines
-        except WouldBlockError:  # a thread without an event loop
-            return False
 
     async def wait(self, channel: str, key: bytes, timeout_s: float) -> float:
         """Wait for the members, and for earlier calls with this key; return the seconds left.
@@ -71,31 +63,25 @@ class KeyGate:
         """
         if not self._lines and not self._missing(channel):
             return timeout_s
-        until, turn = monotonic() + timeout_s, Bell()
-        place = loop_here() or turn, channel, key  # the calls of threads have no order
-        line = self._lines.setdefault(place, deque())
+        until = monotonic() + timeout_s
         try:
-            line.append(turn)
-            await self._wait(turn, lambda: line[0] is turn, until, None)
-            await self._wait(self._runtime.bell, lambda: not self._missing(channel), until, _POLL_S)
+            await self._order.in_turn(
+                (channel, key), partial(self._wait, channel, until), timeout_s
+            )
         except TimeoutError:
             text = _describe(channel, self._missing(channel))
             raise TimeoutError(f"after {timeout_s:g} s, {text}") from None
-        finally:
-            with suppress(ValueError):  # interrupted before `append`
-                line.remove(turn)
-            if line:
-                line[0].ring()
-            else:
-                del self._lines[place]
         return max(round(until - monotonic(), 3), 0.001)  # error messages show it
 
-    async def _wait(
-        self, bell: Bell, holds: Callable[[], bool], until: float, again_s: float | None
-    ) -> None:
-        if not holds():
+    async def _wait(self, channel: str, until: float) -> None:
+        if self._missing(channel):
             self._runtime.status.check_can_wait()
-            await wait_until(bell, holds, timeout_s=until - monotonic(), again_s=again_s)
+            await wait_until(
+                self._runtime.bell,
+                lambda: not self._missing(channel),
+                timeout_s=until - monotonic(),
+                again_s=_POLL_S,
+            )
 
 
 def _describe(channel: str, missing: list[str]) -> str:

@@ -32,6 +32,8 @@ _REPORTS: Final = {
 
 class Admission:
     def __init__(self, engine: Engine, queues: Queues, driver: Driver) -> None:
+        self.on_held: Callable[[NodeId, Entry], object] = lambda _node_id, _entry: None
+        """Called when an entry moves from a line to the messages for an unlinked node."""
         self._engine = engine
         self._queues = queues
         self._lines = queues.lines
@@ -70,6 +72,8 @@ class Admission:
         for node_id, line in [*self._lines.items()]:
             while line and queues.has_room(node_id, line[0].entry, first=True):
                 queues.enqueue(node_id, line[0].entry, [])
+                if node_id in queues.held:
+                    self.on_held(node_id, line[0].entry)
                 if line[0].gap_follows:
                     queues.queue_gap(node_id)
                 self._driver.wake(line[0])

@@ -47,6 +47,7 @@ class Jobs:
         self._sender = sender
         self._admission = admission
         self._driver = driver
+        admission.on_held = self._on_admitted
         self._size_bytes = 0  # of the job that is being routed
 
     def publish(
@@ -113,7 +114,7 @@ class Jobs:
         return self._sender.is_slow(owner)
 
     def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
-        """Route a message again. The buffer that it leaves was bounded, so no queue refuses it."""
+        """Route a message again. It takes no more memory than before, so no queue refuses it."""
         to, payload, headers, _, _ = row
         options = to.exclude, None, to.max_age_ms, to.key
         message = Outgoing(to.scope, to.channel, payload, headers, *options)
@@ -142,9 +143,18 @@ class Jobs:
     def on_hold(self, node_id: NodeId) -> None:
         """Find the unsent jobs for a node that has lost its link."""
         if (held := self._sender.held.get(node_id)) is not None:
-            for batch in filter(None, map(batch_in, held.unsent())):
-                for envelope in dict.fromkeys(batch.envelopes):
-                    self._note(node_id, envelope)
+            for entry in held.unsent():
+                self._note_all(node_id, entry)
+
+    def _note_all(self, node_id: NodeId, entry: Entry) -> None:
+        if (batch := batch_in(entry)) is not None:
+            for envelope in dict.fromkeys(batch.envelopes):
+                self._note(node_id, envelope)
+
+    def _on_admitted(self, node_id: NodeId, entry: Entry) -> None:
+        """Move a job on at once, or the next ones of its line could push it out of the buffer."""
+        self._note_all(node_id, entry)
+        self.reroute()
 
     def reroute(self) -> None:
         """Move the held jobs that an available member can take."""

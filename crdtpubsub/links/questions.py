@@ -27,6 +27,11 @@ from crdtpubsub.wire.messages import INVITE, Row
 REVIEW_INTERVAL_S: Final = 0.2
 """How often the questions to nodes without a link are checked."""
 
+SCAN_PAUSE_S: Final = 5e-6
+MOVE_PAUSE_S: Final = 1e-4
+"""The pauses after a check of the deadlines, and of those questions, for each that is open. They
+keep the checks below a tenth of a core."""
+
 _COUNTERS: Final = {outcome: f"confirmed_{outcome.split(':')[0]}" for outcome in Outcome}
 
 
@@ -72,6 +77,7 @@ class Questions:
         self._sender = sender
         self._admission = admission
         self._check_at = inf  # a lower bound of all deadlines
+        self._scan_at = self._move_at = -inf  # no timer causes these checks earlier
 
     def send(self, row: Row, questions: Sequence[Question], number: int, deadline: float) -> None:
         """Send one message to the owners of `questions`. Some may be settled at once.
@@ -169,29 +175,42 @@ class Questions:
         self._engine.set_alarm(at)
 
     def tick(self, now: float) -> None:
-        if now >= self._check_at:
-            self._check_at = inf
-            self.review(now)
+        if now >= max(self._check_at, self._scan_at):
+            if now >= self._move_at:
+                self.review(now)
+            else:
+                self._expire(now, self._move_at)
+        self._engine.set_alarm(max(self._check_at, self._scan_at))
+
+    def _expire(self, now: float, check_at: float) -> None:
+        legacy_due = self._engine.legacy.sender.next_deadline() <= now  # it knows what is unsent
+        for question in [x for x in self.open.values() if x.deadline <= now]:
+            if not (question.legacy and legacy_due):
+                self.give_up(question)
+        self._check_at = min([check_at, *[question.deadline for question in self.open.values()]])
+        self._scan_at = now + SCAN_PAUSE_S * len(self.open)
         self._engine.set_alarm(self._check_at)
+
+    def _absent(self) -> list[Question]:
+        """Return the questions to peers without a link."""
+        engine, owners = self._engine, {owner for owner, _ in self.open}
+        absent = {x for x in owners if x != engine.me and engine.link_of(x) is None}
+        return [x for x in self.open.values() if x.owner in absent] if absent else []
 
     def review(self, now: float) -> None:
         """Settle the questions that are overdue, or that their owners can no longer answer."""
-        cluster, check_at = self._engine.cluster, inf
-        for question in [*self.open.values()]:
-            owner = question.owner
-            if question.deadline <= now:
-                if not (question.legacy and self._engine.legacy.sender.next_deadline() <= now):
-                    self.give_up(question)
-            elif cluster.link_of(owner) is None and owner != self._engine.me:
-                check_at = min(check_at, now + REVIEW_INTERVAL_S)
-                held = cluster.is_held(owner)
-                if question.entry is not None and (not held or question.should_move()):
-                    self._withdraw(question)
-                expected = held or (question.legacy and question.flushed)
-                if not cluster.is_visible(owner) and not (expected and question.outlasts_absence()):
-                    self.give_up(question)
-            check_at = min(check_at, question.deadline)
-        self.check_at(check_at)
+        cluster, absent = self._engine.cluster, self._absent()
+        for question in absent:
+            held = cluster.is_held(question.owner)
+            if question.entry is not None and (not held or question.should_move()):
+                self._withdraw(question)
+            expected = held or (question.legacy and question.flushed)
+            if not (
+                cluster.is_visible(question.owner) or (expected and question.outlasts_absence())
+            ):
+                self.give_up(question)
+        self._move_at = now + MOVE_PAUSE_S * len(absent)
+        self._expire(now, now + REVIEW_INTERVAL_S if absent else inf)
 
     def before_resume(self, node_id: NodeId) -> None:
         """Send the held questions anew, if their owner turns out to be of an earlier release."""

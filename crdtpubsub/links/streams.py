@@ -60,6 +60,7 @@ class SendCounters:
         self, report: Callable[[Report], object], on_loss: Callable[[NodeId, int], object]
     ) -> None:
         self.report = report
+        self.on_refusal: Callable[[NodeId], object] = lambda _node_id: None
         self._on_loss = on_loss
         self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
         self.publications = 0  # sent at least once
@@ -96,10 +97,9 @@ class SendCounters:
                 self.report(Report(kind, stream.node_id, count))
 
     def refuse(self, node_id: NodeId) -> None:
-        """Count a publication that has waited in vain for room. A flush may be tracking it."""
+        """Count a publication that has waited in vain for room."""
         self.dropped_publications += 1
-        self.stream(node_id).settled += 1
-        self._on_loss(node_id, 1)
+        self.on_refusal(node_id)
 
     def skip(self, stream: Stream, entries: Iterable[Entry], *, harmless: bool = False) -> None:
         """Give up the next entries of a stream. Its receiver can count them in any frame."""

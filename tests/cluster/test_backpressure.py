@@ -1,10 +1,12 @@
 """Callers at a full send buffer, and messages in flight, on a line that the test can silence."""
 
 import asyncio
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -309,3 +311,77 @@ async def test_django_group_send_keeps_its_order_across_a_reconnect():
             await sender.group_send("room", {"type": "tick", "n": number})
         async with asyncio.timeout(WAIT_S):
             assert [(await server.receive(channel))["n"] for _ in range(8)] == [*range(8)]
+
+
+@async_test
+async def test_flush_ignores_a_later_message_that_is_cancelled_in_line():
+    async with pair() as (line, here, _, _reader):
+        line.silence()
+        for data in (PADDING, PADDING, 2 * PADDING):
+            here.publish_nowait("room", data)
+        flush = asyncio.create_task(here.flush(timeout=WAIT_S))
+        later = asyncio.create_task(here.publish("room", PADDING))
+        await until(lambda: in_line(here))
+        later.cancel()
+        await asyncio.wait([later])
+        line.mend()
+        await flush
+        assert here.stats().counters["publications_acknowledged"] == 3
+
+
+@async_test
+async def test_replies_that_are_not_awaited_are_bounded():
+    async with pair(outboxes_bytes_max=17 * 2**20) as (line, here, there, _reader):
+        worker = await joined(here, "worker", "images")
+        await there.wait_for("images", timeout=WAIT_S)
+        calls = asyncio.gather(*[there.request("images", n, timeout=WAIT_S) for n in range(4)])
+        *requests, last = [await message(worker) for _ in range(4)]
+        line.silence()
+        assert all(request.reply(bytes(9 * 2**20)) for request in requests)
+        with pytest.raises(QueueFullError, match="await each reply"):
+            last.reply(b"")
+        line.mend()
+        await here.flush(timeout=WAIT_S)
+        await last.reply(b"")
+        assert [len(reply.data) for reply in await calls] == [9 * 2**20] * 3 + [0]
+
+
+@asynccontextmanager
+async def starting_beside(worker):
+    """Yield a new node that knows `worker`, while another seed accepts and stays silent."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        seeds = [worker.endpoint, f"tcp://127.0.0.1:{silent.getsockname()[1]}"]
+        async with Node(ANY_PORT, seeds=seeds) as node:
+            yield node
+            silent.close()
+
+
+@pytest.mark.parametrize("confirmed", [False, True])
+@async_test
+async def test_first_calls_keep_their_order_while_a_seed_is_silent(confirmed):
+    async with Node(ANY_PORT) as worker, starting_beside(worker) as here:
+        reader = await joined(worker, "reader", "room")
+        await here.wait_for("room", timeout=WAIT_S)
+        call = partial(here.publish, confirm=60) if confirmed else partial(here.request, timeout=60)
+        calls = []
+        for number in range(12):
+            calls.append(asyncio.create_task(call("room", number)))
+            await asyncio.sleep(0.007)  # so that their timers differ
+        assert [(await message(reader)).data for _ in calls] == [*range(12)]
+        for task in calls:
+            task.cancel()
+        await asyncio.wait(calls)
+
+
+@async_test
+async def test_closing_a_scope_sends_its_first_jobs():
+    async with (
+        Node(ANY_PORT) as worker,
+        worker.scope("work").subscribe("jobs", queue="workers") as jobs,
+        starting_beside(worker) as here,
+    ):
+        scope = here.scope("work")
+        await scope.wait_for("jobs", timeout=WAIT_S)
+        await scope.publish("jobs", 7)
+        await scope.close()
+        assert (await jobs.get(timeout=WAIT_S)).data == 7

@@ -90,6 +90,19 @@ def test_request_outlasts_a_pause_but_not_a_lost_host():
     assert pending.gone
 
 
+def test_jobs_in_line_move_on_when_their_worker_dies():
+    world, caller, worker, other = crew(1, config=Config(outbox_high_water_bytes=1024))
+    world.pause(1)
+    caller.publish(*[job(n, 1500) for n in range(200)], waits=[])
+    hire(other)
+    world.run_for(0.1)
+    assert len(caller.sender.lines[worker.node]) > 100
+    world.crash(1)
+    world.run_for(5)
+    assert numbers(other) == [*range(caller.publications.unknown, 200)]
+    assert caller.publications.unknown < 30
+
+
 def test_two_peers_with_full_buffers_answer_each_other():
     world, a, b, _ = crew(0, 1, config=Config(outbox_high_water_bytes=1024))
     tickets = [

@@ -24,7 +24,7 @@ _SMALL_BYTES: Final = 8192
 class Replied:
     """The result of `Message.reply` and `fail`: true if it was queued, false if it was too late.
 
-    `await` returns the same as a bool. It does not wait, and is optional.
+    `await` returns the same as a bool. It applies backpressure, and is optional.
     """
 
     __slots__ = ("_sent", "_wait")
@@ -153,8 +153,9 @@ class Message:
         Raises:
             ConfigError: this message is not a request (see `wants_reply`), or is answered already.
             PayloadError, PayloadTooLargeError, ClosedError, ForkedError: nothing was sent.
-            QueueFullError: the caller runs version 0.2.0 or older, and has not acknowledged 4,096
-                replies, or `Config.outbox_bytes_max`. Nothing was sent; try again later.
+            QueueFullError: replies that were not awaited exceed the send buffers by
+                `Config.outboxes_bytes_max`, or a caller of version 0.2.0 or older has not
+                acknowledged a full buffer. Nothing was sent; try again later.
         """
         del data, headers
         raise ConfigError(_NOT_A_REQUEST)

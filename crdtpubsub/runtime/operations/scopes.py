@@ -39,6 +39,8 @@ class Scopes:
         """
         core = self._core
         core.status.check()
+        if core.dispatcher.first_jobs.waiting:  # they need the members
+            core.transaction(core.dispatcher.first_jobs.serve, lambda: None)
         with core.lock as reentrant:
             state = None if reentrant else core.engine.replication.scopes.get(scope)
             if state is not None and state.members.size(core.engine.me) > core.config.slice_births:
