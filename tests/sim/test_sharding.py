@@ -469,8 +469,9 @@ def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
     twice = Counter((p.node, *row) for p in world.processes for row in p.delivered)
     assert set(twice.values()) == {1}
     outcomes = Counter[Outcome]()
+    settled = {process: process.settled for process in world.processes}
     for sender, counter, payload in asked:
-        for owner, (outcome, clients) in sender.settled[counter].items():
+        for owner, (outcome, clients) in settled[sender][counter].items():
             outcomes[outcome] += 1
             if outcome is Outcome.DELIVERED:
                 assert got[owner, payload] == clients > 0
