@@ -86,6 +86,12 @@ def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     assert summary.converged, summary.failure
 
 
+@pytest.mark.nightly
+def test_holes_in_both_directions_cause_no_storm():
+    summary = run_world(112, work=True)
+    assert summary.converged, summary.failure
+
+
 def test_late_frame_after_a_purge_repeats_no_message() -> None:
     summary = run_world(3144)
     assert summary.converged, summary.failure
