@@ -126,7 +126,7 @@ async def test_request_gets_the_reply_of_a_remote_member() -> None:
 def grade(node: Node, grades: dict[NodeId, Grade]) -> None:
     """Override the grades of these peers for the test."""
     turns = engine_of(node).router(DEFAULT_SCOPE).round_robin
-    turns._grade = lambda owner: grades.get(owner, Grade.GOOD)
+    turns.grade = lambda owner: grades.get(owner, Grade.GOOD)
 
 
 @async_test
