@@ -82,11 +82,14 @@ class Work:
             self._flood(process)
         else:
             with process.burst() if rng.random() < 0.7 else nullcontext():
-                for _ in range(rng.choice((1, 1, 3, 8))):
-                    self._send_any(process)
-                    if rng.random() < 0.2:
-                        self._advance(0.6)  # replies within the batch
+                self._send_several(process)
         self._advance(0.6)
+
+    def _send_several(self, process: Process) -> None:
+        for _ in range(self._rng.choice((1, 1, 3, 8))):
+            self._send_any(process)
+            if self._rng.random() < 0.2:
+                self._advance(0.6)  # replies within the batch
 
     def pause_until_hidden(self) -> None:
         """Sometimes keep working while a node is paused for longer than most faults last."""
