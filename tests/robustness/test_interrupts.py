@@ -39,9 +39,9 @@ def free(lock: FairLock) -> bool:
     took: list[bool] = []
 
     def take() -> None:
-        took.append(lock._turnstile.acquire(timeout=WAIT_S) and lock._lock.acquire(timeout=WAIT_S))
+        took.append(lock._turnstile.acquire(timeout=WAIT_S) and lock.mutex.acquire(timeout=WAIT_S))
         if took[0]:
-            lock._lock.release()
+            lock.mutex.release()
             lock._turnstile.release()
 
     thread = threading.Thread(target=take)

@@ -31,7 +31,7 @@ MANY: Final = 400
 
 def held(node: Node, act: Callable[[], object]) -> int:
     """Count the steps that `act` takes while the node's lock is held."""
-    return steps(act, core_of(node).lock._lock._is_owned)  # type: ignore[attr-defined]
+    return steps(act, core_of(node).lock.mutex._is_owned)  # type: ignore[attr-defined]
 
 
 @async_test
