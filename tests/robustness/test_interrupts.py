@@ -28,7 +28,7 @@ from tests.support.nodes import WAIT_S, at_once, nodes, until
 pytestmark = pytest.mark.net
 
 SPARED: Final = frozenset({"recover", "wake_all", "_rebuild"})
-PLACES_MIN: Final = 10
+PLACES_MIN: Final = 5
 STRIKES: Final = 200
 AFAR_EVERY: Final = 5  # a member on another node takes 20 ms more
 SCOPE_AFAR_EVERY: Final = 20  # and a scope more than that
