@@ -41,8 +41,10 @@ PARTS: Final = {
     "slow_reader": "slow_reader",
     "growth": "growth --nodes 2 10 50 --idle-s 5 --simulated --channels --members --churn --cut 0",
     "sharded": "growth --sharded --simulated 100",
-    "channel_layers": "channel_layers --repeat 3",
-    "socketio_managers": "socketio_managers --emits 2000",
+    "integrations": (
+        "workloads --cases django-group django-paced django-sync django-first socketio"
+        " socketio-paced socketio-first"
+    ),
     "browsers": "browsers --repeat 5",
     "election": "election --samples 10",
     "keys": "micro --keys",

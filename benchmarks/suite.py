@@ -66,12 +66,8 @@ BENCHMARKS: Final = {
         " --idle-s 0.2",
         standard=False,
     ),
-    "channel_layers": Benchmark(
-        "--repeat 1 --consumers 3 --messages 40 --calls 3 --layers ours", standard=False
-    ),
     "browsers": Benchmark("--repeat 1 --browsers 3 --rounds 2 --connections 3", standard=False),
     "abusive_browsers": Benchmark("--servers uvicorn --browsers 3 --seconds 0.2", standard=False),
-    "socketio_managers": Benchmark("--repeat 1 --emits 50 --servers 2", standard=False),
 }
 STANDARD: Final = [name for name, benchmark in BENCHMARKS.items() if benchmark.standard]
 

@@ -292,7 +292,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 def _unpack_flat(data: bytes) -> dict[Any, Any] | None:
     """Unpack a message once for all consumers of a group; None unless a shallow copy is enough.
 
-    This saves 15 to 20 % of a delivery in a group of 100 (`python -m benchmarks.channel_layers`).
+    This saves 15 to 20 % of a delivery in a group of 100 (the workload `django-group`).
     """
     message = unpack(data)
     is_flat = isinstance(message, dict) and _IMMUTABLE.issuperset(map(type, message.values()))
