@@ -50,6 +50,8 @@ class Ticket(Waiter):
         else:
             self.picks.discard(group)
             self.groups[group] = outcome
+            if outcome.refused and owner in self.held:
+                return  # its ungrouped members may still get the message
         previous = self.owners.get(owner)
         if previous is None or _PRECEDENCE.get(outcome, 0) > _PRECEDENCE.get(previous, 0):
             self.owners[owner] = outcome

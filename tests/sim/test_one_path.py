@@ -103,6 +103,21 @@ def test_jobs_in_line_move_on_when_their_worker_dies():
     assert caller.publications.unknown < 30
 
 
+def test_refused_job_does_not_call_the_held_broadcast_refused():
+    world, caller, worker, _ = crew(1)
+    worker.feed(lambda writer: writer.join("app", "jobs", "listener"))
+    world.run_for(1)
+    hide(world, 1)
+    ticket = caller.confirm(job(7), 1)
+    world.run_for(2)
+    receipt = ticket.receipt(list)
+    assert receipt.groups["workers"].refused
+    assert (receipt.owners, receipt.held) == ({}, (worker.node,))
+    world.resume(1)
+    world.run_for(5)
+    assert worker.delivered == [("listener", "jobs", b"7")]
+
+
 def test_two_peers_with_full_buffers_answer_each_other():
     world, a, b, _ = crew(0, 1, config=Config(outbox_high_water_bytes=1024))
     tickets = [

@@ -123,7 +123,7 @@ def withdrawn_message_still_sent(patch):
 
 def questions_never_time_out(patch):
     patch.setattr(Questions, "give_up", lambda *_: None)
-    patch.setattr(Questions, "check_at", lambda *_: None)
+    patch.setattr(Questions, "tick", lambda *_: None)
 
 
 def logged_message_called_unsent(patch):
