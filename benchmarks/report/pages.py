@@ -69,7 +69,8 @@ def _texts(lines: Lines, peers: Lines) -> dict[str, str]:
         return str(max(counts, default=""))
 
     return {
-        "machine": machine(peers or lines),
+        "machine": machine(lines),
+        "headlines machine": machine(peers),
         "workloads machine": machine([x for x in lines if x["benchmark"] == "workloads"]),
         "headlines": summary(peers, HEADLINES),
         "details": summary(peers, DETAILS),

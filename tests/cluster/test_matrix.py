@@ -244,15 +244,10 @@ async def test_concurrent_senders():
     async with receiving() as (arena, receiver):
         sender = await start(arena, "sender", {**small, "publish_stall_s": 10})
         await arena.meshed(sender, receiver)
-        await arena.impose(PARTITION)  # briefly, so that the buffer fills
-        sending = asyncio.create_task(
-            sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=3)
-        )
-        await asyncio.sleep(1)
+        await arena.impose(PARTITION)  # until the buffer is full
+        await sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=3)
         await arena.calm()
-        await sending
         await check(await finish(sender), receiver, gaps=False)
-        assert (await sender.ask("stats"))["waited_in_line"]
 
 
 @pytest.mark.parametrize("who", ["sender", "receiver"])

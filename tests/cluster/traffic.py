@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from crdtpubsub import ClosedError, Member, Message, NoMembersError, UnreachableError
 from tests.cluster.child import Child, main
+from tests.support.nodes import until
 
 TIMEOUT_S = 40
 GAP = "gap"
@@ -101,13 +102,18 @@ class Traffic(Child):
                 await self.call(scope, f"{name} {self.node.id} {lane}", kind, to)
 
     async def send_concurrently(self, to, tasks, threads, rounds):
-        def lane(name):
-            return self.send_in_turn(to, [*KINDS] * rounds, name)
+        """Start the senders, and return once one of them waits at a full buffer."""
 
-        await asyncio.gather(
+        def lane(name):
+            # Behind a short first message, backpressure would stop each lane before the limit.
+            return self.send_in_turn(to, ["long", *[*KINDS] * rounds], name)
+
+        senders = asyncio.gather(
             *[lane(f"task {n}") for n in range(tasks)],
             *[asyncio.to_thread(asyncio.run, lane(f"thread {n}")) for n in range(threads)],
         )
+        self.streams.append(senders)
+        await until(lambda: self.node.stats().counters["waited_in_line"])
 
     async def stream(self, to):
         """Start calls of all kinds without awaiting the earlier ones, until `finish`."""

@@ -83,7 +83,8 @@ async def test_time_in_the_outbox_of_the_publisher_counts() -> None:
         hold(there, here, held=True)
         await there.publish("room", "old")
         await there.publish("room", "old, too", headers={"a": "header"})
-        began = monotonic()
+        await until(lambda: core_of(there).sender.open is None)  # now they are in the outbox
+        began = monotonic() + 0.001  # ages travel in whole milliseconds
         await until(lambda: monotonic() > began + WAITED_S)
         await there.publish("room", "new", headers={"a": "header"})
         hold(there, here, held=False)
