@@ -87,13 +87,13 @@ class WatchReader:
     @property
     def ended(self) -> bool:
         """Whether nothing more will come."""
-        over = self.feed.closed or self.runtime.status.closing
+        over = not self.feed if self.feed.closed else self.runtime.status.closing
         return over and not self._changes and self._work is None
 
     @property
     def ready(self) -> bool:
         """Whether `advance` has something to do."""
-        busy = self._work is not None or bool(self._changes)
+        busy = self._work is not None or bool(self._changes) or self.feed.closed
         return busy or self.ended or (self.feed.ready and not self.pause_s)
 
     @property
@@ -132,12 +132,14 @@ class WatchReader:
             except BaseException:  # an interrupt, in the middle of an item: begin again
                 self._work = None
                 self._changes.clear()
+                if self.feed.closed:  # no snapshot will follow, so later changes must not either
+                    self.feed.reset()
                 self.runtime.queries.unregister_feed(self.feed)
                 raise
         return None
 
     def close(self) -> None:
-        """Close the feed, and wake its readers."""
+        """Close the feed, which keeps its unread changes, and wake its readers."""
         self.feed.closed = True  # first, so that no reader registers the feed again
         self.runtime.queries.unregister_feed(self.feed)
         self.feed.close()
@@ -145,6 +147,9 @@ class WatchReader:
     def _begin(self) -> Generator[None, None, Snapshot | Change | None] | None:
         if self._changes:
             return self._merged() if self._interval_s else self._change(self._changes.popleft())
+        if self.feed.closed and self.feed:  # nothing is added any more, so this needs no lock
+            self._changes.extend(self.feed.take())
+            return self._begin()
         if self.ended or self.pause_s:
             return None
         now = monotonic()
@@ -245,7 +250,9 @@ class Watch:
         return self
 
     async def __anext__(self) -> Snapshot | Change:
-        """Return the next `Snapshot` or `Change`. Stop when the node or this iterator is closed.
+        """Return the next `Snapshot` or `Change`.
+
+        Stop when the node is closed, or when this iterator is closed and its queue is read.
 
         Raises:
             ClosedError: the node was not started.

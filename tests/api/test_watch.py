@@ -282,3 +282,24 @@ async def test_prefix_of_the_wrong_type_is_refused() -> None:
                 await read(here.watch(prefix=prefix))  # type: ignore[arg-type]
         await there.client("ann").join("room")
         assert ids(await here.wait_for("room", timeout=WAIT_S)) == ["ann"]
+
+
+@pytest.mark.parametrize("options", [{}, {"interval": 1000}, {"grace_s": 1000}], ids=str)
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("node_closes", [False, True])
+@async_test
+async def test_closed_watch_yields_its_unread_changes(
+    options: dict[str, float], sharded: bool, node_closes: bool
+) -> None:
+    async with Node() as node, asyncio.timeout(WAIT_S):
+        scope = node.scope("game", sharded=sharded)
+        watch, control = scope.watch("room", **options), scope.watch("room")
+        assert await read(watch) == await read(control) == Snapshot(())
+        for name in ("ann", "bob", "too late"):
+            if name == "too late":
+                watch.close()
+            await scope.client(name).join("room")
+            assert ids((await change(control)).joined) == [name]
+        if node_closes:
+            await node.close()
+        assert [member.id async for item in watch for member in item.joined] == ["ann", "bob"]

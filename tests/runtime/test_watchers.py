@@ -152,6 +152,8 @@ async def test_closing_a_watch_ends_its_interval(clock: list[float]) -> None:
         waiting = asyncio.ensure_future(anext(watch))
         await until(lambda: len(reader_of(watch).feed.bell))
         watch.close()
+        assert (await asyncio.wait_for(waiting, WAIT_S)).joined
+        waiting = anext(watch)
         with pytest.raises(StopAsyncIteration):
             await asyncio.wait_for(waiting, WAIT_S)
         for interval in (-1, float("nan"), float("inf"), True, "1"):
