@@ -214,3 +214,25 @@ def test_error_without_asyncio_names_sync_node() -> None:
     starting = Node("tcp://127.0.0.1:*").start()
     with pytest.raises(WouldBlockError, match="SyncNode"):
         starting.send(None)
+
+
+@async_test
+async def test_signal_is_done_once_its_task_is_about_to_resume() -> None:
+    sleepers = Sleepers(3)
+    await sleepers.all_waiting()
+    signals = [task._fut_waiter for task in sleepers.tasks]
+    sleepers.bells[0].ring()
+    sleepers.tasks[1].cancel()
+    assert [signal.done() for signal in signals] == [True, True, False]
+    sleepers.bells[2].ring()
+    await asyncio.wait(sleepers.tasks)
+
+
+@async_test
+async def test_anyio_waits_until_a_reader_is_blocked() -> None:
+    anyio = pytest.importorskip("anyio")
+    async with Node() as node, node.subscribe("news") as news, asyncio.timeout(WAIT_S):
+        reader = asyncio.create_task(news.get())
+        await anyio.wait_all_tasks_blocked()
+        await node.publish("news", 1)
+        assert (await reader).data == 1
