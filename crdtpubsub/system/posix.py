@@ -180,6 +180,21 @@ async def open_ipc_connection(path: str) -> tuple[asyncio.StreamReader, asyncio.
     return await asyncio.open_unix_connection(path)
 
 
+def is_backlog_full(code: int | None, lock: Path) -> bool:
+    """Return whether a full backlog caused this errno of a `connect` to a Unix socket.
+
+    macOS then refuses, as it does without a listener. Only the listener's `lock` tells them apart.
+    """
+    if _LINUX or code != errno.ECONNREFUSED:
+        return code == errno.EAGAIN
+    try:
+        with lock.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared with others who ask
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 def skip_refusal_delay(connection: socket.socket) -> None:
     """Ask the system not to retry if the coming `connect` is refused. Unix never does."""
 

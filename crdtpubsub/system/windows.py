@@ -131,6 +131,10 @@ async def open_ipc_connection(path: str) -> tuple[asyncio.StreamReader, asyncio.
     raise OSError(ipc_problem(path))
 
 
+def is_backlog_full(code: int | None, lock: Path) -> bool:  # noqa: ARG001
+    return False
+
+
 def skip_refusal_delay(connection: socket.socket) -> None:
     win32.disable_syn_retries(connection.fileno())
 

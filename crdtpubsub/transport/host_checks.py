@@ -7,7 +7,6 @@ and again would instead fill the listen backlog of a stopped process, which then
 
 from __future__ import annotations
 
-import errno
 import selectors
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,6 +19,7 @@ from crdtpubsub.concurrency.native import socket
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.base import TransportEvent
+from crdtpubsub.transport.ipc import is_backlog_full
 from crdtpubsub.transport.refusal import address_of, is_self_connected
 
 CONNECT_S: Final = 2.5
@@ -96,7 +96,7 @@ class HostChecks:
             self._wait(check, selectors.EVENT_WRITE, self._on_writable)
         else:
             self._hang_up(check)
-            check.listening = family == system.AF_UNIX and code == errno.EAGAIN  # a full backlog
+            check.listening = is_backlog_full(address, code)
 
     def _on_writable(self, check: _Check, connection: socket.socket) -> None:
         failed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)

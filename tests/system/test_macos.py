@@ -15,7 +15,7 @@ from tests.support.systems import needs_unix
 pytestmark = [pytest.mark.net, needs_unix("fork, resource limits or ipc://")]
 
 IMITATION: Final = """
-import asyncio, os, resource, signal, socket, stat, sys, sysconfig
+import asyncio, errno, os, resource, signal, socket, stat, sys, sysconfig
 import zmq
 
 sysconfig.get_config_vars()  # reads a file that is named after the platform
@@ -30,8 +30,13 @@ def fstat(fd):  # sockets have the inode 0
     found = real_fstat(fd)
     return os.stat_result((found[0], 0, *found[2:])) if stat.S_ISSOCK(found.st_mode) else found
 
+def connect_ex(self, address):  # a Unix socket with a full backlog refuses
+    code = socket.SocketType.connect_ex(self, address)
+    return errno.ECONNREFUSED if code == errno.EAGAIN else code
+
 if sys.platform == "linux":
     sys.platform, resource.setrlimit, os.fstat = "darwin", setrlimit, fstat
+    socket.socket.connect_ex = connect_ex
 
 from crdtpubsub import ConfigError, Node, SyncNode
 from tests.support.internals import core_of
@@ -172,3 +177,34 @@ def test_options_of_linux_are_not_set() -> None:
             socket.create_connection(listener.getsockname(), timeout=30).close()
             print("connected")
     """) == ["connected"]
+
+
+def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free() -> None:
+    """The backlog of a paused node fills up with the connections of those that dial it."""
+    assert on_macos("""
+        import selectors
+        from crdtpubsub.transport.host_checks import HostChecks
+        from crdtpubsub.transport.ipc import PathLock
+        from crdtpubsub.transport.refusal import RefusalChecks, address_of
+
+        path = os.environ["XDG_RUNTIME_DIR"] + "/paused.sock"
+        endpoint, waiting = f"ipc://{path}", []
+        lock, listener = PathLock(endpoint, path), socket.socket(socket.AF_UNIX)
+        listener.bind(path)
+        listener.listen(1)
+        while not waiting or not waiting[-1].connect_ex(path):
+            waiting.append(socket.socket(socket.AF_UNIX))
+            waiting[-1].setblocking(False)
+
+        def judge():
+            selector, events = selectors.DefaultSelector(), []
+            RefusalChecks(selector, {"refused": 0}).start(endpoint, address_of(endpoint), events)
+            hosts = HostChecks(selector)
+            hosts.update({endpoint: endpoint})
+            print([type(event).__name__ for event in events], hosts.listening() == [endpoint])
+
+        judge()
+        listener.close()
+        lock.close()  # as the kernel does for a killed process
+        judge()
+    """) == ["[] True", "['Refused'] False"]
