@@ -9,7 +9,7 @@ from typing import Final
 
 from crdtpubsub import Address, Events, Node, Outcome, Peer, Unanswered, system
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import print_json, printable
+from crdtpubsub.cli.output import print_json, print_line
 from crdtpubsub.cli.probe import Seen, probe
 from crdtpubsub.cli.session import (
     add_verb,
@@ -66,9 +66,7 @@ class _Findings:
         if self._as_json:
             print_json({"about": about, "finding": finding, "ok": ok, "words": words})
         else:
-            print(
-                f"{'ok   ' if ok else 'WRONG'} {printable(about)}: {printable(words)}", flush=True
-            )
+            print_line(f"{'ok   ' if ok else 'WRONG'} {about}: {words}")
 
 
 async def _run(args: argparse.Namespace) -> int:

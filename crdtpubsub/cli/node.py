@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 from crdtpubsub import LimitReached, Notice
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import print_json, printable
+from crdtpubsub.cli.output import print_json, print_line, printable
 from crdtpubsub.cli.session import add_verb, make_node, warn_of_address
 
 
@@ -31,7 +31,7 @@ async def _run(args: argparse.Namespace) -> int:
             record = {"event": "Started", "node": node.id, "name": node.name}
             print_json({**record, "endpoint": node.endpoint})
         else:
-            print(f"node {node.name} ({node.id[:8]}) on {printable(node.endpoint)}", flush=True)
+            print_line(f"node {node.name} ({node.id[:8]}) on {node.endpoint}")
         async for notice in notices:
             _show(notice, as_json=args.json)
     return 1
@@ -46,4 +46,4 @@ def _show(notice: Notice, *, as_json: bool) -> None:
         return
     if node_id := fields.get("node"):
         fields["node"] = node_id[:8]
-    print(event, " ".join(f"{key}={printable(value)}" for key, value in fields.items()), flush=True)
+    print_line(" ".join([event, *(f"{key}={printable(value)}" for key, value in fields.items())]))

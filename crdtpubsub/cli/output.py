@@ -34,6 +34,11 @@ def notify(text: str) -> None:
     print(f"crdtpubsub: {printable(text)}", file=sys.stderr, flush=True)
 
 
+def print_line(text: str) -> None:
+    """Print one line of a result. No name in it can split the line or control the terminal."""
+    print(printable(text), flush=True)
+
+
 def print_json(record: dict[str, object]) -> None:
     print(json.dumps(jsonable(record, finite=True), allow_nan=False), flush=True)
 

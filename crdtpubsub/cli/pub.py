@@ -9,7 +9,7 @@ from crdtpubsub import ConfigError, Node, PayloadError, PayloadTooLargeError, Re
 from crdtpubsub.api.starting import confirmed, is_discovering, knows_groups
 from crdtpubsub.cli import stdin
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import notify, print_json
+from crdtpubsub.cli.output import notify, print_json, print_line
 from crdtpubsub.cli.payload import add_data, payload, read_message
 from crdtpubsub.cli.progress import Bar
 from crdtpubsub.cli.session import add_verb, joined, patience_s, poll, wait_for_link, warn_of_silent
@@ -113,7 +113,7 @@ async def _lines(node: Node, args: argparse.Namespace) -> int:
     if args.json:
         print_json({"channel": args.channel, "published": sent, "refused": refused})
     else:
-        print(f"published {sent} messages to {args.channel}, {refused} refused by a node")
+        print_line(f"published {sent} messages to {args.channel}, {refused} refused by a node")
     if failure is not None:
         return 2 if isinstance(failure, ConfigError) else 1
     return 1 if refused else 0
@@ -130,7 +130,7 @@ def _report(node: Node, args: argparse.Namespace, receipt: Receipt) -> int:
         print_json({**record, "groups": groups})
     else:
         plural = "" if receipt.members == 1 else "s"
-        print(f"{args.channel}: delivered to {receipt.members} client{plural}")
+        print_line(f"{args.channel}: delivered to {receipt.members} client{plural}")
     for node_id, outcome in sorted(failed.items()):
         notify(f"pub: node {names.get(node_id, node_id[:8])}: {outcome}")
     for group, outcome in sorted(missed.items()):

@@ -9,7 +9,7 @@ from typing import Final
 from crdtpubsub import ConfigError, Member, NodeId, Snapshot
 from crdtpubsub.cli.members import meta_of
 from crdtpubsub.cli.options import Subparsers
-from crdtpubsub.cli.output import print_json, printable
+from crdtpubsub.cli.output import print_json, print_line, printable
 from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
 
 NAMES_MAX: Final = 4096
@@ -49,7 +49,7 @@ async def _run(args: argparse.Namespace) -> int:
                     print_json({"event": "snapshot", "members": len(item.members)})
                 else:
                     plural = "" if len(item.members) == 1 else "s"
-                    print(f"= {len(item.members)} member{plural}", flush=True)
+                    print_line(f"= {len(item.members)} member{plural}")
                 _show(names, "present", item.members, "snapshot", as_json=args.json)
                 continue
             for event in ("joined", "left", "updated"):
@@ -75,6 +75,4 @@ def _show(
         why = f"  ({cause})" if cause not in ("op", "snapshot") else ""
         group = f"  [{m.group}]" if m.group else ""
         details = "" if meta is None else f"  {printable(meta)}"
-        print(
-            f"{sign} {m.channel}: {m.id} on {name or m.node[:8]}{group}{details}{why}", flush=True
-        )
+        print_line(f"{sign} {m.channel}: {m.id} on {name or m.node[:8]}{group}{details}{why}")
