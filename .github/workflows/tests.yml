@@ -21,14 +21,16 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.14"]
+    # As root on Debian, .ci/run installs the test tools, and no test may be skipped for want of one.
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init --privileged --shm-size 1g # tests create namespaces
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # some tests run earlier releases
           persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: ${{ matrix.python }}
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
   portable:
@@ -43,11 +45,11 @@ jobs:
           - os: ubuntu-latest
             python: "3.14t" # free-threaded
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install -e ".[portable]"

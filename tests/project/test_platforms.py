@@ -32,6 +32,15 @@ def test_types_are_right_on(platform: str, tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+def test_workflow_runs_where_the_test_tools_are_installed() -> None:
+    """`.ci/run` installs them only as root on Debian. Elsewhere their tests would be skipped."""
+    workflow = (ROOT / ".github" / "workflows" / "tests.yml").read_text("utf-8")
+    job = pytest.importorskip("yaml").safe_load(workflow)["jobs"]["linux"]
+    assert job["steps"][-1] == {"run": ".ci/run"}
+    assert re.fullmatch(r"python:.+-(bookworm|trixie)", job["container"]["image"])
+    assert "--privileged" in job["container"]["options"].split()
+
+
 @pytest.mark.nightly
 @pytest.mark.outside
 def test_workflow_passes_actionlint(tmp_path: Path) -> None:
