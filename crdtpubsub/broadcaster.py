@@ -6,7 +6,6 @@ Install it with `pip install 'crdtpubsub[broadcaster]'`.
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
@@ -19,9 +18,9 @@ from crdtpubsub.api.undelivered import (
     causes_of_isolation,
     gap_warning,
     is_open_on_a_peer,
-    warn_of_setup,
 )
 from crdtpubsub.names import quote
+from crdtpubsub.runtime.reports.logs import child_log
 
 try:
     from broadcaster import Broadcast, BroadcastBackend, Event
@@ -32,7 +31,7 @@ except ImportError as error:
 
 __all__ = ["Backend"]
 
-_log: Final = logging.getLogger("crdtpubsub.broadcaster")
+_log: Final = child_log("broadcaster")
 
 _WAIT_S: Final = 2.0
 
@@ -129,11 +128,11 @@ class Backend(BroadcastBackend):
         """Warn if this backend has only published, and knows no other backend."""
         scope, unheard, self._unheard = self._scope, self._unheard, False
         if self._reach.update(reached=not unheard or is_open_on_a_peer(scope)):
-            warn_of_setup(
-                _log,
-                f"{scope.node.name}: a message reached nobody, and this process reaches no other "
-                "backend. This is expected only if it is the only process, and has had no "
-                f"subscriber yet. {causes_of_isolation(scope)}",
+            _log.warning(
+                "%s: a message reached nobody, and this process reaches no other backend. This is "
+                "expected only if it is the only process, and has had no subscriber yet. %s",
+                scope.node.name,
+                causes_of_isolation(scope),
             )
 
     async def next_published(self) -> Event:

@@ -11,7 +11,6 @@ from urllib.parse import parse_qsl
 
 from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, names
 from crdtpubsub.api.starting import check_node
-from crdtpubsub.api.undelivered import Throttle, warn_of_setup
 from crdtpubsub.api.validation import check_interval
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.connection import Connection, Receive
@@ -25,6 +24,7 @@ from crdtpubsub.asgi.service import MET_S, Service
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push
 from crdtpubsub.errors import short_repr
+from crdtpubsub.runtime.reports.throttle import Throttle
 
 H = TypeVar("H", bound=Handler)
 
@@ -278,8 +278,8 @@ class Channels:
         await receive()  # websocket.connect
         query = dict(parse_qsl(scope.get("query_string", b"").decode("latin-1"), True))
         if (reason := self._reason_to_reject(scope, query)) is not None:
-            if self._rejections.allows(reason):
-                warn_of_setup(log, f"rejected a WebSocket connection: {reason}")
+            if self._rejections.allows("rejected", reason):
+                log.warning("rejected a WebSocket connection: %s", reason)
             await send({"type": "websocket.close", "code": 1008})
             return
         offered = scope.get("subprotocols") or []

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from typing import Any, Final
 
-from crdtpubsub.api.undelivered import unmute_errors
+from crdtpubsub.runtime.reports.logs import child_log
 
-log: Final = logging.getLogger("crdtpubsub.asgi")
-unmute_errors(log)  # they are the tracebacks of the application's own functions
+log: Final = child_log("asgi")
 
 
 class Tasks:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -46,10 +47,14 @@ examples:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code. See `EXITS`."""
     prepare_streams()
+    logger = logging.getLogger("crdtpubsub")
+    level = logger.level
     try:
         try:
+            logger.setLevel(logging.ERROR)  # commands report losses and isolation themselves
             return _run(argv)
         finally:
+            logger.setLevel(level)
             sys.stdout.flush()  # an error at exit could not be reported
     except KeyboardInterrupt:
         return INTERRUPTED

@@ -8,13 +8,14 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from crdtpubsub import Client, ClosedError, Message, Scope
-from crdtpubsub.api.undelivered import Throttle, gap_warning
+from crdtpubsub.api.undelivered import gap_warning
 from crdtpubsub.concurrency.native import RLock
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import GROUP, GROUP_OF_LAPSED, SERVERS, lapsed_id
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.isolation import log
 from crdtpubsub.django.kept import Kept
+from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.system import monotonic
 
 LAPSED_MAX: Final = 10_000
@@ -50,7 +51,7 @@ class Inboxes:
                 return inbox
             inbox = self.by_name[channel] = self._create(channel, capacity)
             groups = self._rejoin(channel, inbox.client)
-        if groups and self._throttle.allows():
+        if groups and self._throttle.allows("lapsed"):
             log.warning(
                 "%s was not read for %g s (expiry), and may have missed messages; it has rejoined "
                 "its groups: %s",

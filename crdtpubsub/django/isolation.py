@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from crdtpubsub import Peer, Scope
 from crdtpubsub.api.starting import has_receivers
 from crdtpubsub.api.undelivered import (
     Reach,
-    Throttle,
     causes_of_isolation,
     is_open_on_a_peer,
     scopes_of_peers,
-    warn_of_setup,
 )
 from crdtpubsub.django.addressing import GROUP, SERVERS, prefix_of
+from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.runtime.reports.throttle import Throttle
 
-log: Final = logging.getLogger("crdtpubsub.django")
+log: Final = child_log("django")
 
 SERVERS_S: Final = 0.5
 """The longest wait of a new process for the list of servers, after a message reached nobody."""
@@ -61,7 +60,7 @@ class Isolation:
 
     def warn_of_absent_worker(self, channel: str, expiry_s: float) -> None:
         """Warn now: a process may end in ways that leave no time for it."""
-        if self._throttle.allows(channel):
+        if self._throttle.allows("no_worker", channel):
             self._warn(
                 f"no worker reads channel {channel!r}. Its messages wait in this process, and are "
                 f"lost when it ends or after {expiry_s:g} s: start `runworker {channel}`."
@@ -69,7 +68,7 @@ class Isolation:
 
     def _warn(self, finding: str) -> None:
         scope = self._scope
-        warn_of_setup(log, f"{scope.node.name}: {finding} {causes(scope)}")
+        log.warning("%s: %s %s", scope.node.name, finding, causes(scope))
 
 
 def causes(scope: Scope) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -29,13 +28,16 @@ from crdtpubsub import (
 from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.api.node import LOOPBACK
 from crdtpubsub.api.starting import check_node, has_receivers
-from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning, warn_of_setup
+from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning
 from crdtpubsub.concurrency.native import refuse_eventlet
 from crdtpubsub.errors import short_repr
 from crdtpubsub.names import quote
+from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.socketio.sessions import Sessions, find_sessions, node_lock
+from crdtpubsub.support.text import escape
 
-log: Final = logging.getLogger("crdtpubsub.socketio")
+log: Final = child_log("socketio")
 """For warnings of undelivered events: by default, the logger of a server shows only errors."""
 
 EMITS: Final = "emits"
@@ -115,6 +117,7 @@ class Base(BaseManager):
         self._state: NodeState | None = None
         self._sessions = Sessions()
         self._reach = Reach()
+        self._throttle = Throttle()
 
     @property
     def host_id(self) -> str:
@@ -191,14 +194,14 @@ class Base(BaseManager):
         """
         receipt = await scope.publish(EMITS, text)
         await scope.node.flush(timeout=_FLUSH_S)
-        unheard = f"{method} reached nobody: no server is running, or none answered in time"
         reached = receipt.members or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
         if self._reach.update(reached=reached):
-            causes = causes_of_isolation(scope, "channel")
-            text = f"{unheard}. This is expected only if no client has connected yet. {causes}"
-            warn_of_setup(self.logger or log, text)
-        elif self.write_only and not reached:  # a server may just be waiting for its first client
-            self._get_logger().warning("%s", unheard)
+            (self.logger or log).warning(
+                "%s reached nobody: no server is running, or none answered in time. This is "
+                "expected only if no client has connected yet. %s",
+                method,
+                causes_of_isolation(scope, "channel"),
+            )
 
     def _open_sessions(self, state: NodeState) -> SyncScope:
         """Open the lists of sessions, on the node of this manager."""
@@ -212,11 +215,13 @@ class Base(BaseManager):
         return scope
 
     def _log(self, what: object, error: Exception) -> None:
+        if not self._throttle.allows(type(error).__name__, what):
+            return
+        cause = escape(str(error))  # the logger may be the application's
         if isinstance(error, DrainError):
-            logger = self._get_logger() if self.server is None else self.logger or log
-            logger.warning("%s has not reached all servers yet: %s", what, error)
+            (self.logger or log).warning("%s has not reached all servers yet: %s", what, cause)
         else:
-            self._get_logger().error("%s failed: %s", what, error)
+            self._get_logger().error("%s failed: %s", what, cause)
 
     def _list(self, change: Callable[..., None], *session: Any) -> None:
         try:

@@ -21,11 +21,6 @@ def ours(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     ]
 
 
-def test_nothing_is_logged_without_logging_configuration() -> None:
-    handlers = logging.getLogger("crdtpubsub").handlers
-    assert any(isinstance(handler, logging.NullHandler) for handler in handlers)
-
-
 def test_healthy_cluster_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     @async_test
     async def scenario() -> None:

@@ -1,7 +1,8 @@
-"""The node's logger, which keeps the application's log handlers off the I/O thread.
+"""The loggers of the package. They have no handler, so `logging` writes their warnings to stderr.
 
-A handler may be slow. Its lock may also belong to a thread that waits for the node: a handler that
-publishes, or one that a signal has interrupted. An I/O thread that waited for that lock would hang.
+The node's logger keeps the application's handlers off the I/O thread. A handler may be slow. Its
+lock may also belong to a thread that waits for the node: a handler that publishes, or one that a
+signal has interrupted. An I/O thread that waited for that lock would hang.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 from crdtpubsub import system
 from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident, thread
+from crdtpubsub.support.text import escape
 from crdtpubsub.system import monotonic
 
 LOG_AT_COUNTS: Final = frozenset({1, 10, 100, 1_000, 10_000, 100_000, 1_000_000})
@@ -33,7 +35,6 @@ FORK_MAX_S: Final = 1.0
 """How long a fork waits for a handler, which may itself be waiting for the forking thread."""
 
 _public: Final = logging.getLogger("crdtpubsub")
-_public.addHandler(logging.NullHandler())  # an application that configures no logging sees none
 
 _threads: Final[set[Thread]] = set()
 """The running log threads. They are daemons, and may outlive their nodes."""
@@ -129,6 +130,9 @@ class _QueueingLogger(logging.Logger):
         # The original takes the lock that `dictConfig` holds while a new handler starts a node.
         return level > self.manager.disable and level >= _public.getEffectiveLevel()
 
+    def hasHandlers(self) -> bool:  # noqa: N802
+        return _public.hasHandlers()
+
     def makeRecord(self, *args: Any, **kwargs: Any) -> logging.LogRecord:  # noqa: N802
         return _public.makeRecord(*args, **kwargs)  # the application may have set the logger class
 
@@ -139,17 +143,28 @@ class _QueueingLogger(logging.Logger):
             _state.log_thread.put(record)
 
 
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger that survives exceptions from the application's code."""
+class Log(logging.LoggerAdapter[logging.Logger]):
+    """A logger that escapes the names in its records, and survives exceptions from handlers."""
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         try:
-            super().log(level, msg, *args, stacklevel=2, **kwargs)
+            if not self.isEnabledFor(level):
+                return
+            if not (text := str(msg) % args if args else str(msg)).isprintable():
+                msg, args = escape(text), ()
+            if not self.hasHandlers():  # `logging.lastResort` does not name the logger
+                msg = f"crdtpubsub: {msg}"
+            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
         except (Exception, SystemExit):  # noqa: BLE001  (for example, from a closed event loop)
             _print_error()
 
 
-log: Final = _SafeLogger(_QueueingLogger(_public.name))
+log: Final = Log(_QueueingLogger(_public.name))
+
+
+def child_log(name: str) -> Log:
+    """Return the logger of an integration. Its handlers run in the calling thread."""
+    return Log(_public.getChild(name))
 
 
 def _pause_handlers() -> None:

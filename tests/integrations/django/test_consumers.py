@@ -20,9 +20,9 @@ from channels.utils import await_many_dispatch
 from django.test import override_settings
 
 from crdtpubsub import Client, ClosedError
-from crdtpubsub.api.undelivered import SUBJECTS_MAX
 from crdtpubsub.django import ChannelLayer, inbox, inboxes, kept, local
 from crdtpubsub.runtime.clients import message as message_module
+from crdtpubsub.runtime.reports.throttle import SUBJECTS_MAX
 from tests.cluster.cluster import until
 from tests.integrations.django.helpers import (
     HELLO,

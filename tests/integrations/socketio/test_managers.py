@@ -246,8 +246,7 @@ def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) 
     manager.emit("news", 4)  # and starts another
     SyncNode.shared().close()
     warning = "emit reached nobody: no server is running, or none answered in time"
-    assert caplog.messages[0].startswith(warning)
-    assert caplog.messages[1:] == [warning] * 2
+    assert [text.startswith(warning) for text in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize("write_only", [False, True])
@@ -258,7 +257,7 @@ async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, ca
         emitter = AsyncManager(write_only=True, **task.manager._options) if write_only else task
         for _ in range(3):
             await emitter.emit("news", 1)
-    assert len(caplog.messages) == (3 if write_only else 1)
+    assert len(caplog.messages) == 1
     for cause in ("another user", "another container", "others run in 'default'", "same channel"):
         assert [text for text in caplog.messages if cause in text] == caplog.messages[:1]
 

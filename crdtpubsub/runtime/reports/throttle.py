@@ -1,0 +1,33 @@
+"""The rate limit of all log records that can repeat."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final
+
+from crdtpubsub.system import monotonic
+
+REPEAT_S: Final = 60.0
+"""The shortest interval between two records of one kind about one subject."""
+
+SUBJECTS_MAX: Final = 10
+"""The most subjects of one kind in that interval: a node can have 100,000 slow clients."""
+
+
+class Throttle:
+    """Decides whether to log. Takes no lock: threads that race may both be allowed."""
+
+    def __init__(self, subjects_max: int = SUBJECTS_MAX) -> None:
+        self._subjects_max = subjects_max
+        self._quiet_until: dict[str, dict[Hashable, float]] = {}
+
+    def allows(self, kind: str, subject: Hashable = None) -> bool:
+        """Return whether to log now, and count that record. Only `subject` may come from users."""
+        now, quiet_until = monotonic(), self._quiet_until.get(kind, {})
+        if quiet_until.get(subject, now) > now:
+            return False
+        running = {key: until for key, until in quiet_until.items() if until > now}
+        if len(running) >= self._subjects_max:
+            return False
+        self._quiet_until[kind] = {**running, subject: now + REPEAT_S}
+        return True
