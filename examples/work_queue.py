@@ -23,9 +23,13 @@ async def work(node: Node) -> None:
     async with node.subscribe("jobs") as jobs:
         print("worker: ready", flush=True)
         async for job in jobs:
-            print(f"worker: {job.data}", flush=True)
-            await asyncio.sleep(0.05)  # the work
-            await job.reply("done")  # only now, so that a job counts as done when it is
+            try:
+                print(f"worker: {job.data}", flush=True)
+                await asyncio.sleep(0.05)  # the work
+                await job.reply("done")  # only now, so that a job counts as done when it is
+            except Exception as error:  # noqa: BLE001  (a malformed job must not end the worker)
+                if job.wants_reply:
+                    await job.fail(error)
 
 
 async def do(node: Node, job: str) -> Message:

@@ -17,9 +17,10 @@ class Status:
         self.given_name = name
         self.endpoint = ""  # set last at the start, because it admits callers
         self.closing = False
-        self.draining = False  # changed under the lock: even callers that wait for it are refused
+        self.sealed = False  # set under the lock: even callers that wait for it are refused
         self.forked = False  # the node was started in the parent of this process
         self.refusing = False  # any of those three
+        self.draining = False  # no new clients and joins; implied by `sealed`
         self.io_thread: int | None = None
         self.io_locks: tuple[Callable[[], bool], ...] = ()
         """For each lock that the I/O thread needs: whether the calling thread holds it."""
@@ -48,6 +49,10 @@ class Status:
             raise ForkedError(
                 f"node {self.name} was started before os.fork(); create a new one in this process"
             )
+
+    def seal(self) -> None:
+        """Refuse all new work but replies and leaves. Requires the lock."""
+        self.draining = self.sealed = self.refusing = True
 
     def refusal(self) -> ClosedError:
         state = "closed" if self.closing else "draining"

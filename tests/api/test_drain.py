@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import gc
+import threading
 
 import pytest
 
-from crdtpubsub import ConfigError, Node
+from crdtpubsub import ClosedError, ConfigError, Node, SyncNode, UnreachableError
+from crdtpubsub.coordination import request_all
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
+
+FOR_EVER_S = 3600
+"""A drain that waits for its timeout exceeds the time limit of the test."""
 
 
 @async_test
@@ -67,3 +74,240 @@ async def test_drain_without_a_timeout_is_rejected_before_it_begins() -> None:
             await node.drain(timeout=None)  # type: ignore[arg-type]
         await node.publish("room", "still here")
         assert (await message(client)).data == "still here"
+
+
+# ---------------------------------------------------------------- accepted work
+
+
+@contextlib.asynccontextmanager
+async def backlog(count):
+    """Yield a boss, its results, a worker, and the worker's subscription with `count` jobs."""
+    async with (
+        nodes(2) as (boss, worker),
+        boss.subscribe("results") as results,
+        worker.subscribe("jobs", queue="workers") as jobs,
+    ):
+        for job in range(count):
+            (await boss.publish("jobs", job, confirm=WAIT_S)).check()
+        yield boss, results, worker, jobs
+
+
+def received(subscription):
+    return subscription.client.pending
+
+
+@pytest.mark.parametrize("source", ["subscription", "client"])
+@pytest.mark.parametrize("loops", [1, 3])
+@async_test
+async def test_loops_finish_their_jobs_and_publish_the_results(source, loops, caplog):
+    async def work():
+        async for job in jobs if source == "subscription" else jobs.client:
+            await until(lambda: worker.draining)
+            await asyncio.sleep(0.05)  # the work, longer than the drain's poll interval
+            await worker.publish("results", job.data)
+
+    async with backlog(10) as (_, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        for _ in range(loops):
+            tasks.create_task(work())
+        await worker.drain(timeout=FOR_EVER_S)
+        assert sorted(result.data for result in await results.get_many()) == [*range(10)]
+    assert not caplog.records
+
+
+@async_test
+async def test_accepted_work_can_use_every_kind_of_message_but_not_join():
+    async def answer():
+        async for question in questions:
+            await question.reply("yes")
+
+    async def work():
+        async for _ in jobs:
+            await until(lambda: not boss.count("jobs"))
+            await worker.send(results.client.address, "direct")
+            (await worker.publish("results", "confirmed", confirm=WAIT_S)).check()
+            reply = await worker.request("questions", "?", timeout=WAIT_S)
+            assert len(await request_all(worker, "questions", "?", timeout=WAIT_S)) == 1
+            worker.publish_nowait("results", reply.data)
+            await worker.flush()
+            for join in (jobs.client.join("more"), worker.join_many([("more", jobs.client)])):
+                with pytest.raises(ClosedError, match="draining"):
+                    await join
+            with pytest.raises(ClosedError, match="draining"):
+                worker.subscribe("more")
+
+    async with backlog(1) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        async with boss.subscribe("questions") as questions:
+            tasks.create_task(answer())
+            tasks.create_task(work())
+            await worker.drain(timeout=FOR_EVER_S)
+        assert [result.data for result in await results.get_many()] == [
+            "direct",
+            "confirmed",
+            "yes",
+        ]
+
+
+@async_test
+async def test_handler_finishes_its_batches():
+    def publish(batch):
+        for job in batch:
+            worker.publish_nowait("results", job.data)
+
+    async with backlog(0) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        for job in range(20_000):
+            await boss.publish("jobs", job)
+        await boss.flush()
+        tasks.create_task(jobs.handle(publish))
+        await worker.drain(timeout=FOR_EVER_S)
+        assert received(results) == 20_000
+
+
+@pytest.mark.parametrize("how", ["for", "handle"])
+def test_loops_of_other_threads_finish(how):
+    started, go_on = threading.Event(), threading.Event()
+
+    def do(batch):
+        started.set()
+        go_on.wait(WAIT_S)
+        for job in batch:
+            node.publish("results", job.data)
+
+    def work():
+        if how == "handle":
+            jobs.handle(do)
+        for job in jobs:
+            do([job])
+
+    with SyncNode() as boss, SyncNode() as node, boss.subscribe("results") as results:
+        jobs = node.subscribe("jobs")
+        for job in range(3):
+            boss.publish("jobs", job, confirm=WAIT_S).check()
+        threads = threading.Thread(target=work), threading.Timer(0.3, go_on.set)
+        for thread in threads:
+            thread.start()
+        assert started.wait(WAIT_S)
+        node.drain(timeout=FOR_EVER_S)
+        for thread in threads:
+            thread.join()
+        assert [result.data for result in results.get_many()] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("end", ["break", "raise", "cancel", "close", "task ends"])
+@async_test
+async def test_drain_does_not_wait_for_a_loop_that_has_ended(end):
+    ended, kept = asyncio.Event(), []
+
+    async def work():
+        iterator = aiter(jobs)
+        if end in ("close", "task ends"):
+            kept.append(iterator)
+            await anext(iterator)
+            if end == "close":
+                await iterator.aclose()
+        else:
+            try:
+                async with asyncio.timeout(None) as limit:
+                    async for _ in jobs:
+                        if end == "break":
+                            break
+                        if end == "raise":
+                            raise TimeoutError  # noqa: TRY301
+                        limit.reschedule(0)
+                        await asyncio.Event().wait()
+            except TimeoutError as error:
+                kept.append(error)
+        ended.set()
+        if end != "task ends":
+            await asyncio.Event().wait()
+
+    async with backlog(3) as (_, _, worker, jobs):
+        task = asyncio.create_task(work())
+        await ended.wait()
+        gc.disable()
+        try:
+            await worker.drain(timeout=FOR_EVER_S)
+        finally:
+            gc.enable()
+            task.cancel()
+        assert [job.data async for job in jobs] == [1, 2], "still readable after the drain"
+
+
+@async_test
+async def test_drain_waits_for_other_loops_but_not_for_the_calling_one():
+    async def work():
+        async for job in jobs:
+            await until(lambda: not boss.count("jobs"))
+            await asyncio.sleep(0.05)
+            await worker.publish("results", job.data)
+
+    async with backlog(2) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        tasks.create_task(work())
+        async with worker.subscribe("commands") as commands:
+            calls = [boss.request("commands", n, timeout=FOR_EVER_S) for n in range(2)]
+            outcomes = asyncio.gather(*calls, return_exceptions=True)
+            await until(lambda: commands.client.pending == 2)
+            async for _ in commands:
+                await worker.drain(timeout=FOR_EVER_S)
+        assert received(results) == 2
+        assert isinstance((await outcomes)[0], UnreachableError)
+
+
+@async_test
+async def test_loop_that_publishes_until_closed_leaves_time_for_the_flush(caplog):
+    async def work():
+        sent = 0
+        async for _ in jobs:
+            with contextlib.suppress(ClosedError):
+                while True:
+                    await worker.publish("results", sent)
+                    sent += 1
+                    await asyncio.sleep(0.001)
+            await drained.wait()
+            return sent
+        return None
+
+    async with backlog(3) as (_, results, worker, jobs):
+        task, drained = asyncio.create_task(work()), asyncio.Event()
+        await worker.drain(timeout=6)
+        drained.set()
+        assert received(results) == await task
+    assert "1 loop(s) still worked, with 2 unread message(s)" in caplog.text
+
+
+@async_test
+async def test_drain_in_the_background_can_be_repeated_and_awaited():
+    async def work():
+        async for job in jobs:
+            await go_on.wait()
+            await worker.publish("results", job.data)
+
+    go_on = asyncio.Event()
+    async with backlog(2) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        tasks.create_task(work())
+        await until(lambda: received(jobs) == 1)
+        for _ in range(2):
+            await worker.drain(timeout=FOR_EVER_S, wait=False)
+            assert (worker.draining, worker.healthy) == (True, True)
+        await until(lambda: not boss.count("jobs"))
+        asyncio.get_running_loop().call_soon(go_on.set)
+        await worker.drain(timeout=FOR_EVER_S)
+        assert received(results) == 2
+        await worker.drain(wait=False)
+
+
+@async_test
+async def test_peers_stop_sending_to_a_draining_node_in_a_sharded_scope(monkeypatch):
+    monkeypatch.setattr("crdtpubsub.engine.sharding.state.UNMARK_S", FOR_EVER_S)
+
+    async def work():
+        async for _ in jobs:
+            async with asyncio.timeout(WAIT_S):
+                while (await scope.publish("room", 1)).members:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+
+    async with backlog(1) as (boss, _, worker, jobs), asyncio.TaskGroup() as tasks:
+        scope = boss.scope("big", sharded=True)
+        async with worker.scope("big", sharded=True).subscribe("room"):
+            assert (await scope.publish("room", 1, confirm=WAIT_S)).members == 1
+            tasks.create_task(work())
+            await worker.drain(timeout=FOR_EVER_S)

@@ -12,8 +12,10 @@ from typing import Any, Final
 
 import pytest
 
+from crdtpubsub import SyncNode
 from tests.cluster.cluster import suspend
 from tests.cluster.test_lifecycle import ended, script
+from tests.support.nodes import wait_until
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
@@ -159,3 +161,46 @@ def test_rolling_restart_delivers_last_messages_on_sigterm() -> None:
         go_on(reads)
         assert read(reads) == {"got": said["promised"], "peers": []}
         assert len(said["promised"]) == 100
+
+
+BLOCKING_WORKER: Final = """
+{prelude}
+import signal, time
+from crdtpubsub import SyncNode
+
+with SyncNode(seeds=["{seed}"]) as node, node.subscribe("jobs", queue="workers") as jobs:
+    signal.signal(signal.SIGTERM, lambda *_: node.drain(timeout=60, wait=False))
+    print("ready", flush=True)
+    for job in jobs:
+        while not node.draining:
+            time.sleep(0.01)
+        time.sleep(0.05)
+        node.publish("results", job.data)
+"""
+
+
+@pytest.mark.parametrize("jobs", [0, 5])
+@pytest.mark.parametrize(
+    "prelude", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"]
+)
+def test_blocking_worker_drains_from_its_signal_handler(prelude, jobs):
+    with SyncNode("tcp://127.0.0.1:*") as boss, boss.subscribe("results") as results:
+        with script(BLOCKING_WORKER.format(prelude=prelude, seed=boss.endpoint)) as worker:
+            boss.wait_for("jobs", timeout=20)
+            for job in range(jobs):
+                boss.publish("jobs", job, confirm=20).check()
+            worker.send_signal(signal.SIGTERM)
+            assert (ended(worker)[1], worker.returncode) == ("", 0)
+        results.close()
+        assert [result.data for result in results] == [*range(jobs)]
+
+
+def test_drain_in_the_background_logs_what_was_not_acknowledged(caplog):
+    bind = f"tcp://127.0.0.1:{free_port()}"
+    with script(READER.format(bind=bind)) as reader, SyncNode(seeds=[bind]) as node:
+        node.wait_for("room", timeout=20)
+        suspend(reader.pid)
+        node.publish("room", 1)
+        node.drain(timeout=0.2, wait=False)
+        wait_until(lambda: not node.healthy)
+        assert "1 by reader" in caplog.text

@@ -247,13 +247,15 @@ async def test_members_that_are_not_asked_yet_when_the_node_drains_have_a_result
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(scatter, "OPEN_MAX", 1)
+    monkeypatch.setattr("crdtpubsub.api.draining.FLUSH_SHARE", 1)  # no time for accepted work
+    monkeypatch.setattr("crdtpubsub.api.draining.FLUSH_MAX_S", WAIT_S)
     async with nodes(1) as (node,):
         ann, bob = [await joined(node, name, "work") for name in ("ann", "bob")]
         asking = asyncio.create_task(request_all(node, "work", 1, timeout=NEVER_S))
         request = await message(ann)
         assert bob.pending == 0
         draining = asyncio.create_task(node.drain(timeout=WAIT_S))
-        await until(lambda: node.draining)
+        await until(lambda: core_of(node).status.sealed)
         with pytest.raises(ClosedError, match="draining"):
             await request_all(node, "work", 1, timeout=WAIT_S)
         request.reply(1)

@@ -42,7 +42,8 @@ async def test_drain_delivers_earlier_messages_and_refuses_new_ones() -> None:
             for number in range(2000):
                 node.publish_nowait("room", [number, b"x" * 1000])
             draining = asyncio.create_task(node.drain(timeout=WAIT_S))
-            await until(lambda: not node.local_members("room"))
+            await until(lambda: runtime_of(node).status.sealed)
+            assert not node.local_members("room")
             with pytest.raises(ClosedError, match="draining"):
                 await node.publish("room", "late")
             with pytest.raises(ClosedError, match="draining"):
@@ -122,7 +123,7 @@ async def test_drain_of_a_single_node_and_of_one_that_does_not_run(
     client = node.client()
     await client.join("room")
     await node.publish("room", "mine")
-    monkeypatch.setattr("crdtpubsub.api.waits._LEAVE_CONFIRM_S", 600.0)
+    monkeypatch.setattr("crdtpubsub.api.draining.LEAVE_CONFIRM_S", 600.0)
     async with asyncio.timeout(WAIT_S):  # no wait runs to its end
         await node.drain(timeout=600)
     assert (await message(client)).data == "mine"

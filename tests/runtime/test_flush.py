@@ -24,5 +24,5 @@ async def test_flush_and_drain_do_not_wait_for_an_unanswered_request() -> None:
             backlog = runtime_of(here).begin_flush()
             assert backlog.done()
             assert backlog.close() == {}
-            assert runtime_of(here).drained()
+            assert runtime_of(here).drain.is_flushed()
             asking.cancel()

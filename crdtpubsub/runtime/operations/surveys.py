@@ -86,7 +86,7 @@ class Surveys:
             engine.cluster.send(able, survey.request)
             self._core.perform()
 
-        self._core.submit(send, while_draining=True)
+        self._core.submit(send, while_sealed=True)
 
     def is_complete(self, survey: Survey) -> bool:
         self._core.status.check()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub import Node, NoMembersError
+from crdtpubsub import Node, NoMembersError, SyncNode
 from tests.project.test_docs import save_programs, several_hosts
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -37,7 +37,8 @@ async def test_service_finishes_open_requests_after_sigterm(
     try:
         async with Node.from_env() as node:
             await node.wait_for("jobs", timeout=WAIT_S)
-            assert "error" in (await node.request("jobs", "no such file", timeout=WAIT_S)).data
+            for malformed in ("no such file", 7):
+                assert "error" in (await node.request("jobs", malformed, timeout=WAIT_S)).data
             jobs = [slow, quick, quick, quick]
             answers = asyncio.gather(*[node.request("jobs", str(x), timeout=WAIT_S) for x in jobs])
             with await asyncio.to_thread(slow.open, "wb") as content:  # the job has begun
@@ -50,8 +51,28 @@ async def test_service_finishes_open_requests_after_sigterm(
             right = [{"sha256": sha256(job.name.encode()).hexdigest()} for job in jobs]
             assert [answer.data for answer in await answers] == right
         printed, _ = await asyncio.wait_for(service.communicate(), WAIT_S)
-        assert (service.returncode, len(printed.splitlines())) == (0, len(jobs) + 2)
+        assert (service.returncode, len(printed.splitlines())) == (0, len(jobs) + 3)
     finally:
         if service.returncode is None:
             service.kill()
             await service.communicate()
+
+
+@pytest.mark.net
+def test_blocking_service_publishes_every_result_after_sigterm(tmp_path, monkeypatch):
+    save_programs("docs/deployment.md", tmp_path)
+    several_hosts(monkeypatch)
+    command = [sys.executable, "-W", "error", "blocking_service.py"]
+    with subprocess.Popen(command, cwd=tmp_path) as service, SyncNode.from_env() as node:
+        try:
+            with node.subscribe("results") as results:
+                node.wait_for("jobs", timeout=WAIT_S)
+                node.publish("jobs", "first")
+                results.get(timeout=WAIT_S)  # so the handler is installed
+                for job in range(5000):
+                    node.publish("jobs", job)
+                service.terminate()
+                assert service.wait(WAIT_S) == 0
+            assert [result.data for result in results] == [*range(5000)]
+        finally:
+            service.kill()

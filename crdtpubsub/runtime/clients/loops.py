@@ -1,0 +1,59 @@
+"""The `for` loops and `handle` calls that read local clients. `drain` waits for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+from weakref import ref
+
+from crdtpubsub.concurrency.callers import Caller
+from crdtpubsub.runtime.clients.mailbox import Inbox
+from crdtpubsub.runtime.clients.request import OpenRequest
+
+T = TypeVar("T")
+
+
+class ReadLoop:
+    """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
+
+    __slots__ = ("calls_drain", "mailbox", "reader", "request", "waiting")
+
+    def __init__(self, mailbox: Inbox) -> None:
+        self.mailbox = mailbox
+        self.reader: Caller | None = None  # set at the first step
+        self.waiting = False  # it has no current item; cleared before it takes the next one
+        self.request: OpenRequest | None = None  # of the current item
+        self.calls_drain = False
+
+    def is_busy(self) -> bool:
+        """Return whether the loop has a current item, or queued ones. Requires the node's lock."""
+        if self.reader is None or self.calls_drain or not self.reader.is_running():
+            return False
+        return not self.waiting or len(self.mailbox) > 0
+
+
+class ReadLoops:
+    """The loops of one node. Takes no lock: each change is one operation on a dict."""
+
+    def __init__(self) -> None:
+        self._loops: dict[ReadLoop, object] = {}
+
+    def snapshot(self) -> list[ReadLoop]:
+        return [*self._loops]
+
+    def add(self, loop: ReadLoop) -> None:
+        self._loops[loop] = None
+
+    def discard(self, loop: ReadLoop) -> None:
+        self._loops.pop(loop, None)
+
+    def track(self, mailbox: Inbox, step: Callable[[ReadLoop], T]) -> Callable[[], T]:
+        """Return the step function for a new iterator. Its loop ends when that function is freed.
+
+        Python does not notify an iterator of a `break` or an exception, but drops it.
+        """
+        loop = ReadLoop(mailbox)
+        bound = partial(step, loop)
+        self._loops[loop] = ref(bound, partial(self._loops.pop, loop))
+        return bound

@@ -1,0 +1,124 @@
+"""The steps of `Node.drain`: leave the channels, finish accepted work, refuse, and flush."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from itertools import filterfalse, islice
+
+from crdtpubsub.concurrency.callers import Caller
+from crdtpubsub.crdt.delta import MemberRow
+from crdtpubsub.errors import ClosedError
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.loops import ReadLoop, ReadLoops
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.flush import Missing, owed, undiscovered, with_names
+from crdtpubsub.runtime.operations.replies import Replies
+from crdtpubsub.runtime.reports.logs import log
+
+
+class Drain:
+    """Concurrent calls of `drain` share this state. Methods raise `ClosedError` after `close`."""
+
+    def __init__(self, core: Core, replies: Replies, loops: ReadLoops) -> None:
+        self._core = core
+        self._replies = replies
+        self._loops = loops
+        self._hidden: set[NodeId] = set()  # `close` reports what is held for them
+        self.in_background = False
+        self.missing: Missing | None = None  # the result, once a call has ended
+
+    def exclude_caller(self) -> None:
+        """Do not wait for the loops of the calling task or thread, or for their requests."""
+        caller = Caller()
+        for loop in self._loops.snapshot():
+            if loop.reader is not None and caller.blocks(loop.reader):
+                loop.calls_drain = True
+
+    def leave_channels(self) -> Iterator[None]:
+        """Refuse new clients and joins, and end all memberships: one batch for each step."""
+        core, status = self._core, self._core.status
+        status.check()
+        with core.lock:
+            status.draining = True
+            if core.lost_in_drain is None:
+                core.lost_in_drain = Counter()
+                self._hidden = set(filterfalse(core.engine.is_visible, owed(core)))
+            listings = [
+                (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
+            ]
+        for scope, listing in listings:
+            rows = iter(listing)
+            while batch := list(islice(rows, core.config.slice_births)):
+                with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
+                    core.submit(partial(self._depart, scope, batch), int, while_sealed=True)
+                yield
+
+    def _depart(self, scope: str, rows: list[MemberRow]) -> int:
+        self._core.scopes[scope].depart(rows)
+        return self._core.leave(scope, [row[:2] for row in rows])
+
+    def seal_if_idle(self) -> bool:
+        """Refuse new messages if all accepted work is finished; return whether it is.
+
+        One transaction does both, so that no loop can take an item in between.
+        """
+
+        def operation() -> bool:
+            idle = not (self._busy_loops() or self._unanswered())
+            if idle:
+                self._core.status.seal()
+            return idle
+
+        return self._core.submit(operation, while_sealed=True)
+
+    def seal(self) -> None:
+        """Refuse new messages, and warn of the loops that have not finished."""
+        core = self._core
+        core.submit(core.status.seal, while_sealed=True)
+        if busy := core.submit(self._busy_loops, while_sealed=True):
+            log.warning(
+                "%s: drain timed out while %d loop(s) still worked, with %d unread message(s), for "
+                "example over client %.300r; they can no longer publish: raise the timeout",
+                core.status.name,
+                len(busy),
+                sum(map(len, {loop.mailbox for loop in busy})),
+                busy[0].mailbox.client,
+            )
+
+    def _busy_loops(self) -> list[ReadLoop]:
+        self._core.fan_out.deliver_batch()
+        return [*filter(ReadLoop.is_busy, self._loops.snapshot())]
+
+    def _unanswered(self) -> int:
+        return self._replies.owed([loop for loop in self._loops.snapshot() if loop.calls_drain])
+
+    def is_flushed(self) -> bool:
+        """Return whether all requests are answered and all publications acknowledged."""
+        core = self._core
+        core.status.check()
+        if self._unanswered():  # first, because a reply needs an acknowledgement too
+            return False
+        with core.lock:
+            return not (
+                core.sender.has_publications
+                or core.dispatcher.questions.unanswered()
+                or undiscovered(core)
+            )
+
+    def end(self) -> None:
+        """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
+        core = self._core
+        if unanswered := self._unanswered():
+            text = "%s: drain timed out, and %d received requests are unanswered"
+            log.warning(text, core.status.name, unanswered)
+        with core.lock:
+            counts = owed(core)
+            for node_id in self._hidden:
+                counts.pop(node_id, None)
+            counts += undiscovered(core) + (core.lost_in_drain or Counter())
+            self.missing = with_names(core, counts)
+        if self.missing:
+            core.close_max_s = 0.0  # `close` must not wait for the same peers again
