@@ -32,9 +32,9 @@ _EVENTS: Final = (
 )  # fmt: skip
 
 _STEPS: Final = (
-    "answers", "assemblies", "close", "dial", "end", "fan_out", "frame", "hosts", "lead", "link",
-    "names", "notes", "notices", "overflowed", "poll", "requests", "seeds", "send", "taken", "tick",
-    "transport", "wake",
+    "answers", "assemblies", "close", "dial", "drain", "end", "fan_out", "frame", "hosts", "lead",
+    "link", "names", "notes", "notices", "overflowed", "poll", "requests", "seeds", "send", "taken",
+    "tick", "transport", "wake",
 )  # fmt: skip
 """The labels of the I/O thread's work, by which `Failures` counts errors."""
 
