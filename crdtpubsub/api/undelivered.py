@@ -6,8 +6,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.reports.logs import Log
 from crdtpubsub.runtime.reports.throttle import Throttle
 
@@ -36,6 +38,13 @@ def gap_warning(log: Log, consequence: str) -> Callable[[], None]:
             )
 
     return warn
+
+
+def losses_of(client: Client) -> tuple[int, int]:
+    """Return how many messages the client has missed for lack of room, and how many expired."""
+    mailbox = client._mailbox
+    skipped = mailbox.skipped if isinstance(mailbox, Mailbox) else 0
+    return mailbox.dropped + skipped, mailbox.expired
 
 
 def scopes_of_peers(scope: ScopeBase) -> dict[NodeId, tuple[str, ...]]:

@@ -16,6 +16,7 @@ from crdtpubsub.asgi.people import MemberId, People, identity_of
 from crdtpubsub.asgi.removals import REMOVALS, Attempt
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
+from crdtpubsub.runtime.reports.throttle import Throttle
 
 MERGE_S: Final = 0.05
 """The window for merging presence changes: when a worker dies, all its users return at once."""
@@ -52,6 +53,7 @@ class Room:
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.task: asyncio.Task[None] | None = None
         self._people = People()
+        self._throttle = Throttle()
         self._sessions: dict[Listener, None] = {}
         self._unlisted: dict[MemberId, Listener] = {}
         """Sessions that get `presence_state` as soon as the watch reports their own join."""
@@ -85,7 +87,8 @@ class Room:
                 raise ValueError(f"event {event!r} is reserved")  # noqa: TRY301
             frame = frames.broadcast(self.topic, event, message.data)
         except Exception as error:  # noqa: BLE001  (any program can publish here)
-            log.warning("a message in %r was not sent to browsers: %s", self.channel, error)
+            if self._throttle.allows("not_sent"):
+                log.warning("a message in %r was not sent to browsers: %s", self.channel, error)
             return
         sessions: Iterable[Listener] = self._sessions
         if (excluded := message.headers.get("exclude")) is not None:
@@ -290,7 +293,7 @@ class Rooms:
             if self._client.dropped:
                 log.warning(
                     "browsers must rejoin: messages arrived faster than this process can forward "
-                    "them"
+                    "them; publish less, or add workers"
                 )
         finally:
             self._end()

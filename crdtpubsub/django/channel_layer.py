@@ -20,7 +20,6 @@ from crdtpubsub.api.starting import check_node
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import Inbox
-from crdtpubsub.django.isolation import log
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.ports import shared_node
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
@@ -39,8 +38,6 @@ _MESSAGE_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 5
 
 _CACHED_BYTES_MAX: Final = 1024
 _IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
-
-_LOGGED: Final = re.compile("10*")
 
 
 class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
@@ -114,7 +111,6 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         self._local: LocalLayer | None = None
         self._locals: dict[str, LocalLayer] = {}  # by the id of their node
         self._inboxes: dict[str, Inbox] = {}
-        self._over_capacity = 0
         finalize(self, drop, self._locals).atexit = False
 
     def __repr__(self) -> str:
@@ -254,7 +250,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         await (await self._ready()).discard(group, channel)
 
     async def group_send(self, group: str, message: Any) -> None:
-        """Send a message to all consumers in a group; those with a full queue do not get it.
+        """Send a message to all consumers in a group; skip full ones, with a warning.
 
         When this returns, the processes of the consumers have the message.
 
@@ -263,10 +259,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         """
         self.require_valid_group_name(group)
         data = self._packed(message)
-        if full := await (await self._ready()).publish(group, data, self.get_capacity):
-            self._over_capacity += 1
-            if _LOGGED.fullmatch(str(self._over_capacity)):  # the first, tenth, hundredth ...
-                log.info("group %s: %d consumers are over capacity", group, full)
+        await (await self._ready()).publish(group, data, self.get_capacity)
 
     async def group_channels(self, group: str) -> list[str]:
         """Return the channel names of all consumers in a group, on all servers, from memory."""

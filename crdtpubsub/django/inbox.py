@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 from weakref import ref
 
 from crdtpubsub import Client, Exit
+from crdtpubsub.api.undelivered import losses_of
 from crdtpubsub.system import monotonic
 
 GONE_S: Final = 5.0
@@ -24,13 +25,17 @@ class Inbox:
     and each `receive` in a new task (the reader). The inbox watches both tasks.
     """
 
-    def __init__(self, client: Client, *, joined: bool = True) -> None:
+    def __init__(self, client: Client, capacity: int, *, joined: bool = True) -> None:
         """Create the inbox, with the current task as its creator.
 
         `joined`: False until the reader of a normal channel has joined its queue group.
         """
         self.client = client
+        self.capacity = capacity
         self.joined = joined
+        self.reported = (0, 0)
+        """The `losses` that have been logged."""
+        self._losses_at_end = (0, 0)
         self._creator = _this_task()
         self.follows_creator = True
         """Whether the inbox stays open while the task that created it runs.
@@ -62,11 +67,16 @@ class Inbox:
                 data: bytes = item.data  # type: ignore[union-attr]
                 return data
         except (asyncio.CancelledError, GeneratorExit):  # the latter if nobody kept the task
-            self._last_read = "cancelled"
+            self._last_read, self._losses_at_end = "cancelled", losses_of(self.client)
             raise
         finally:
             self._reading -= 1
             self._idle_since = monotonic()
+
+    def losses(self) -> tuple[int, int]:
+        """Return the numbers of skipped and of expired messages, while the consumer ran."""
+        has_ended = self.of_consumer and not _runs(self._creator())
+        return max(self._losses_at_end, self.reported) if has_ended else losses_of(self.client)
 
     def note_use(self) -> None:
         """Restart the time after which the inbox is closed."""

@@ -69,7 +69,7 @@ class Inboxes:
             overflow="drop_newest",
             max_age_s=self._expiry_s,
         )
-        inbox = Inbox(client, joined=is_specific)
+        inbox = Inbox(client, capacity, joined=is_specific)
         if self._gap_monitor is None:
             self._gap_monitor = scope.client(max_pending=1, on_gap=self._on_gap)
         if is_specific and self._server is None:
@@ -143,6 +143,36 @@ class Inboxes:
         """Drop all unread messages. The inboxes stay open."""
         for inbox in [*self.by_name.values()]:
             _take_all(inbox.client)
+
+    def report_losses(self) -> None:
+        """Log a warning if an inbox has skipped messages, or let them expire.
+
+        The sender cannot tell a full consumer from one that has just left its group.
+        """
+        for channel, inbox in self.by_name.copy().items():  # other threads change it
+            if (losses := inbox.losses()) == inbox.reported:
+                continue
+            (skipped, expired), before, inbox.reported = losses, inbox.reported, losses
+            if skipped > before[0]:
+                self.warn_of_capacity(channel, inbox.capacity)
+            if expired > before[1] and inbox.of_consumer and self._throttle.allows("expiry"):
+                log.warning(
+                    "consumer %s lost messages that it did not read within %g s; raise expiry in "
+                    "the CONFIG of CHANNEL_LAYERS, or move long work out of the consumer's methods",
+                    channel,
+                    self._expiry_s,
+                )
+
+    def warn_of_capacity(self, channel: str, capacity: int) -> None:
+        """Log that `group_send` has skipped a full channel."""
+        if self._throttle.allows("capacity"):
+            log.warning(
+                "group_send skips %s, which has reached its capacity of %d unread messages; raise "
+                "capacity in the CONFIG of CHANNEL_LAYERS. A consumer reads no messages while one "
+                "of its methods runs",
+                channel,
+                capacity,
+            )
 
     def report_gaps(self) -> None:
         """Log a warning if the node may have missed messages."""

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+from dataclasses import replace
 
 import pytest
 import zmq
 
 from crdtpubsub import Node
+from crdtpubsub.runtime.reports.logs import child_log, log
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, message, nodes, until
+from tests.support.internals import end_holds, silence, stalled
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 
 
 def ours(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
@@ -96,28 +100,64 @@ def test_malformed_frame_logs_are_throttled(caplog: pytest.LogCaptureFixture) ->
     with caplog.at_level(logging.INFO, "crdtpubsub"):
         flood()
     lines = ours(caplog, logging.INFO)
-    assert 1 <= len([line for line in lines if "dropped a frame" in line]) <= 4
+    assert len([line for line in lines if "dropped a frame" in line]) == 1
     assert len(lines) < 20
 
 
-def test_first_loss_of_each_client_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    @async_test
-    async def burst() -> None:
-        async with nodes(1) as [node]:
-            for name in ("ann", "bob"):
-                client = node.client(name, max_pending=2)
-                await client.join("room")
-            for n in range(100):
-                await node.publish("room", n)
-            await until(lambda: len(ours(caplog, logging.WARNING)) == 2)
-            for n in range(100):
-                await node.publish("room", n)
+@async_test
+async def test_losses_of_each_client_are_logged_unless_it_has_on_gap(caplog) -> None:
+    async with nodes(1) as [node]:
+        clients = [node.client(name, max_pending=2) for name in ("ann", "bob")]
+        clients.append(node.client("cat", max_pending=2, on_gap=lambda: None))
+        for client in clients:
+            await client.join("room")
+        for n in range(100):
+            await node.publish("room", n)
+        await until(lambda: len(caplog.messages) == 2)
+        for n in range(100):
+            await node.publish("room", n)
+        assert clients[0].dropped == 198
+    await until(lambda: lost(caplog, "'ann' of channel 'room'") == lost(caplog, "'bob'") == 198)
+    assert len(ours(caplog, logging.WARNING)) == len(caplog.messages) == 4
 
-    with caplog.at_level(logging.WARNING, "crdtpubsub"):
-        burst()
-    lines = ours(caplog, logging.WARNING)
-    assert sorted(name for line in lines for name in ("ann", "bob") if name in line) == [
-        "ann",
-        "bob",
-    ]
-    assert all("raise max_pending" in line for line in lines)
+
+def lost(caplog: pytest.LogCaptureFixture, words: str) -> int:
+    """Return the sum of the messages in the warnings that contain `words`."""
+    lines = [line for line in ours(caplog, logging.WARNING) if words in line]
+    return sum(int(count) for line in lines for count in re.findall(r"(\d+) message", line))
+
+
+@async_test
+async def test_publisher_warns_of_refused_messages(caplog) -> None:
+    config = replace(PATIENT, outbox_bytes_max=2**20, outbox_high_water_bytes=2**18)
+    async with nodes(2, config=config) as (a, b):
+        _client = await joined(b, "ann", "room")
+        async with stalled(b):
+            receipts = [await a.publish("room", bytes(100_000)) for _ in range(80)]
+    refused = sum(receipt.owners[b.id].refused for receipt in receipts)
+    assert refused
+    await until(lambda: lost(caplog, "n0: refused") == refused)
+    assert "for n1 at tcp://127.0.0.1:" in caplog.text
+
+
+@async_test
+async def test_both_sides_warn_of_messages_that_an_outage_has_cost(caplog) -> None:
+    async with nodes(2, config=PATIENT) as (a, b):
+        ann = await joined(b, "ann", "room")
+        async with stalled(b):
+            silence(a, b.id)
+            for n in range(7):
+                await a.publish("room", n)
+            end_holds(a)
+            await until(lambda: lost(caplog, "n0: dropped") == 7)
+        await until(lambda: a.peers()[0].linked)
+        await a.publish("room", "next")
+        assert (await message(ann)).data == "next"
+        await until(lambda: lost(caplog, "from n0 at") == 7)
+
+
+@pytest.mark.parametrize("name", ["", "asgi", "django"])
+def test_names_are_escaped(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    hostile = "é\u202e\u2028\x85\u200b100%"
+    (child_log(name) if name else log).warning("%s and %r: %d%%", hostile, hostile, 5)
+    assert caplog.messages == [r"é\u202e\u2028\x85\u200b100% and 'é\u202e\u2028\x85\u200b100%': 5%"]

@@ -377,4 +377,5 @@ async def test_close_warns_if_no_seed_was_reached(case, resume_s, caplog):
         for _ in range(0 if case == "no message" else 30):
             await node.publish("room", bytes(100_000))
     warning = f"n: closed without reaching a seed ({seed}); their cluster missed 30 message(s)"
+    warning += ". `crdtpubsub doctor` tests the seeds"
     assert warnings_in(caplog) == [warning] * (case == "script")

@@ -14,6 +14,7 @@ from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.runtime.reports.reporter import FLAPS_LOGGED_MAX, Reporter
 from crdtpubsub.runtime.status import Status
 from tests.api.test_logging import ours
+from tests.runtime.test_losses import Subjects
 
 PEER = NodeId("7" * 32)
 
@@ -22,9 +23,9 @@ def test_flapping_peer_logs_are_throttled(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     lock = RLock()
-    reporter = Reporter(Status("n"), Counter(), lock)  # type: ignore[arg-type]  # a lock as any
+    reporter = Reporter(Status("n"), Counter(), lock, Subjects())  # type: ignore[arg-type]  # a lock as any
     with caplog.at_level(logging.INFO, "crdtpubsub"):
-        for n in range(10 * FLAPS_LOGGED_MAX):
+        for n in range(3 * FLAPS_LOGGED_MAX):
             state = PeerState.DOWN if n % 2 else PeerState.ALIVE
             reporter.report(ef.PeerChanged(PEER, "flappy", state, "tcp://127.0.0.1:1"))
-    assert FLAPS_LOGGED_MAX <= len(ours(caplog, logging.INFO)) <= FLAPS_LOGGED_MAX + 5
+    assert len(ours(caplog, logging.INFO)) == FLAPS_LOGGED_MAX

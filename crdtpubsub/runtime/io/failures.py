@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, ParamSpec
 
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+from crdtpubsub.runtime.reports.logs import log
 
 P = ParamSpec("P")
 
@@ -40,13 +40,13 @@ class Failures:
         return True
 
     def note(self, what: str, error: Exception) -> None:
-        """Count an error. The first, tenth, hundredth ... of its kind is logged by `report`."""
+        """Count an error. `report` logs it, if the throttle allows that."""
         counters = self._core.counters
         counters["internal_errors"] += 1
         counters[f"internal_errors_{what}"] += 1
         self.fresh = True
-        if (times := counters[f"internal_errors_{what}"]) in LOG_AT_COUNTS:
-            self._unlogged.append((what, times, error))
+        if self._core.reporter.throttle.allows(f"internal_errors_{what}"):
+            self._unlogged.append((what, counters[f"internal_errors_{what}"], error))
 
     def report(self) -> None:
         """Log the failures, and wake all waiters in case a failure lost a wake-up."""

@@ -39,8 +39,8 @@ _STEPS: Final = (
 """The labels of the I/O thread's work, by which `Failures` counts errors."""
 
 _LOGGED: Final = (
-    "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "link_stalls",
-    "owner_full", "peers_full", "postponed_call_failed", "same_name", "scope_large",
+    "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "key_refused",
+    "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "same_name", "scope_large",
     "stranger_refused", "unanswered", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""

@@ -19,9 +19,6 @@ from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident,
 from crdtpubsub.support.text import escape
 from crdtpubsub.system import monotonic
 
-LOG_AT_COUNTS: Final = frozenset({1, 10, 100, 1_000, 10_000, 100_000, 1_000_000})
-"""The occurrences at which a repeated event is logged."""
-
 QUEUED_MAX: Final = 10_000
 """The most records that wait for the handlers. Further ones are dropped and counted."""
 

@@ -177,7 +177,7 @@ class Unanswered:
     has another cluster name or secret; or a proxy has no node behind it. The notice is repeated
     while the problem lasts; for different secrets every few seconds. It also reports connections
     that keep stalling, as on a path that drops large packets, and that this machine has lost the
-    address that the node advertises.
+    address that the node advertises. If no seed has answered after 15 s, it reports each seed.
 
     Check that other nodes can connect to `advertise=` (or the bound endpoint), and that the secrets
     match. `crdtpubsub doctor` checks both.
@@ -289,8 +289,8 @@ class Lost:
 class SlowConsumer:
     """A client of this node reads too slowly: its queue is full and dropped messages.
 
-    Read faster, use more clients, or raise `max_pending` and `max_pending_bytes`. The first loss is
-    also logged as a warning, and so is the next one after a minute without losses.
+    Read faster, use more clients, or raise `max_pending` and `max_pending_bytes`. The loss is also
+    logged as a warning, unless the client has `on_gap`.
 
     Attributes:
         client: the id of the client.

@@ -5,38 +5,66 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping
+from typing import Final
 
 from crdtpubsub.concurrency.fair_lock import FairLock
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.reports import notices
-from crdtpubsub.runtime.reports.logs import LOG_AT_COUNTS, log
+from crdtpubsub.runtime.reports.logs import log
+from crdtpubsub.runtime.reports.losses import LOSSES, Losses, Subjects
 from crdtpubsub.runtime.reports.process import describe
+from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.runtime.status import Status
 from crdtpubsub.system import monotonic
 
 REPORT_INTERVAL_S = 0.1
 
 FLAPS_LOGGED_MAX = 1_000
-"""How often "suspect", "down" or "back" is logged before `LOG_AT_COUNTS` throttles these lines."""
-
-LOSS_QUIET_S = 60.0
-"""A client that loses messages is logged once, and again only after this long without a loss."""
-
-LOSSES_LOGGED_MAX = 100
-"""How often a client's loss of messages is logged before `LOG_AT_COUNTS` throttles these lines."""
+"""The most lines about suspect, down and returned peers in one interval of the throttle."""
 
 TROUBLED_MAX = 4096
-"""The maximum number of suspect or down peers, and of slow clients, remembered for logging."""
+"""The most suspect or down peers, and the most silent endpoints, remembered for logging."""
+
+TRANSIENT: Final = frozenset({"unanswered", "unresolved"})
+"""Reports that also occur while a cluster starts. `io/isolation.py` warns if they last."""
+
+HARMLESS: Final = TRANSIENT | {"key_refused", "same_name"}
+"""The reports that are logged at INFO. All others with a text are warnings."""
+
+_HANDSHAKE: Final = "give all nodes the same secret, and keep other programs off their ports"
+
+REMEDIES: Final[Mapping[str, str]] = {
+    "claimed": "restart that node, and report the bug if it happens again",
+    "foreign_claim": "give each node its own advertise= or CRDTPUBSUB_ADVERTISE",
+    "handshake_failed": _HANDSHAKE,
+    "invites_full": "raise that limit",
+    "owner_full": "raise that limit",
+    "peers_full": "raise that limit",
+    "postponed_call_failed": "correct that call, which a signal handler or a finalizer has made",
+    "stranger_refused": _HANDSHAKE,
+}
+"""For the reports whose text names only the cause."""
+
+LOSSY_LIMITS: Final = frozenset({"chunks_refused", *notices.TRANSPORT_LIMITS})
+"""The limits without a text of their own that are logged. At others, the work is repeated later."""
 
 
 class Reporter:
-    """Posts notices and writes log lines. Must not be called under the runtime's lock."""
+    """Posts notices and writes log lines. Only `count` may be called under the runtime's lock."""
 
-    def __init__(self, status: Status, counters: Counter[str], lock: FairLock) -> None:
+    def __init__(
+        self,
+        status: Status,
+        counters: Counter[str],
+        lock: FairLock,
+        subjects: Subjects,
+    ) -> None:
         self.board = notices.NoticeBoard()
         self.tallies = notices.Tallies()
+        self.throttle = Throttle()
+        self.causes: dict[str, str] = {}  # why an endpoint does not answer, until it does
         self._status = status
         self._counters = counters
         self._lock = lock
@@ -44,12 +72,21 @@ class Reporter:
         self._reported_up: set[NodeId] = set()
         self._transport_reported: Counter[str] = Counter()
         self._troubled: set[NodeId] = set()  # peers last reported as suspect or down
-        self._flaps = 0
-        self._last_loss_at: dict[str, float] = {}  # by client
-        self._losses = 0
+        self._flaps = Throttle(FLAPS_LOGGED_MAX)
+        self._losses = Losses(subjects)
+        self._logs_losses = True
+
+    def count(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
+        """Count a frequent report, for its notice and its warning. Requires the lock."""
+        self.tallies.add(kind, subject, count, text)
+        if kind in LOSSES and self._logs_losses:
+            self._losses.add(kind, subject, count)
+
+    def warn(self, text: str) -> None:
+        log.warning("%s: %s", self._status.name, text)
 
     def report_due(self, now: float, transport: Mapping[str, int]) -> None:
-        """Post the tallied notices that are due.
+        """Post the tallied notices that are due, and log the losses.
 
         Only the I/O thread may call this method, because it updates the `transport` counters.
         """
@@ -60,14 +97,23 @@ class Reporter:
                 self._transport_reported[what] = count
                 with self._lock:
                     self.tallies.add(what, "", times)
-        if not self.tallies.counts:
+        if not (self.tallies.counts or self._losses):
             return
         with self._lock:
-            due = self.tallies.due(now)
+            due, warnings = self.tallies.due(now), self._losses.due(now)
         for notice in due:
             self.board.post(notice)
-            if isinstance(notice, notices.SlowConsumer):
-                self._log_loss(notice)
+            if isinstance(notice, notices.LimitReached):
+                self._log_limit(notice)
+        for warning in warnings:
+            self.warn(warning)
+
+    def log_last_losses(self) -> None:
+        """Log what the throttle holds back. `close` reports later losses in a line of its own."""
+        with self._lock:
+            self._logs_losses, warnings = False, self._losses.due(monotonic(), final=True)
+        for warning in warnings:
+            self.warn(warning)
 
     def report(self, note: ef.PeerChanged | ef.Report) -> None:
         """Log a report or a peer's new state, and post the matching notice, if any.
@@ -76,32 +122,25 @@ class Reporter:
         a handler may wait for the caller's event loop.
         """
         if isinstance(note, ef.PeerChanged):
+            self.causes.pop(note.endpoint, None)
             self._log_peer(note)
             self._post_peer_notice(note)
             return
         if note.kind in notices.IMMEDIATE:
             self.board.post(notices.IMMEDIATE[note.kind](note.subject, note.text))
         self._counters[f"noted_{note.kind}"] += 1
-        if self._counters[f"noted_{note.kind}"] in LOG_AT_COUNTS:
-            log.warning("%s: %s: %.300s", self._status.name, note.kind, note.text)
+        if note.kind in TRANSIENT or note.kind == "handshake_failed":
+            if len(self.causes) >= TROUBLED_MAX:
+                self.causes.clear()
+            self.causes[note.subject] = note.text
+        if self.throttle.allows(note.kind, note.subject):
+            level = logging.INFO if note.kind in HARMLESS else logging.WARNING
+            remedy = f"; {REMEDIES[note.kind]}" if note.kind in REMEDIES else ""
+            log.log(level, "%s: %s: %.500s%s", self._status.name, note.kind, note.text, remedy)
 
-    def _log_loss(self, notice: notices.SlowConsumer) -> None:
-        """Warn of a slow client, which gets no error itself; `Node.events` may have no reader."""
-        now = monotonic()
-        if len(self._last_loss_at) >= TROUBLED_MAX:
-            self._last_loss_at.clear()
-        before, self._last_loss_at[notice.client] = self._last_loss_at.get(notice.client), now
-        if before is not None and now - before < LOSS_QUIET_S:
-            return
-        self._losses += 1
-        if self._losses <= LOSSES_LOGGED_MAX or self._losses in LOG_AT_COUNTS:
-            log.warning(
-                "%s: the queue of client %.300r is full and has lost %d messages; read faster, or "
-                "raise max_pending and max_pending_bytes",
-                self._status.name,
-                notice.client,
-                notice.dropped,
-            )
+    def _log_limit(self, notice: notices.LimitReached) -> None:
+        if notice.limit in LOSSY_LIMITS and self.throttle.allows(notice.limit):
+            self.warn(notice.about)
 
     def _log_peer(self, note: ef.PeerChanged) -> None:
         """Log a peer that arrives or leaves at DEBUG; one that is suspect, down or back at INFO."""
@@ -114,14 +153,8 @@ class Reporter:
             self._troubled.add(note.node)
         else:
             self._troubled.discard(note.node)
-        level = logging.INFO
-        if routine:
-            level = logging.DEBUG
-        else:
-            self._flaps += 1
-            if self._flaps > FLAPS_LOGGED_MAX and self._flaps not in LOG_AT_COUNTS:
-                return
-        if not log.isEnabledFor(level):
+        level = logging.DEBUG if routine else logging.INFO
+        if not log.isEnabledFor(level) or not (routine or self._flaps.allows("flap", object())):
             return
         status = "has left" if note.state == PeerState.LEFT else f"is {note.state}"
         who = note.node[:8] + ("" if note.process is None else f"; {describe(note.process)}")

@@ -170,9 +170,9 @@ async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch) -> N
     assert [(await got(here, full))["number"] for _ in range(3)] == [0, 1, 2]
     assert await assert_queue_empty(here, full)
     assert [(await got(here, other))["number"] for _ in range(2)] == ["for one"] * 2
-    said = [record for record in caplog.records if "capacity" in record.getMessage()]
-    assert {record.getMessage() for record in said} == {"group room: 1 consumers are over capacity"}
-    assert max(record.levelno for record in caplog.records) <= logging.INFO
+    [record] = caplog.records
+    assert record.levelno == logging.WARNING
+    assert f"skips {full}, which has reached its capacity of 3 " in record.getMessage()
 
 
 @async_test

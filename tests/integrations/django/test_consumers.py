@@ -100,6 +100,46 @@ async def swept(layer: ChannelLayer) -> None:
     layer._local._sweep()
 
 
+@pytest.mark.parametrize("setting", ["capacity", "expiry"])
+@async_test
+async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, caplog) -> None:
+    """The sender is another process."""
+    Chat.began, Chat.done = asyncio.Event(), asyncio.Event()
+    socket, sender = await connected(), server(1)
+    await socket.send_json_to("work")
+    await asyncio.wait_for(Chat.began.wait(), WAIT_S)
+    for number in range(110 if setting == "capacity" else 5):
+        await sender.group_send("room", {"type": "chat.message", "text": number})
+    if setting == "expiry":
+        later(EXPIRY_S + 1)
+        Chat.done.set()
+    await until(lambda: asyncio.sleep(0, bool(caplog.records)))
+    Chat.done.set()
+    await socket.disconnect(timeout=WAIT_S)
+    [record] = caplog.records
+    assert record.levelname == "WARNING"
+    assert f"raise {setting} in the CONFIG" in record.getMessage()
+
+
+@async_test
+async def test_consumer_that_ended_in_its_group_is_no_warning(caplog) -> None:
+    socket, layer = await connected(), get_channel_layer()
+    await socket.disconnect(timeout=WAIT_S)
+    for _ in range(110):
+        await layer.group_send("room", HELLO)
+    layer._local.inboxes.report_losses()
+    assert caplog.messages == []
+
+
+@async_test
+async def test_full_normal_channel_in_a_group_is_a_warning(caplog) -> None:
+    layer = server(capacity=1)
+    await layer.group_add("room", "mail")
+    for _ in range(2):
+        await layer.group_send("room", HELLO)
+    assert "skips mail, which has reached its capacity of 1 " in caplog.text
+
+
 @async_test
 async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], None]) -> None:
     one, other = await connected(), await connected()

@@ -1,0 +1,91 @@
+"""Warnings of lost and refused messages, with their number, their cause and the remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Final, Protocol
+
+from crdtpubsub.runtime.reports.throttle import SUBJECTS_MAX, Throttle
+from crdtpubsub.support.dataclass import mutable_dataclass
+
+SETTLE_S: Final = 1.0
+"""The delay of a warning. A burst is then one line, and a peer's goodbye has had time to arrive."""
+
+LOSSES: Final[Mapping[str, str]] = {
+    "slow_consumer": "{who} lost {count} message(s), because its queue is full; read faster, raise "
+    "max_pending and max_pending_bytes, or handle the loss with on_gap",
+    "gap": "{count} message(s) from {who} were lost, because this node was unreachable or too slow "
+    "for longer than the sender buffers them; check its CPU limit and its network, or raise "
+    "Config.resume_s and Config.outbox_bytes_max at the sender",
+    "lost_unsent": "dropped {count} message(s) for {who}, which has ended, or was unreachable or "
+    "too slow for longer than this node buffers them; check that process, or raise Config.resume_s "
+    "and Config.outbox_bytes_max",
+    "lost_unknown": "{count} message(s) for {who} may be lost: it ended or became unreachable "
+    "before it acknowledged them; check that process, and use request for work that must complete",
+    "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
+    "send buffer is full; find out what blocks that process, or raise Config.outbox_bytes_max",
+    "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
+    "it; if that process still runs, `crdtpubsub doctor` tests its address",
+}
+"""The warning for each `Report.kind` that counts messages."""
+
+
+class Subjects(Protocol):
+    """What the warnings need to know of clients and peers. All methods require the lock."""
+
+    def describe_client(self, client: str) -> str: ...
+
+    def describe_peer(self, node_id: str) -> str: ...
+
+    def has_left(self, node_id: str) -> bool: ...
+
+
+@mutable_dataclass
+class _Loss:
+    who: str  # as it was described at the first loss: a client may be closed by now
+    count: int = 0
+    due_at: float = inf
+
+
+class Losses:
+    """Adds up losses until the throttle allows their warning. Requires the lock."""
+
+    def __init__(self, subjects: Subjects) -> None:
+        self._subjects = subjects
+        self._throttle = Throttle(SUBJECTS_MAX + 1)
+        self._unlogged: dict[str, dict[str, _Loss]] = {}  # by kind and subject; "" is all others
+
+    def __bool__(self) -> bool:
+        return bool(self._unlogged)
+
+    def add(self, kind: str, subject: str, count: int) -> None:
+        losses, is_client = self._unlogged.setdefault(kind, {}), kind == "slow_consumer"
+        if (loss := losses.get(subject)) is None:
+            if self._is_expected(kind, subject):
+                return
+            if len(losses) >= SUBJECTS_MAX:
+                loss = losses.setdefault("", _Loss(f"another {'client' if is_client else 'node'}"))
+            elif is_client:
+                loss = losses[subject] = _Loss(self._subjects.describe_client(subject))
+            else:
+                loss = losses[subject] = _Loss(self._subjects.describe_peer(subject))
+        loss.count += count
+
+    def due(self, now: float, *, final: bool = False) -> list[str]:
+        """Return the warnings to log now, and reset their counts. With `final`, return all."""
+        warnings = []
+        for kind, losses in self._unlogged.items():
+            for subject, loss in [*losses.items()]:
+                loss.due_at = min(loss.due_at, now + SETTLE_S)
+                if self._is_expected(kind, subject):
+                    del losses[subject]
+                elif final or (now >= loss.due_at and self._throttle.allows(kind, subject)):
+                    del losses[subject]
+                    warnings.append(LOSSES[kind].format(who=loss.who, count=loss.count))
+        self._unlogged = {kind: losses for kind, losses in self._unlogged.items() if losses}
+        return warnings
+
+    def _is_expected(self, kind: str, subject: str) -> bool:
+        """Return whether the messages were for a node that has closed, as in a rolling restart."""
+        return kind not in ("slow_consumer", "gap") and self._subjects.has_left(subject)
