@@ -437,7 +437,7 @@ def test_unwritable_runtime_directory_is_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     here, in_tmp = Path(os.environ["XDG_RUNTIME_DIR"]), Path(f"/tmp/crdtpubsub-{os.geteuid()}")
-    monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != here)  # root always may
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: Path(path) != here)  # root may
     assert Rendezvous("default").base == in_tmp
     (here / "crdtpubsub").mkdir(mode=0o700)  # where nodes of before have met, others find them
     assert Rendezvous("default").base == here / "crdtpubsub"
