@@ -76,8 +76,8 @@ class InvalidNameError(CrdtPubSubError, ValueError):
         complaint: a description of the rule that the name breaks.
     """
 
-    def __init__(self, *, kind: str, text: object, complaint: str) -> None:
-        super().__init__(f"invalid {kind} {short_repr(text, 120)}: {complaint}")
+    def __init__(self, *, kind: str, text: object, complaint: str, argument: str = "") -> None:
+        super().__init__(f"invalid {argument or kind} {short_repr(text, 120)}: {complaint}")
         self.kind = kind
         self.complaint = complaint
 
@@ -85,16 +85,16 @@ class InvalidNameError(CrdtPubSubError, ValueError):
 class BindError(CrdtPubSubError, OSError):
     """The node cannot listen on the endpoint that `bind` names.
 
-    Raised by `Node.start`. The node is closed, and its resources are released. Choose another port
-    (`tcp://127.0.0.1:*` picks a free one), or stop the program that uses this one.
+    Raised by `Node.start`. The node is closed, and its resources are released. If the port is in
+    use, bind a range such as `tcp://host:7400-7431`, or stop the program that uses it.
 
     Attributes:
         endpoint: the endpoint that cannot be used.
         reason: a description of the cause.
     """
 
-    def __init__(self, *, endpoint: str, reason: str) -> None:
-        super().__init__(f"cannot listen on {endpoint}: {reason}")
+    def __init__(self, *, endpoint: str, reason: str, advice: str = "") -> None:
+        super().__init__(f"cannot listen on {endpoint}: {reason}{advice and f'; {advice}'}")
         self.endpoint = endpoint
         self.reason = reason
 

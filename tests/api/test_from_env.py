@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
+from crdtpubsub import BindError, Config, ConfigError, InvalidNameError, Node, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
@@ -39,11 +40,48 @@ def test_missing_options_name_the_variables_that_require_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://0.0.0.0:7400")
-    with pytest.raises(ConfigError, match=r"secret=.*CRDTPUBSUB_BIND"):
+    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_BIND=.* add CRDTPUBSUB_SECRET "):
         Node.from_env()
+    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_BIND=.* add secret= "):
+        SyncNode.shared(secret=None)
+    with pytest.raises(ConfigError, match=r"^bind=.* add secret= "):
+        Node("tcp://0.0.0.0:7400")
     monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
-    with pytest.raises(ConfigError, match=r"advertise=.*CRDTPUBSUB_BIND, CRDTPUBSUB_SECRET"):
+    with pytest.raises(ConfigError, match=r"add CRDTPUBSUB_ADVERTISE=.* add CRDTPUBSUB_SEEDS,"):
         Node.from_env()
+
+
+@pytest.mark.parametrize("make", [Node, Node.from_env, SyncNode.shared])
+@pytest.mark.parametrize("argument", ["name", "cluster"])
+def test_invalid_name_is_reported_with_its_argument(make: Any, argument: str) -> None:
+    with pytest.raises(InvalidNameError, match=f"^invalid {argument} '': must be") as caught:
+        make(**{argument: ""})
+    assert caught.value.kind == "name"
+
+
+@pytest.mark.net
+def test_taken_port_suggests_a_range_for_the_setting_that_was_used(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def advice(start: Callable[[], object]) -> str:
+        with pytest.raises(BindError) as caught:
+            start()
+        error = caught.value
+        assert error.reason.endswith(" in use")
+        return str(error).removeprefix(f"cannot listen on {error.endpoint}: {error.reason}; ")
+
+    port = free_port(count=32)
+    bind, ports = f"tcp://127.0.0.1:{port}", f"give it a port range: tcp://127.0.0.1:{port}-"
+    with SyncNode(bind):
+        assert (
+            advice(SyncNode(bind).start) == f"if several processes share bind, {ports}{port + 31}"
+        )
+        assert advice(SyncNode(f"{bind}-{port}").start) == "widen the port range in bind"
+        monkeypatch.setenv("CRDTPUBSUB_BIND", bind)
+        assert f"share CRDTPUBSUB_BIND, {ports}" in advice(SyncNode.from_env().start)
+        assert f"share bind, {ports}" in advice(SyncNode.from_env(bind=bind).start)
+        monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", bind)
+        assert advice(SyncNode.shared).endswith("use * as the port of CRDTPUBSUB_ADVERTISE")
 
 
 def test_warning_names_the_line_that_reads_the_environment(
@@ -59,8 +97,9 @@ def test_warning_names_the_line_that_reads_the_environment(
 @pytest.mark.net
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("bind", ["tcp://*:{first}-{last}", "tcp://0.0.0.0:*"])
+@pytest.mark.parametrize("advertise", ["tcp://127.0.0.1:*", ""])
 def test_workers_with_the_same_variables_share_a_host(
-    bind: str, monkeypatch: pytest.MonkeyPatch
+    bind: str, advertise: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in a pod: the first has the port to which the name of the service leads."""
 
@@ -69,7 +108,7 @@ def test_workers_with_the_same_variables_share_a_host(
         first = free_port(count=4)
         for name, text in {
             "BIND": bind.format(first=first, last=first + 3),
-            "ADVERTISE": "tcp://127.0.0.1:*",
+            "ADVERTISE": advertise,
             "SEEDS": f"dns://localhost:{first}",
             "NAME": "web-0",
             "SECRET": SECRET,

@@ -1,0 +1,101 @@
+"""The address that a node advertises: chosen by the route to a seed, and followed if it changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from crdtpubsub import system
+from crdtpubsub.discovery import Seeds
+from crdtpubsub.errors import BindError
+from crdtpubsub.transport.base import Transport
+from crdtpubsub.transport.endpoints import is_everywhere, is_for_this_host, is_here, source_to
+from crdtpubsub.transport.options import is_interface, needs_ipv6
+
+_DEFAULT_ROUTES: Final = ("tcp://198.51.100.1:1", "tcp://[2001:db8::1]:1")
+"""Addresses that no network has (RFC 5737, RFC 3849). Their route is looked up; nothing is sent."""
+
+
+class OwnAddress:
+    """Updates the advertised endpoint when DHCP, a VPN or Wi-Fi changes the machine's address.
+
+    An address is monitored only if the machine had it at startup: any other address belongs to a
+    proxy or a NAT. If the initial address returns, the node advertises it again.
+
+    Attributes:
+        endpoint: the endpoint to advertise.
+        lost: whether the machine has lost that address, and no replacement was found.
+        provisional: whether the address is to come from the route to a seed, and none has one yet.
+    """
+
+    def __init__(self, bind: str, bound: str, advertise: str | None) -> None:
+        """Take the configured endpoint, the endpoint actually bound, and the one to advertise."""
+        self.lost = False
+        self.provisional = advertise is None and is_everywhere(bind)
+        self._bind = bind
+        self._bound = [bound]
+        self._advertise(advertise or bound)
+
+    def _advertise(self, endpoint: str) -> None:
+        self.endpoint = self._initial = endpoint
+        self._watched = not is_for_this_host(endpoint) and is_here(endpoint)
+
+    def derive(self, seeds: Seeds) -> None:
+        """Advertise the address from which this host reaches the first seed that is not loopback.
+
+        A name may not resolve yet, or resolve to loopback on the seed's own host, as on Debian.
+        The default route then stands in, unless the user has named only loopback seeds.
+        """
+        host = self._source_to(seeds.current)
+        self.provisional = host is None
+        if host is None and not all(map(is_for_this_host, seeds.given)):
+            host = self._source_to(_DEFAULT_ROUTES)
+        self._advertise(_with_host(self._bound[0], host or "127.0.0.1"))
+
+    def _source_to(self, endpoints: Iterable[str]) -> str | None:
+        """Return the first source address, of a family that the wildcard `bind` accepts."""
+        has_ipv6 = needs_ipv6(self._bind)
+        far = [endpoint for endpoint in endpoints if not is_for_this_host(endpoint)]
+        return source_to(endpoint for endpoint in far if has_ipv6 or "[" not in endpoint)
+
+    def poll(self, transport: Transport, peers: Iterable[str]) -> bool:
+        """Replace the address if the machine lost it; return whether an attribute changed.
+
+        `peers` are the endpoints that this node must reach from the new address.
+        """
+        if self.provisional or not self._watched:
+            return False
+        before = self.endpoint, self.lost
+        if is_here(self._initial):
+            self.endpoint, self.lost = self._initial, False
+        elif is_here(self.endpoint):
+            self.lost = False
+        else:
+            host = self._find_replacement(transport, peers)
+            self.lost = host is None
+            if host is not None:
+                self.endpoint = _with_host(self._initial, host)
+        return before != (self.endpoint, self.lost)
+
+    def _find_replacement(self, transport: Transport, peers: Iterable[str]) -> str | None:
+        """Return another local address at which this node listens, binding it if necessary."""
+        if is_everywhere(self._bind):
+            return self._source_to(peers)
+        if not is_interface(self._bind):
+            return None
+        host = system.address_of_interface(self._bind.removeprefix("tcp://").rpartition(":")[0])
+        if host is None:
+            return None
+        bound = _with_host(self._bound[0], host)
+        if bound not in self._bound:
+            try:
+                transport.bind(bound)
+            except BindError:
+                return None
+            self._bound.append(bound)
+        return host
+
+
+def _with_host(endpoint: str, host: str) -> str:
+    host = f"[{host}]" if ":" in host else host
+    return f"tcp://{host}:{endpoint.rpartition(':')[2]}"
