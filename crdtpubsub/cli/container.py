@@ -10,7 +10,7 @@ The command uses the address of the service, with its own port and name:
 from __future__ import annotations
 
 from crdtpubsub.system import address_of_interface
-from crdtpubsub.transport.endpoints import each_port, is_everywhere
+from crdtpubsub.transport.endpoints import each_port, is_everywhere, is_for_this_host, is_here
 from crdtpubsub.transport.options import is_interface
 
 
@@ -20,8 +20,6 @@ def own_endpoints(bind: str | None, advertise: str | None) -> tuple[str | None, 
         return None, None
     host, _, port = bind.rpartition(":")
     low, _, high = port.partition("-")
-    if "/" in port or (high and not (low.isdecimal() and high.isdecimal())):
-        return bind, advertise  # no valid port, which `start` reports
     # A firewall may name the range, and the seeds of others its first port.
     own = f"{int(low) + 1}-{high}" if high and int(low) < int(high) else "*"
     if advertise is None or not advertise.startswith("tcp://"):
@@ -41,3 +39,18 @@ def service_endpoint(bind: str | None) -> str | None:
         address = address_of_interface(host)
         return address and f"tcp://{address}:{port}"
     return f"tcp://127.0.0.1:{port}" if is_everywhere(endpoint) else endpoint
+
+
+def is_of_service(endpoint: str, bind: str | None, own: str) -> bool:
+    """Return whether the node at `endpoint` belongs to the service in this container.
+
+    Args:
+        endpoint: what that node advertises.
+        bind: where the service listens. On loopback, the other nodes are on this host too.
+        own: what this command advertises.
+    """
+    if bind is None:
+        return False
+    if is_for_this_host(bind):
+        return endpoint == service_endpoint(bind)
+    return is_here(endpoint) or endpoint.rpartition(":")[0] == own.rpartition(":")[0]

@@ -5,21 +5,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections import Counter
+from collections.abc import Collection
 from typing import Final
 
-from crdtpubsub import Address, Events, Node, Outcome, Peer, Unanswered, system
+from crdtpubsub import Address, Events, Node, NodeId, Outcome, Peer, Unanswered, system
+from crdtpubsub.api.validation import read_seeds
+from crdtpubsub.cli.container import is_of_service
 from crdtpubsub.cli.options import Subparsers
 from crdtpubsub.cli.output import print_json, print_line
-from crdtpubsub.cli.probe import Seen, probe
+from crdtpubsub.cli.probe import Seen, probe, probe_each
 from crdtpubsub.cli.session import (
     add_verb,
     cluster_of,
+    given_seeds,
     make_node,
     patience_s,
     secret_of,
     seeds_of,
+    service_bind,
 )
 from crdtpubsub.discovery import default_secret, rendezvous
+from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.endpoints import is_for_this_host
 
@@ -30,18 +36,22 @@ SETTLE_S: Final = 1.0
 LARGE_BYTES: Final = 12_000
 """A message that fills a packet on any network, also with jumbo frames."""
 
+_Answers = dict[str, NodeId]
+"""Address -> the node that has answered there."""
+
 
 def add_parser(subparsers: Subparsers) -> None:
     parser = add_verb(
         subparsers, "doctor", _run,
         summary="diagnose why nodes do not discover each other",
-        description="Connect to each ENDPOINT (or --seed), then join the cluster, and report every "
-        "problem. Use the same options as the node that finds no others. With --bind on the "
+        description="Connect to each address of each ENDPOINT (or --seed), then join the cluster, "
+        "and report every problem. Seeds that lead only to the service in this container are a "
+        "problem too. Use the same options as the node that finds no others. With --bind on the "
         "address that other nodes have as a seed, it also reports what is wrong with the nodes "
         "that connect to it. Exit 0: no problem was found.",
         examples="doctor\n"
         "doctor tcp://10.0.0.5:7400 dns://fleet:7400\n"
-        "doctor tcp://10.0.0.5:7400 --bind 'tcp://10.0.0.9:*' --secret-file key",
+        "doctor tcp://10.0.0.5:7400 --bind 'tcp://*:*' --secret-file key",
     )  # fmt: skip
     parser.add_argument(
         "endpoints", metavar="ENDPOINT", nargs="*",
@@ -71,29 +81,38 @@ class _Findings:
 
 async def _run(args: argparse.Namespace) -> int:
     findings = _Findings(as_json=args.json)
-    args.seed = endpoints = seeds_of(args, *args.endpoints)
+    with spelling({"seeds": "ENDPOINT"}):
+        named = read_seeds(args.endpoints)
+    has_seeds = bool(named or given_seeds(args))
+    endpoints = [*named, *seeds_of(args)]
     secret = bool(secret_of(args) or default_secret(cluster_of(args), endpoints, local=False))
-    probes = dict(
-        zip(endpoints, await asyncio.gather(*(probe(e, PROBE_S) for e in endpoints)), strict=True)
-    )
-    candidates = [e for e, seen in probes.items() if _check_probe(findings, e, seen, secret=secret)]
+    candidates = await _check_seeds(findings, endpoints, secret=secret)
+    args.seed = [*dict.fromkeys([*endpoints, *candidates])]  # the next lookup may omit some
     node = make_node(args, "doctor")
     notices = node.events()
     async with node:
-        await _check_own_endpoint(findings, node, endpoints)
+        await _check_own_endpoint(findings, node, candidates)
         unanswered: dict[str, str] = {}
         reader = asyncio.create_task(_read(notices, unanswered))
-        await _wait_for_peers(node, candidates, patience_s(args))
+        answered = await _wait_for_peers(node, candidates, patience_s(args))
         reader.cancel()
-        await _check_peers(findings, node)
         linked = [peer for peer in node.peers() if peer.linked]
+        own = [x for x in linked if is_of_service(x.endpoint, service_bind(), node.endpoint)]
+        await _check_peers(findings, node, answered, own)
         await asyncio.gather(*(_check_path(findings, node, p, patience_s(args)) for p in linked))
         _check_incoming(findings, node)
-        silent = [] if linked else candidates
-        for endpoint in silent:
-            await _diagnose_silent(findings, args, node, endpoint, unanswered.get(endpoint, ""))
+        silent = [address for address in candidates if address not in answered]
+        causes = [_diagnose_silent(args, node, x, unanswered.get(x, "")) for x in silent]
+        for address, cause in zip(silent, await asyncio.gather(*causes), strict=True):
+            findings.report(candidates[address], *cause)
         if not linked and not endpoints and args.bind is None:
             _check_directory(findings, cluster_of(args))
+    if has_seeds and own and own == linked:
+        findings.report(
+            "cluster", "alone",
+            "only the nodes of this container or host were reached. That is expected only if no "
+            "other one is running; otherwise check that the seeds lead to the others",
+        )  # fmt: skip
     if not linked and not findings.wrong:
         findings.report(
             "cluster", "nobody",
@@ -102,6 +121,25 @@ async def _run(args: argparse.Namespace) -> int:
             f"cluster name and {system.RUNTIME_VARIABLE}, or name a node with --seed",
         )  # fmt: skip
     return 1 if findings.wrong else 0
+
+
+async def _check_seeds(findings: _Findings, seeds: list[str], *, secret: bool) -> dict[str, str]:
+    """Probe each address of each seed. Return those where a node may answer, with their labels."""
+    results = await asyncio.gather(*(probe_each(seed, PROBE_S) for seed in seeds))
+    candidates, probed = {}, set[str]()
+    for seed, by_address in zip(seeds, results, strict=True):
+        families = {"[" in address for address, seen in by_address.items() if not seen.problem}
+        for address, seen in by_address.items():
+            if address in probed:
+                continue
+            probed.add(address)
+            label = seed if address == seed else f"{address} ({seed})"
+            if families and ("[" in address) not in families:
+                words = "the name also has this address, but its nodes use the other IP version"
+                findings.report(label, "unused", words, ok=True)
+            elif _check_probe(findings, label, seen, secret=secret):
+                candidates[address] = label
+    return candidates
 
 
 def _check_probe(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool) -> bool:
@@ -122,7 +160,7 @@ def _check_probe(findings: _Findings, endpoint: str, seen: Seen, *, secret: bool
     return False
 
 
-async def _check_own_endpoint(findings: _Findings, node: Node, endpoints: list[str]) -> None:
+async def _check_own_endpoint(findings: _Findings, node: Node, seeds: Collection[str]) -> None:
     """Report whether other nodes can connect to the endpoint that this node advertises."""
     advertised = node.endpoint
     seen = await probe(advertised, PROBE_S)
@@ -132,12 +170,12 @@ async def _check_own_endpoint(findings: _Findings, node: Node, endpoints: list[s
             "this node advertises this endpoint, which is unreachable even from this host: "
             f"{seen.complaint}. Correct --advertise",
         )  # fmt: skip
-    far = [e for e in endpoints if not is_for_this_host(e)]
+    far = [seed for seed in seeds if not is_for_this_host(seed)]
     if far and is_for_this_host(advertised):
         findings.report(
             advertised, "advertised",
             f"this node advertises this endpoint, and {far[0]} on another host cannot connect to "
-            "it: pass --bind or --advertise with an address of this host",
+            "it: set CRDTPUBSUB_BIND or --bind to an address of this host, or to 'tcp://*:*'",
         )  # fmt: skip
 
 
@@ -147,32 +185,45 @@ async def _read(notices: Events, unanswered: dict[str, str]) -> None:
             unanswered[notice.endpoint] = notice.about
 
 
-async def _wait_for_peers(node: Node, candidates: list[str], within_s: float) -> None:
-    """Wait until all nodes are met and no new one appears, or the time is over."""
+async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: float) -> _Answers:
+    """Wait until all addresses and nodes are met and no new one appears, or the time is over."""
     until = monotonic() + within_s
     quiet_since, before = monotonic(), node.peers()
-    while (now := monotonic()) < until:
-        if (peers := node.peers()) != before:
+    answered: _Answers = {}
+    while True:
+        now, peers = monotonic(), node.peers()
+        answered |= _answers(node)
+        if peers != before:
             quiet_since, before = now, peers
-        if now - quiet_since >= SETTLE_S and _all_met(node, candidates):
-            return
+        links = [peer.linked for peer in peers if peer.state == "alive"]
+        all_met = links and all(links) and answered.keys() >= {*addresses}
+        if now >= until or (all_met and now - quiet_since >= SETTLE_S):
+            return {address: answered[address] for address in addresses if address in answered}
         await asyncio.sleep(POLL_S)
 
 
-def _all_met(node: Node, candidates: list[str]) -> bool:
-    peers = [peer for peer in node.peers() if peer.state == "alive"]
-    if not peers or not all(peer.linked for peer in peers):
-        return False
-    found = {peer.endpoint for peer in peers}
-    return all(endpoint in found or endpoint.startswith("dns:") for endpoint in candidates)
+def _answers(node: Node) -> _Answers:
+    """Return the nodes by the endpoints that they advertise, and by the seeds that led to them."""
+    core = node._runtime.core  # noqa: SLF001
+    cluster = core.engine.cluster
+    with core.lock:
+        peers = {peer.endpoint: peer.node for peer in cluster.peers.values()}
+        return peers | cluster.aliases | dict.fromkeys(cluster.mine, node.id)
 
 
-async def _check_peers(findings: _Findings, node: Node) -> None:
+async def _check_peers(
+    findings: _Findings, node: Node, answered: _Answers, own: Collection[Peer]
+) -> None:
     """Report the nodes that were met, those that cannot be reached, and shared names."""
     peers = node.peers()
     for peer in peers:
         if peer.linked:
-            findings.report(_label(peer), "met", f"discovered at {peer.endpoint}", ok=True)
+            words = f"discovered at {peer.endpoint}"
+            if seeds := [x for x in answered if answered[x] == peer.node and x != peer.endpoint]:
+                words += f", through {', '.join(seeds)}"
+            if peer in own:
+                words += ", in this container or host"
+            findings.report(_label(peer), "met", words, ok=True)
             continue
         seen = await probe(peer.endpoint, PROBE_S)
         findings.report(
@@ -243,26 +294,20 @@ def _check_incoming(findings: _Findings, node: Node) -> None:
 
 
 async def _diagnose_silent(
-    findings: _Findings, args: argparse.Namespace, node: Node, endpoint: str, about: str
-) -> None:
-    """Report a node that accepts connections, with a secret like this one, but does not answer."""
+    args: argparse.Namespace, node: Node, endpoint: str, about: str
+) -> tuple[str, str]:
+    """Return the finding and its words for a node that accepts connections, and is not met."""
     if secret_of(args) is not None and "secret" in about:
-        findings.report(endpoint, "secret", f"the secrets differ: {about}")
-        return
+        return "secret", f"the secrets differ: {about}"
     cluster = cluster_of(args)
     if cluster != "default" and await _is_in_default(args, endpoint):
-        findings.report(
-            endpoint, "cluster",
-            f"that node is in another cluster: 'default', and this one is in {cluster!r}",
-        )  # fmt: skip
-        return
-    findings.report(
-        endpoint, "silent",
+        return "cluster", f"that node is in another cluster: 'default', and this one in {cluster!r}"
+    return "silent", (
         f"that node accepts connections, but does not answer: it is busy, is not in cluster "
         f"{cluster!r}, has another version, or cannot connect to {node.endpoint}, which this node "
         "advertises. To find out which, run `crdtpubsub node` here, and on the other host "
-        f"`crdtpubsub doctor {node.endpoint}`",
-    )  # fmt: skip
+        f"`crdtpubsub doctor {node.endpoint}`"
+    )
 
 
 async def _is_in_default(args: argparse.Namespace, endpoint: str) -> bool:

@@ -7,6 +7,9 @@ import math
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from crdtpubsub.errors import InvalidNameError, short_repr
+from crdtpubsub.names import check_label
+
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  # noqa: SLF001
 
 
@@ -39,6 +42,14 @@ def verb_parser(
     )  # fmt: skip
     parser.set_defaults(verb=parser)
     return parser
+
+
+def valid_name(text: str) -> str:
+    """Read a name, so that an error names its option."""
+    try:
+        return check_label(text)
+    except InvalidNameError as error:
+        raise argparse.ArgumentTypeError(f"{error.complaint}, in {short_repr(text)}") from None
 
 
 def whole(low: int, high: int | None = None) -> Callable[[str], int]:

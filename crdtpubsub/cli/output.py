@@ -12,6 +12,8 @@ from functools import partial
 from io import TextIOWrapper
 from typing import Final
 
+from crdtpubsub.support.text import escape
+
 STDERR: Final = 2
 DEPTH_MAX: Final = 100
 """What is nested deeper is shown as `...`: Python and most JSON parsers go a few hundred deep."""
@@ -75,11 +77,7 @@ def jsonable(data: object, *, finite: bool = False, depth: int = 0) -> object:
 def printable(data: object) -> str:
     """Format `data` on one line, with terminal control characters escaped."""
     text = data if isinstance(data, str) else json.dumps(jsonable(data), ensure_ascii=False)
-    if text.isprintable():
-        return text
-    return "".join(
-        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
-    )
+    return escape(text)
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

@@ -7,6 +7,7 @@ import json
 
 from crdtpubsub import ConfigError, system
 from crdtpubsub.cli import stdin
+from crdtpubsub.wire.payload import check_headers
 
 
 def add_data(parser: argparse.ArgumentParser) -> None:
@@ -64,4 +65,8 @@ def header(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise argparse.ArgumentTypeError(f"must be KEY=VALUE, got {text!r}")
+    try:
+        check_headers({key: value})
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
     return key, value

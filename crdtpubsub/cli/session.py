@@ -17,8 +17,10 @@ from crdtpubsub.api.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
 from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser
 from crdtpubsub.cli.output import notify
+from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
-from crdtpubsub.transport.endpoints import is_everywhere
+from crdtpubsub.transport.endpoints import is_everywhere, read_endpoint
+from crdtpubsub.transport.options import is_port_taken
 
 Verb = Callable[[argparse.Namespace], Coroutine[None, None, int]]
 
@@ -28,6 +30,12 @@ POLL_S: Final = 0.005
 SERVICE: Final = "node"
 """This command is a service: other nodes get its address as a seed."""
 NAME_MAX: Final = 60
+RUN_DOCTOR: Final = "run `crdtpubsub doctor` with the same options to find out why"
+OPTIONS: Final = {
+    "bind": "bind", "seeds": "seed", "advertise": "advertise", "name": "name", "cluster": "cluster",
+    "secret": "secret-file",
+}  # fmt: skip
+"""The option for each argument of `Node`."""
 
 
 def add_verb(
@@ -73,7 +81,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--advertise", metavar="ENDPOINT",
         help="the endpoint that other nodes connect to, if it differs from --bind; '*' stands for "
-        "the port of --bind",
+        "the port of --bind. A wildcard --bind with seeds needs none",
     )  # fmt: skip
     group.add_argument(
         "--cluster", metavar="NAME",
@@ -126,12 +134,17 @@ def make_node(args: argparse.Namespace, verb: str, **overrides: Any) -> Node:
     if "name" not in given and _from_env("name") is None:
         given["name"] = _name(verb)
     given["insecure"] = args.insecure
-    return make_from_environment(Node, given, lambda warning: _warn(args, warning))
+
+    def make(**arguments: Any) -> Node:
+        with spelling(args.spelling):
+            return Node(**arguments)
+
+    return make_from_environment(make, given, lambda warning: _warn(args, warning))
 
 
 def _stay_beside_service(args: argparse.Namespace, verb: str) -> None:
     """Fill in missing options so that a service with the same environment is not disturbed."""
-    bind, advertise = own_endpoints(_from_env("bind"), _from_env("advertise"))
+    bind, advertise = own_endpoints(service_bind(), _from_env("advertise"))
     if args.bind is None:
         args.bind, args.advertise = bind, args.advertise or advertise
     elif args.advertise is None and is_everywhere(read_bind(args.bind)):
@@ -150,12 +163,21 @@ def cluster_of(args: argparse.Namespace) -> str:
     return str(args.cluster or _from_env("cluster") or "default")
 
 
-def seeds_of(args: argparse.Namespace, *others: str) -> list[str]:
-    """Return `others` and each --seed, or else the seeds or the service in the environment."""
-    seeds = args.seed or _from_env("seeds")
-    if not seeds and (service := service_endpoint(_from_env("bind"))) is not None:
-        seeds = [service]
-    return list(read_seeds([*others, *(seeds or ())]))
+def given_seeds(args: argparse.Namespace) -> tuple[str, ...]:
+    """Return each --seed, or else the seeds in the environment."""
+    return read_seeds(args.seed or _from_env("seeds") or ())
+
+
+def seeds_of(args: argparse.Namespace) -> list[str]:
+    """Return the given seeds, or else the service in the environment."""
+    service = service_endpoint(service_bind())
+    return [*given_seeds(args)] or ([service] if service else [])
+
+
+def service_bind() -> str | None:
+    """Return where the service listens whose environment this command shares, if any."""
+    bind: str | None = _from_env("bind")
+    return bind and read_endpoint(bind, "CRDTPUBSUB_BIND", listen=True)  # also checks the port
 
 
 def secret_of(args: argparse.Namespace) -> Secrets | None:
@@ -218,7 +240,7 @@ async def wait_for_peers(node: Node, args: argparse.Namespace, *, needed: bool =
         The seconds that are left of `--timeout`.
 
     Raises:
-        TimeoutError: no other node answered, and `needed` is true.
+        TimeoutError: no other node answered, and `needed` is true. Otherwise that is printed.
     """
     within_s = patience_s(args)
     until = monotonic() + within_s
@@ -229,6 +251,8 @@ async def wait_for_peers(node: Node, args: argparse.Namespace, *, needed: bool =
             notify(f"the result may be incomplete: {error}")
         elif needed:
             raise _no_peer_error(args) from None
+        else:
+            warn_if_alone(node, args, within_s)
     return max(0.0, until - monotonic())
 
 
@@ -252,10 +276,16 @@ async def poll(holds: Callable[[], object], until: float) -> bool:
 
 
 def _no_peer_error(args: argparse.Namespace) -> TimeoutError:
-    return TimeoutError(
-        f"no other node answered within {patience_s(args):g} s; run `crdtpubsub doctor` with the "
-        "same options to find out why"
-    )
+    return TimeoutError(f"no other node answered within {patience_s(args):g} s; {RUN_DOCTOR}")
+
+
+def warn_if_alone(node: Node, args: argparse.Namespace, waited_s: float) -> None:
+    """Print a warning unless the node is connected to another one, or one has come and gone."""
+    peers = node.peers()
+    has_left = node._runtime.core.engine.cluster.met > len(peers)  # noqa: SLF001
+    if not has_left and not any(peer.linked for peer in peers):
+        advice = RUN_DOCTOR if args.seed else f"if you expect one, {RUN_DOCTOR}"
+        _warn(args, f"no other node has answered in the first {waited_s:g} s; {advice}")
 
 
 def warn_of_silent(node: Node) -> int:
@@ -272,10 +302,12 @@ def warn_of_silent(node: Node) -> int:
 
 def run_verb(name: str, verb: Verb, args: argparse.Namespace) -> int:
     """Run a command, and return its exit code; print an error as one sentence to stderr."""
+    args.spelling = _spelling_of(args)
     try:
-        return asyncio.run(_ended_by_sigterm(verb(args)))
+        with spelling(args.spelling):
+            return asyncio.run(_ended_by_sigterm(verb(args)))
     except BindError as error:
-        notify(f"{name}: {error}{'' if args.bind else _port_taken_hint(error.endpoint)}")
+        notify(f"{name}: {error}{'' if args.bind else _port_taken_hint(error)}")
         return 1
     except (ConfigError, InvalidNameError) as error:
         notify(f"{name}: {error}")
@@ -285,12 +317,22 @@ def run_verb(name: str, verb: Verb, args: argparse.Namespace) -> int:
         return 1
 
 
-def _port_taken_hint(endpoint: str) -> str:
+def _port_taken_hint(error: BindError) -> str:
     """Explain a taken port in a container, whose environment names the port of the service."""
-    if _from_env("bind") is None:
+    if not is_port_taken(error) or service_bind() is None:
         return ""
-    host = endpoint.rpartition(":")[0]
-    return f". A running service uses the port in CRDTPUBSUB_BIND; add --bind '{host}:*'"
+    host = error.endpoint.rpartition(":")[0]
+    return f". A running service may use it; add --bind '{host}:*'"
+
+
+def _spelling_of(args: argparse.Namespace) -> dict[str, str]:
+    """Name each argument of the node by its option, unless only its variable is set."""
+    names = {"insecure": "--insecure"}
+    for argument, option in OPTIONS.items():
+        variable = f"CRDTPUBSUB_{argument.upper()}"
+        is_given = vars(args)[option.replace("-", "_")] is not None
+        names[argument] = variable if os.environ.get(variable) and not is_given else f"--{option}"
+    return names
 
 
 async def _ended_by_sigterm(work: Awaitable[int]) -> int:

@@ -9,9 +9,9 @@ from typing import Final
 
 from crdtpubsub import Client, Exit, Message, Node, PayloadError, QueueFullError, Subscription
 from crdtpubsub.api.patterns import literal_wildcards
-from crdtpubsub.cli.options import Subparsers, whole
+from crdtpubsub.cli.options import Subparsers, valid_name, whole
 from crdtpubsub.cli.output import notify, print_json, printable
-from crdtpubsub.cli.session import add_verb, joined, patience_s
+from crdtpubsub.cli.session import TIMEOUT_S, add_verb, joined, patience_s, warn_if_alone
 
 ACKNOWLEDGED_S: Final = 0.3
 """A node acknowledges a received message within 250 ms."""
@@ -34,12 +34,13 @@ def add_parser(subparsers: Subparsers) -> None:
     parser.add_argument(
         "--pattern",
         action="append",
+        type=valid_name,
         default=[],
         help="also print the messages of all channels that match; the wildcard * matches any "
         "characters, and needs quotes in a shell. Requests to these channels are not received. Can "
         "be repeated",
     )
-    parser.add_argument("--id", help="the client id; by default a random one")
+    parser.add_argument("--id", type=valid_name, help="the client id; by default a random one")
     parser.add_argument(
         "--unlisted",
         action="store_true",
@@ -47,6 +48,7 @@ def add_parser(subparsers: Subparsers) -> None:
     )
     parser.add_argument(
         "--queue",
+        type=valid_name,
         metavar="GROUP",
         help="join queue group GROUP: each message goes to one member of the group",
     )
@@ -63,18 +65,24 @@ async def _run(args: argparse.Namespace) -> int:
         args.verb.error("a CHANNEL or --pattern is required")
     if args.pattern and args.queue is not None:
         args.verb.error("--pattern cannot be combined with --queue")
+    if {*args.pattern} & {*args.channels}:
+        args.verb.error("--pattern cannot be combined with a CHANNEL of the same name")
     if not args.channels and (args.echo or args.reply is not None):
         args.verb.error("--reply and --echo need a CHANNEL: a pattern receives no requests")
     async with joined(args, "sub") as node, _subscribe(node, args) as subscription:
         client, names = subscription.client, ", ".join([*args.channels, *args.pattern])
         group = f" as one of {args.queue}" if args.queue else ""
         notify(f"sub: {client.id} is in {names}{group}, on {node.endpoint}")
+        wait_s = min(patience_s(args), TIMEOUT_S)
+        check = asyncio.get_running_loop().call_later(wait_s, warn_if_alone, node, args, wait_s)
         try:
             async with asyncio.timeout(args.timeout):
                 return await _read(client, args)
         except TimeoutError:
+            warn_if_alone(node, args, wait_s)
             raise TimeoutError(f"stopped after --timeout, {args.timeout:g} s") from None
         finally:
+            check.cancel()
             if client.dropped:
                 notify(f"sub: {client.dropped} messages were lost")
 

@@ -49,6 +49,8 @@ def screen(sample: Sample, width: int, height: int, *, color: bool) -> list[str]
     nodes = sorted(sample["nodes"], key=_rank)
     dropping = [node for node in nodes if node["dropped_per_s"]][: min(CAUSES_SHOWN, height // 6)]
     causes = [(RED, _cause(node, width)) for node in dropping]
+    if not any(node["linked"] for node in nodes):
+        causes.append((YELLOW, "no other node answers; `crdtpubsub doctor` finds out why"))
     head, *rows = _node_lines(nodes, sample["observers"], width)
     room = height - 3 - len(causes) - min(CHANNEL_LINES_MIN, height // 3)
     if len(rows) > max(room, 2):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,6 +22,8 @@ from tests.support.systems import WINDOWS
 ROOT: Final = Path(__file__).resolve().parents[2]
 COMMAND: Final = (sys.executable, "-W", "error", "-m", "crdtpubsub.cli")
 WITHIN_S: Final = 60.0
+ALONE: Final = re.compile(r"crdtpubsub: no other node has answered .*\n")
+"""A command prints this whenever the test is slow to start the second node."""
 
 
 def _environment(world: str, env: dict[str, str]) -> dict[str, str]:
@@ -83,18 +86,19 @@ class Running:
         return found
 
     def word(self) -> str:
-        """Return the next line of stderr."""
+        """Return the next line of stderr, other than `ALONE`."""
         assert self.process.stderr is not None
-        return self.process.stderr.readline().rstrip("\n")
+        line = self.process.stderr.readline()
+        return self.word() if ALONE.match(line) else line.rstrip("\n")
 
     def end(self, how: signal.Signals = signal.SIGINT) -> tuple[int, str, str]:
-        """Return the exit code and the remaining stdout and stderr."""
+        """Return the exit code and the remaining stdout and stderr, without `ALONE`."""
         if WINDOWS:  # Ctrl-Break stands for SIGTERM
             self._signal_file.write_text(f"{how if how == signal.SIGINT else signal.SIGBREAK:d}")
         else:
             self.process.send_signal(how)
         out, err = self.process.communicate(timeout=WITHIN_S)
-        return self.process.returncode, out, err
+        return self.process.returncode, out, ALONE.sub("", err)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import ROOT, running
 from tests.support.nodes import Handler, serving
 from tests.support.ports import free_port
-from tests.support.systems import short_directory
+from tests.support.systems import needs_linux, short_directory
 
 pytestmark = pytest.mark.net
 SECRET = "a secret for the tests of the doctor"
@@ -129,7 +129,61 @@ def test_a_name_that_does_not_resolve(findings_of: Any, scheme: str) -> None:
 def test_doctor_probes_the_addresses_of_a_name(world: str, findings_of: Any) -> None:
     with node(world, bind=BIND) as seed:
         said = findings_of(seed.replace("tcp://127.0.0.1", "dns://localhost"), code=0)
-    assert set(said) == {"met"}
+    assert set(said) - {"unused"} == {"met"}  # localhost may also have an IPv6 address
+
+
+@needs_linux("the addresses 127.0.0.2 and above")
+def test_doctor_reports_each_address_of_a_name(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As in Compose, where the name of the service also leads to the container's own node."""
+    port, resolve = free_port(), socket.getaddrinfo
+    hosts = [f"127.0.0.{number}" for number in range(1, 6)]
+
+    def name_server(host: Any, *args: Any, **options: Any) -> list[Any]:
+        is_lookup = host == b"app" and not options.get("flags")
+        names = [*hosts, "::1"] if is_lookup else [host]
+        return [found for name in names for found in resolve(name, *args, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", name_server)
+    own, good, wrong, plain, gone = (f"tcp://{host}:{port}" for host in hosts)
+    for name, text in {"BIND": own, "SEEDS": f"dns://app:{port}", "SECRET": SECRET}.items():
+        monkeypatch.setenv(f"CRDTPUBSUB_{name}", text)
+    with (
+        SyncNode(own, secret=SECRET),
+        SyncNode(good, secret=SECRET),
+        SyncNode(wrong, secret=SECRET + " of others"),
+        SyncNode(plain),
+    ):
+        for timeout_s in (2, 8, 32):
+            assert main(["doctor", "--json", "--timeout", str(timeout_s)]) == 1
+            said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+            if not {"silent", "alone"} & {one["finding"] for one in said}:
+                break
+
+    def findings(address: str) -> list[tuple[str, bool]]:
+        return [(x["finding"], x["ok"]) for x in said if address in x["about"] + x["words"]]
+
+    assert findings(own) == findings(good) == [("met", True)]
+    assert findings(wrong) == findings(plain) == [("secret", False)]
+    assert findings(gone) == [("nothing_listens", False)]
+    assert findings(f"tcp://[::1]:{port}") == [("unused", True)]
+    assert len(said) == 6
+
+
+@pytest.mark.usefixtures("private_network")
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
+def test_own_node_of_the_container_is_no_success(
+    findings_of: Any, monkeypatch: pytest.MonkeyPatch, host: str
+) -> None:
+    port = free_port()
+    monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://{host}:{port}")
+    monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
+    monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
+    with SyncNode.from_env():
+        said = findings_of("--timeout", "30")
+    assert said.keys() == {"met", "alone"}
+    assert said["met"].endswith("in this container or host")
 
 
 def test_doctor_recognises_a_listener_that_is_no_node(findings_of: Any) -> None:

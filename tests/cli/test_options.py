@@ -97,6 +97,34 @@ def test_error_names_an_invalid_environment_variable(world: str, variable: str, 
     assert f"CRDTPUBSUB_{variable}" in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("command", "names"),
+    [
+        ("peers --bind 7400", "--bind"),
+        ("peers --bind 10.0.0.5:7400", "--bind --secret-file --insecure"),
+        ("node --bind 0.0.0.0:7400 --insecure", "--bind --advertise --seed"),
+        ("node --bind ipc://a --advertise web:*", "--advertise --bind"),
+        ("node --bind tcp://127.0.0.1:99999", "--bind"),
+        ("peers --advertise 0.0.0.0:7400", "--advertise"),
+        ("peers --seed web", "--seed"),
+        ("doctor --seed web", "--seed"),
+        ("doctor web", "ENDPOINT"),
+        ("peers --name ''", "--name"),
+        ("peers --cluster ''", "--cluster"),
+        ("sub room --id ''", "--id"),
+        ("sub room --queue ''", "--queue"),
+        ("sub --pattern ''", "--pattern"),
+        ("sub a* --pattern a*", "--pattern CHANNEL"),
+        pytest.param(f"pub room hello --header a={'x' * 5000}", "--header", id="long header"),
+    ],
+)
+def test_error_names_the_option_as_it_is_typed(world: str, command: str, names: str) -> None:
+    done = run(world, *shlex.split(command))
+    assert done.returncode in (1, 2)
+    error = done.stderr.splitlines()[-1]
+    assert re.findall(r"--[a-z-]+|\b[A-Z_]{7,}\b|\b[a-z]+=|Node\(", error) == names.split()
+
+
 @net
 def test_cli_reads_the_environment_like_a_node_and_options_win(world: str) -> None:
     with SyncNode("tcp://127.0.0.1:*", name="there", cluster="blue") as node:
@@ -349,6 +377,7 @@ def test_cli_bench_also_writes_its_result_to_a_file(
 
 
 @pytest.mark.parametrize("port", ["a-b", "-1", "7400-x"])
-def test_invalid_port_of_the_service_is_left_for_start_to_report(port: str) -> None:
-    bind = f"tcp://127.0.0.1:{port}"
-    assert own_endpoints(bind, None) == (bind, None)
+def test_invalid_port_of_the_service_names_its_variable(world: str, port: str) -> None:
+    done = run(world, "peers", CRDTPUBSUB_BIND=f"tcp://127.0.0.1:{port}")
+    assert done.returncode == 2
+    assert done.stderr.startswith("crdtpubsub: peers: CRDTPUBSUB_BIND must be ")
