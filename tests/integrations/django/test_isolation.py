@@ -131,3 +131,12 @@ async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
         "reached     web: runs consumers",
     ]
     assert "another container" in advice
+
+
+@async_test
+async def test_command_escapes_the_names_of_processes() -> None:
+    django.setup()
+    output = StringIO()
+    await ChannelLayer(node=await Node.shared(name="web\u202e")).new_channel()
+    await asyncio.to_thread(call_command, "check_channel_layer", stdout=output)
+    assert r"web\u202e: " in output.getvalue()

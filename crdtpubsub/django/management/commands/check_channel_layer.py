@@ -12,6 +12,7 @@ from crdtpubsub import Scope
 from crdtpubsub.api.starting import wait_until_known
 from crdtpubsub.django.channel_layer import ChannelLayer
 from crdtpubsub.django.isolation import causes, describe_peers
+from crdtpubsub.support.text import escape
 
 WAIT_S: Final = 10.0
 """The longest wait for processes that are slow to answer."""
@@ -42,13 +43,14 @@ class Command(BaseCommand):  # type: ignore[misc,unused-ignore]
         scope = asyncio.run(_join(backend))
         peers = describe_peers(scope)
         for peer, reached, text in peers:
-            self.stdout.write(f"{'reached    ' if reached else 'NOT reached'} {peer.name}: {text}")
+            verdict = "reached    " if reached else "NOT reached"
+            self.stdout.write(escape(f"{verdict} {peer.name}: {text}"))
         if not any(reached for _, reached, _ in peers):
             raise CommandError(
                 "no process of this project was reached. A server starts its node with its first "
-                f"consumer, so connect a client first. {causes(scope)}"
+                f"consumer, so connect a client first. {escape(causes(scope))}"
             )
-        self.stdout.write(f"Is a process missing? {causes(scope)}")
+        self.stdout.write(f"Is a process missing? {escape(causes(scope))}")
 
 
 async def _join(layer: ChannelLayer) -> Scope:
