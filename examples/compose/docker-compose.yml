@@ -6,7 +6,7 @@ services:
     deploy:
       replicas: 3
     environment:
-      CRDTPUBSUB_BIND: tcp://eth0:7400-7431
+      CRDTPUBSUB_BIND: tcp://*:7400-7431
       CRDTPUBSUB_SEEDS: dns://app:7400
       CRDTPUBSUB_SECRET: ${CRDTPUBSUB_SECRET:?crdtpubsub keygen prints one}
     healthcheck:

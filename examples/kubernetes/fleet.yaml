@@ -45,18 +45,12 @@ spec:
             httpGet: {path: /ready, port: http}
             timeoutSeconds: 5
           env:
-            - name: POD_IP
-              valueFrom:
-                fieldRef:
-                  fieldPath: status.podIP
             - name: CRDTPUBSUB_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
             - name: CRDTPUBSUB_BIND
               value: tcp://*:7400-7431
-            - name: CRDTPUBSUB_ADVERTISE
-              value: tcp://$(POD_IP):*
             - name: CRDTPUBSUB_SEEDS
               value: dns://fleet:7400
             - name: CRDTPUBSUB_SECRET

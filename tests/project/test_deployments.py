@@ -50,6 +50,11 @@ def find(pattern: str, text: str) -> str:
     return found
 
 
+def compose_recipe() -> str:
+    """Return the first recipe of the page, which `tests/discovery/test_containers.py` runs."""
+    return page("compose").partition("```yaml\n")[2].partition("```")[0]
+
+
 def image_command() -> list[str]:
     return json.loads(find(r"^CMD (.+)$", example("Dockerfile")))
 
@@ -71,7 +76,6 @@ def systemd(address: str) -> Instance:
     unit = example("systemd/fleet.service")
     assert f". {find(r'^EnvironmentFile=(.+)$', unit)};" in page("systemd")
     variables = dict(re.findall(r"^(\w+)=(.*)$", example("systemd/fleet.env"), re.MULTILINE))
-    variables["CRDTPUBSUB_BIND"] = variables["CRDTPUBSUB_BIND"].replace("10.0.0.5", address)
     seeds = variables["CRDTPUBSUB_SEEDS"]
     variables["CRDTPUBSUB_SEEDS"] = seeds.replace("10.0.0.5", "10.8.0.1").replace(
         "10.0.0.6", "10.8.0.2"
@@ -120,14 +124,10 @@ def kubernetes(address: str) -> Instance:
     given: dict[str, str] = {}
     for entry in container["env"]:
         match entry:
-            case {"value": value}:  # Kubernetes expands only the variables defined above
-                for known, text in given.items():
-                    value = value.replace(f"$({known})", text)
-                assert "$(" not in value, f"{entry['name']} needs what is defined below it"
+            case {"value": value}:
                 given[entry["name"]] = value
-            case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                fields = {"status.podIP": address, "metadata.name": f"fleet-{address[-1]}"}
-                given[entry["name"]] = fields[path]
+            case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
+                given[entry["name"]] = f"fleet-{address[-1]}"
             case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
                 assert f"create secret generic {name} --from-literal={key}=" in page("kubernetes")
                 given[entry["name"]] = SECRET
@@ -155,7 +155,7 @@ def ecs(address: str) -> Instance:
     (container,) = task["containerDefinitions"]
     namespace = find(r"DNS namespace `(.+?)`", page("ecs"))
     return Instance(
-        container["command"],
+        image_command(),
         {entry["name"]: entry["value"] for entry in container["environment"]}
         | {entry["name"]: SECRET for entry in container["secrets"]},
         grace_s=container["stopTimeout"],
@@ -173,9 +173,8 @@ def test_grace_period_is_longer_than_the_drain(platform: Callable[[str], Instanc
     assert platform("10.8.0.1").grace_s > app.DRAIN_S
 
 
-@pytest.mark.parametrize("address", ["10.0.0.5", "fd00::5"])
-def test_pod_variables_are_valid(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in kubernetes(address).environment.items():
+def test_pod_variables_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in kubernetes("10.0.0.5").environment.items():
         monkeypatch.setenv(name, value)
     assert Node.from_env().name == "fleet-5"  # a variable that is not read would warn
 
@@ -373,6 +372,12 @@ def test_manifest_matches_its_schema(path: str) -> None:
         assert word in text
         with pytest.raises(Exception, match=rejection):
             check(text.replace(word, f"x{word}"))
+
+
+@pytest.mark.nightly
+@pytest.mark.outside
+def test_recipe_with_a_shared_volume_matches_the_compose_schema() -> None:
+    check_compose(compose_recipe())
 
 
 @pytest.mark.nightly

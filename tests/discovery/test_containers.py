@@ -1,0 +1,161 @@
+"""Local discovery in containers: with a shared volume, and with an unusable /tmp.
+
+A container here is a process with its own mounts, network, host name and process ids.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from tests.project.test_deployments import compose_recipe
+from tests.support import tools
+from tests.support.nodes import WAIT_S
+from tests.support.releases import RELEASES, ROOT, unpack_release
+
+pytestmark = pytest.mark.net
+
+UID: Final = 1_000_650_000  # as OpenShift assigns it: without a home or an entry in /etc/passwd
+UNSHARE: Final = ("unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc")
+
+PROGRAM: Final = f"""
+import ctypes, json, os, subprocess, sys
+from crdtpubsub import ConfigError, SyncNode
+
+with SyncNode("ipc://@imports") as a, SyncNode(seeds=[a.endpoint], bind="ipc://@too") as b:
+    b.met(timeout=60)  # the mounts and the other user may hide the modules
+subprocess.run(["sh", "-ec", sys.argv[1]], check=True)
+os.setuid({UID})
+ctypes.CDLL(None).prctl(1, 9)  # restore what `--kill-child` has set: SIGKILL when the parent ends
+try:
+    with SyncNode.from_env() as node:
+        client = node.client(sys.argv[2])
+        client.join("room")
+        print(json.dumps(node.endpoint), flush=True)
+        for line in sys.stdin:
+            print(json.dumps(eval(line)), flush=True)
+except ConfigError as error:
+    print(json.dumps(str(error)))
+"""
+
+
+class Container:
+    """A process with a node, which evaluates expressions."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+        self.first_line = json.loads(process.stdout.readline())
+
+    def ask(self, expression: str) -> Any:
+        print(expression, file=self.process.stdin, flush=True)
+        return json.loads(self.process.stdout.readline())
+
+    def waits_for_members(self, *ids: str) -> None:
+        wanted = f"sorted(m.id for m in node.members('room')) == {sorted(ids)}"
+        assert self.ask(f"any({wanted} for _ in node.watch('room'))")
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[..., Container]]:
+    if why_not := tools.missing("unshare"):
+        pytest.skip(why_not)
+    if os.geteuid() != 0 or subprocess.run([*UNSHARE, "true"], check=False).returncode:
+        pytest.skip("namespaces need root")
+    with ExitStack() as stack:
+
+        def start(name: str, mounts: str, code: Path = ROOT, **variables: str) -> Container:
+            process = subprocess.Popen(
+                [*UNSHARE, sys.executable, "-c", PROGRAM, f"{mounts}; hostname {name}", name],
+                cwd=code, env={"PATH": os.environ["PATH"], **variables}, text=True,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            )  # fmt: skip
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return Container(process)
+
+        yield start
+
+
+def directory(path: Path, mode: int) -> Path:
+    path.mkdir()
+    path.chmod(mode)
+    return path
+
+
+def tmpfs(path: str, options: str) -> str:
+    return f"mount -t tmpfs -o {options} tmpfs {path}"
+
+
+def test_containers_that_share_a_volume_need_no_other_setting(
+    start: Callable[..., Container], tmp_path: Path
+) -> None:
+    """The volume and the variables are those of the manual's first Compose recipe."""
+    recipe = pytest.importorskip("yaml").safe_load(compose_recipe())
+    service = recipe["services"]["web"]
+    assert recipe["services"]["worker"] | {"image": service["image"]} == service
+    name, target = service["volumes"][0].split(":")
+    mode = recipe["volumes"][name]["driver_opts"]["o"].removeprefix("mode=")
+    volume, variables = directory(tmp_path / "volume", int(mode, 8)), service["environment"]
+    mounts = f"""{tmpfs("/run", "mode=755")}; mkdir {target}; mount --bind {volume} {target}
+        {tmpfs("/tmp", "mode=1777")}; {tmpfs("/dev/shm", "mode=1777")}"""
+    web, worker, killed = (start(x, mounts, **variables) for x in ("web", "worker", "killed"))
+    for container in (web, worker, killed):
+        container.waits_for_members("web", "worker", "killed")
+    peers = web.ask(f"sorted((p.host, p.pid) for p in node.met(2, timeout={WAIT_S}))")
+    assert (web.ask("os.getpid()"), peers) == (1, [["killed", 1], ["worker", 1]])
+
+    killed.process.kill()
+    for container in (web, worker):
+        container.waits_for_members("web", "worker")
+    restarted = start("killed", mounts, **variables)
+    for container in (web, worker, restarted):
+        container.waits_for_members("web", "worker", "killed")
+    assert restarted.ask(f"node.publish('room', 'hello', confirm={WAIT_S}).members") == 3
+    assert worker.ask(f"client.get(timeout={WAIT_S}).data") == "hello"
+    assert len([*volume.glob("*/*/*.sock")]) == 3, "the socket of the killed one is removed"
+
+
+@pytest.mark.parametrize(
+    "tmp",
+    ["mode=0777", "mode=2777", "mode=1777,ro", "mode=0755"],
+    ids=["emptyDir", "emptyDir with fsGroup", "read-only", "only for root"],
+)
+def test_nodes_meet_in_shared_memory_if_tmp_is_unusable(
+    start: Callable[..., Container], tmp_path: Path, tmp: str
+) -> None:
+    shm = directory(tmp_path / "shm", 0o1777)
+    mounts = f"mount --bind {shm} /dev/shm; {tmpfs('/tmp', tmp)}"
+    one, two = start("one", mounts), start("two", mounts)
+    assert one.first_line.startswith(f"ipc:///dev/shm/crdtpubsub-{UID}/")
+    two.waits_for_members("one", "two")
+    assert (shm / f"crdtpubsub-{UID}").stat().st_mode & 0o777 == 0o700
+    assert one.ask("os.listdir('/tmp')") == []
+
+
+def test_no_unsafe_directory_is_used(start: Callable[..., Container]) -> None:
+    mounts = f"{tmpfs('/tmp', 'mode=0777')}; {tmpfs('/dev/shm', 'mode=0777')}"
+    assert "/tmp, which cannot be used: other users may rename" in start("a", mounts).first_line
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_earlier_release_is_met_in_tmp(
+    start: Callable[..., Container], tmp_path_factory: pytest.TempPathFactory, release: str
+) -> None:
+    """Also by a sandboxed service, for which the same /tmp is read-only."""
+    tmp, shm = (directory(tmp_path_factory.mktemp("host") / x, 0o1777) for x in ("tmp", "shm"))
+    mounts = f"mount --bind {shm} /dev/shm; mount --bind {tmp} /tmp"
+    new = start("new", mounts)
+    assert new.first_line.startswith(f"ipc:///tmp/crdtpubsub-{UID}/")
+    old = start("old", mounts, unpack_release(release, tmp_path_factory))
+    sandboxed = start("sandboxed", f"{mounts}; mount -o remount,bind,ro /tmp")
+    assert sandboxed.first_line.startswith("ipc:///dev/shm/")
+    for container in (new, old, sandboxed):
+        container.waits_for_members("new", "old", "sandboxed")
