@@ -99,7 +99,7 @@ def test_name_is_a_str(no_text: Any) -> None:
         ({"advertise": "tcp://host"}, "advertise"),
         pytest.param(
             {"advertise": "tcp://host:*", "bind": "ipc://path"},
-            "the port of bind",
+            "stands for the bound port",
             marks=needs_unix("ipc://"),
         ),
         ({"seeds": "tcp://127.0.0.1:7400"}, "seeds must be a list"),

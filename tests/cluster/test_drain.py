@@ -149,7 +149,9 @@ def test_drain_names_a_reader_that_died_and_what_it_lacks() -> None:
         reads.kill()
         said = read(floods)
         assert said["missing"] > 0
-        assert ended(floods)[1] == ""
+        (warning,) = ended(floods)[1].splitlines()
+        assert "message(s) for reader at" in warning
+        assert "may be lost" in warning
 
 
 def test_rolling_restart_delivers_last_messages_on_sigterm() -> None:

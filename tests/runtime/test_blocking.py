@@ -181,7 +181,7 @@ def test_control_c_leaves_a_get_at_once_and_loses_nothing() -> None:
         import os, signal, threading, time
         from crdtpubsub import SyncNode
         from tests.support.internals import expecting, mailbox_of
-        with SyncNode(seeds=["tcp://127.0.0.1:1"]) as node:
+        with SyncNode("tcp://127.0.0.1:*") as node:
             client = node.client()
             client.join("room")
             def interrupt(is_waiting):

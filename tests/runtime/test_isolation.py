@@ -11,8 +11,8 @@ from crdtpubsub import Node
 from crdtpubsub.discovery import names
 from crdtpubsub.runtime.io import isolation
 from crdtpubsub.runtime.reports import throttle
-from tests.api.test_logging import ours
 from tests.runtime.test_failures import loop_of
+from tests.runtime.test_logging import ours
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, stalled
 from tests.support.nodes import WAIT_S, nodes, until

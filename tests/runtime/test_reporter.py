@@ -13,7 +13,7 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.runtime.reports.reporter import FLAPS_LOGGED_MAX, Reporter
 from crdtpubsub.runtime.status import Status
-from tests.api.test_logging import ours
+from tests.runtime.test_logging import ours
 from tests.runtime.test_losses import Subjects
 
 PEER = NodeId("7" * 32)
