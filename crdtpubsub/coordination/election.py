@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 from collections.abc import Awaitable, Callable
@@ -19,7 +20,7 @@ from crdtpubsub import (
     SyncScope,
 )
 from crdtpubsub.api.sync import copy_docstrings_from
-from crdtpubsub.api.validation import check_handler, check_timeout, is_whole
+from crdtpubsub.api.validation import check_handler, check_interval, check_timeout, is_whole
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import loop_here, wait_until
 from crdtpubsub.coordination.election_job import GuardedJob
@@ -39,7 +40,8 @@ class Election:
     leader (split brain). `quorum` sets how many candidates a leader must see.
 
     The block can be entered once. At its end, running jobs are cancelled, and the next candidate
-    leads as soon as they have ended. The properties can be read in any thread.
+    leads as soon as they have ended. The same holds if the node drains or closes, within the time
+    limit of that call. The properties can be read in any thread.
 
     The methods that wait can raise these errors.
 
@@ -49,7 +51,9 @@ class Election:
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    def __init__(self, node: Node | Scope, name: str, *, quorum: int = 1) -> None:
+    def __init__(
+        self, node: Node | Scope, name: str, *, quorum: int = 1, grace_s: float = 0.0
+    ) -> None:
         """Configure a candidate; `async with` starts it.
 
         Args:
@@ -57,6 +61,10 @@ class Election:
             name: the name of the election, 1 to 246 bytes. The candidates are the members of the
                 channel `election:<name>`.
             quorum: lead only while this many candidates are visible, including this one.
+            grace_s: a grace period: the leader keeps its term through a pause of this many seconds,
+                such as a C call that holds the GIL. The others wait that much longer for a silent
+                leader, but not for a dead one. The smallest value of all candidates applies, and at
+                most `Config.forget_after_s`. 0: a pause of 2 s ends the term.
 
         Raises:
             ConfigError, InvalidNameError: an argument is not valid.
@@ -69,8 +77,9 @@ class Election:
             )
         if quorum is True or not is_whole(quorum):
             raise ConfigError(f"quorum must be an integer of at least 1, got {short_repr(quorum)}")
+        check_interval(grace_s, "grace_s")
         self._name = check_label(name)
-        self._thread = ElectionThread(node, check_channel(_PREFIX + name), quorum)
+        self._thread = ElectionThread(node, check_channel(_PREFIX + name), quorum, grace_s)
         self._pid: int | None = None  # of the process that has entered the block
 
     def __repr__(self) -> str:
@@ -104,7 +113,7 @@ class Election:
         return self._thread.member if self.is_leader else self._thread.leader
 
     async def won(self, *, timeout: float | None = None) -> None:
-        """Wait until this candidate leads.
+        """Wait until this candidate leads. One whose job has failed stands for election again.
 
         Args:
             timeout: seconds to wait; None waits forever.
@@ -116,6 +125,7 @@ class Election:
         Cancelling this call changes nothing.
         """
         check_timeout(timeout)
+        self._stand()
         if await self._next_term(timeout) is None:
             raise ClosedError(f"election {self._name!r} has ended, or its node or scope is closed")
 
@@ -149,11 +159,14 @@ class Election:
         The call returns when the job returns while this candidate leads, or when the election, its
         node or its scope is closed. The leadership lasts until the end of the `async with` block.
 
+        If the job raises, this candidate yields the leadership as soon as there is a standby. It
+        stands for election again at the next call of `run` or `won`.
+
         Args:
             job: an async function without arguments. It runs in the task of this call.
 
         Raises:
-            Exception: an error from `job`, which is then not started again.
+            Exception: an error from `job`, which this call does not start again.
 
         If cancelled, the job is cancelled.
         """
@@ -181,6 +194,10 @@ class Election:
                 "new election in this process"
             )
 
+    def _stand(self) -> None:
+        self._check_entered()
+        self._thread.stand()
+
     async def _next_term(self, timeout_s: float | None = None) -> Lease | None:
         """Wait for the leadership; return None if the election ends first."""
         self._check_entered()
@@ -190,41 +207,59 @@ class Election:
             nonlocal term
             return (term := thread.term()) is not None or thread.leaving or thread.ended
 
-        await wait_until(
-            thread.bell,
-            decided,
-            timeout_s=timeout_s,
-            timeout_message=lambda: (
-                f"election {self._name!r} was not won within {timeout_s:g} s; the leader is "
-                + ("unknown" if (leader := self.leader) is None else f"on node {leader.node[:8]}")
-            ),
-        )
+        def timeout_message() -> str:
+            where = "unknown" if (leader := self.leader) is None else f"on node {leader.node[:8]}"
+            return (
+                f"election {self._name!r} was not won within {timeout_s:g} s; the leader is {where}"
+            )
+
+        try:
+            thread.waiters.add(decided)
+            await wait_until(
+                thread.bell, decided, timeout_s=timeout_s, timeout_message=timeout_message
+            )
+        finally:
+            thread.waiters.discard(decided)
         if thread.error is not None:
             raise thread.error
         return term
 
     async def _run_in_each_term(self, job: Callable[[Lease], Awaitable[None]]) -> None:
-        thread, token = self._thread, object()
+        self._stand()
+        thread = self._thread
         while (term := await self._next_term()) is not None:
+            running = thread.new_job()
             try:
-                thread.jobs.add(token)
+                thread.begin_job(running)
                 if thread.term() is term:
                     await job(term)
                     if thread.term() is term:
                         return
-            except Exception as error:  # a task that nobody awaits would hide it
-                if thread.term() is term:
-                    log.warning(
-                        "election %r: the job raised %s; this candidate remains the leader until "
-                        "its block exits, so no other candidate runs the job",
-                        self._name,
-                        short_repr(error),
-                    )
+            except BaseException as error:
+                if not _is_cancellation(error):
+                    self._report_failure(error)
                 raise
             finally:
-                thread.jobs.discard(token)
-                thread.wake()
-                thread.bell.ring()
+                thread.end_job(running)
+
+    def _report_failure(self, error: BaseException) -> None:
+        thread = self._thread
+        thread.fail()
+        if thread.is_candidate() and not isinstance(error, KeyboardInterrupt | SystemExit):
+            log.warning(  # a task that nobody awaits would hide the error
+                "election %r: the job raised %s; this candidate yields to any other, and stands "
+                "again at the next call of run()",
+                self._name,
+                short_repr(error),
+            )
+
+
+def _is_cancellation(error: BaseException) -> bool:
+    """Return whether the caller was cancelled or discarded, and not only a task of its job."""
+    if isinstance(error, asyncio.CancelledError) and loop_here() is not None:
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, GeneratorExit)
 
 
 @copy_docstrings_from(Election)
@@ -243,7 +278,9 @@ class SyncElection:
         ConfigError: an argument is not valid; the message names the argument and the rule.
     """
 
-    def __init__(self, node: SyncNode | SyncScope, name: str, *, quorum: int = 1) -> None:
+    def __init__(
+        self, node: SyncNode | SyncScope, name: str, *, quorum: int = 1, grace_s: float = 0.0
+    ) -> None:
         """Configure a candidate; `with` starts it. The arguments are those of `Election`.
 
         Raises:
@@ -256,7 +293,7 @@ class SyncElection:
                 "uses Election"
             )
         twin: Any = node._base  # noqa: SLF001  (the asyncio twin of the node)
-        self._election = Election(twin, name, quorum=quorum)
+        self._election = Election(twin, name, quorum=quorum, grace_s=grace_s)
 
     def __repr__(self) -> str:
         return f"Sync{self._election!r}"
@@ -295,11 +332,14 @@ class SyncElection:
         The call returns when the job returns while this candidate leads, or when the election, its
         node or its scope is closed. The leadership lasts until the end of the `with` block.
 
+        If the job raises, this candidate yields the leadership as soon as there is a standby. It
+        stands for election again at the next call of `run` or `won`.
+
         Args:
             job: a function without arguments.
 
         Raises:
-            Exception: an error from `job`, which is then not called again.
+            Exception: an error from `job`, which this call does not call again.
         """
         check_handler(job, "job")
 

@@ -2,24 +2,37 @@
 
 Each candidate is a member of one channel, and its metadata are its `Ballot`.
 
-    JOINING    it only votes: it may not know all candidates, lacks the quorum, or is blocked
+    JOINING    it only votes: it may not know all candidates, lacks the quorum, is blocked, or its
+               job has failed
     STANDBY    without a leader and without a claim, the first of these claims
     CLAIMING   it leads once every other visible candidate has voted for this very claim
-    LEADING    it stays until it is paused, removed, below the quorum, or outranked after a heal
+    LEADING    it stays until it is paused, removed, below the quorum, or outranked after a heal;
+               or until its job has failed and it sees a standby
     RESIGNING  it does not lead, but its job still runs, so it does not vote
 
 Two candidates never lead at once if either sees the other: a vote for a claim proves that the voter
 sees the claimant, and was not leading. To lead, the voter then needs the claimant's vote, which a
 leader does not give. A vote travels with the voter's role, so an outdated view delays an election,
 and never decides it. Nor does any clock of another node.
+
+A grace period extends that over a pause. The leader's lease lasts for the smallest grace period of
+all candidates. Those that have hidden it withhold their votes for as long, which also stops any
+newcomer. After a pause the leader calls for new votes, and extends its lease only so far until it
+has them: the others may still hide it, and their time runs out.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from math import inf
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+GRACE_MARGIN_S: Final = 0.5
+"""A pause begins up to a step after the last renewal, and the next renewal takes a moment."""
+
+CALL: Final = "?"
+"""The prefix of the vote with which a leader calls for votes. No ref or client id has it."""
 
 
 class Role(StrEnum):
@@ -32,22 +45,55 @@ class Role(StrEnum):
     RESIGNING = "resigning"
 
 
+class Loss(Enum):
+    """Why a term has ended."""
+
+    REMOVED = auto()
+    PAUSED = auto()
+    YIELDED = auto()
+    OUTVOTED = auto()
+
+
 class Ballot(NamedTuple):
-    """The metadata of a candidate, as a list: the `object_hook` of a codec may convert dicts."""
+    """The metadata of a candidate, as a list: the `object_hook` of a codec may convert dicts.
+
+    Release 0.2.0 ignores a candidate whose list has another length.
+    """
 
     role: Role
     vote: str = ""
-    """The `Entry.ref` of the claim that it supports; of a leader: of a rival that must resign."""
+    """The `Entry.ref` of the claim or the call that it supports.
+
+    A leader names the ref of a rival that must resign; or else makes a `CALL`; or else names the
+    client id of the candidate that has a shorter grace period than its own.
+    """
 
 
 class Entry(NamedTuple):
-    """A visible candidate. Entries sort by rank, the best first."""
+    """A candidate. Entries sort by rank, the best first."""
 
     rank: tuple[str, str]
+    """Its node id and its client id."""
     ref: str
     """Changes with each new ballot, so a vote never counts for a later claim."""
     role: Role
     vote: str
+    grace_s: float = 0.0
+
+
+class View(NamedTuple):
+    """What a node knows of the candidates at one moment."""
+
+    me: Entry | None
+    """This candidate; None if the channel does not have its last ballot."""
+    others: Sequence[Entry]
+    """The other visible candidates, sorted."""
+    silent: Sequence[Entry] = ()
+    """The hidden candidates that are not known to be dead."""
+    incomplete: bool = False
+    """Whether a node runs that has not sent its members."""
+    stalled: bool = False
+    """Whether this node's I/O thread hangs, or has yet to resume after a pause."""
 
 
 class Lease:
@@ -75,61 +121,162 @@ class Candidate:
         """Holds while the others cannot have lost sight of this candidate."""
         self.has_met = False
         """The caller sets this once it has met the other nodes, during the current `presence`."""
+        self.failed = False
+        """Set by `fail`. The caller clears it when it has a job again."""
+        self.loss = Loss.PAUSED
+        """Why the last term has ended."""
+        self.grace_s = 0.0
+        """The grace period of the current or last term."""
+        self.pause_s = 0.0
+        """For how long the others did not hear this leader, at its last pause."""
         self._quorum = quorum
         self._pause_max_s = pause_max_s
+        self._present_since = self._called_at = -inf
+        self._seen_at = -inf  # when the others were last known to see this leader
+        self._saw_leader = False  # during the current `presence`
+        self._silent_since: dict[str, float] = {}  # by `Entry.ref`
+        self._sees_standby = False
+        self._yielding = False  # until a standby has taken over, even if `failed` is cleared
 
-    def step(
-        self, now: float, me: Entry | None, others: Sequence[Entry], *, idle: bool, able: bool
-    ) -> None:
+    def fail(self) -> None:
+        """Yield to a standby, at once if there is one. Any thread may call this."""
+        self.failed = True
+        if self._sees_standby:
+            self._yielding = self.term.ended = True
+
+    def step(self, now: float, view: View, *, idle: bool, able: bool) -> None:
         """Decide the next ballot, which the caller publishes before the next step.
 
         Args:
-            now: the time, read before the entries.
-            me: the entry of this candidate, or None if the channel does not have its last ballot.
-            others: the other visible candidates, sorted.
+            now: the time, read before the view.
+            view: the candidates.
             idle: whether no job runs.
             able: whether a job could start.
         """
-        was = self.ballot.role
-        if me is None or not self.presence.holds(now):
-            self.term.ended, self.presence, self.has_met = True, Lease(), False
-            self.ballot = Ballot(
-                Role.RESIGNING if was in (Role.LEADING, Role.RESIGNING) else Role.JOINING
-            )
-        elif was is Role.LEADING:
-            self.ballot = self._lead(now, me, others)
+        was, me = self.ballot.role, view.me
+        self._sees_standby = any(other.role is Role.STANDBY for other in view.others)
+        self._silent_since = {x.ref: self._silent_since.get(x.ref, now) for x in view.silent}
+        if absent := me is None or view.stalled or not self.presence.holds(now):
+            self.presence, self._present_since = Lease(), now
+            self.has_met = self._saw_leader = False
+        if was is Role.LEADING:
+            self.ballot = self._resign(Loss.REMOVED) if me is None else self._lead(now, me, view)
+        elif me is None or absent:
+            self.ballot = Ballot(was if was is Role.RESIGNING else Role.JOINING)
         elif was is not Role.RESIGNING or idle:
-            self.ballot = self._stand(me, others, ready=able and self.has_met)
-            if self.ballot.role is Role.LEADING:
-                self.term = Lease(now + self._pause_max_s)
+            self.ballot = self._stand(now, me, view, ready=able and self.has_met)
         self.presence.until = now + self._pause_max_s
 
-    def _lead(self, now: float, me: Entry, others: Sequence[Entry]) -> Ballot:
+    # ---------------------------------------------------------------- leading
+
+    def _begin_term(self, now: float, me: Entry, view: View) -> Ballot:
+        self._seen_at = now
+        limiter = self._agree_on_grace(me, view)
+        self.term = Lease(self._lease_end(now))
+        return Ballot(Role.LEADING, limiter)
+
+    def _lead(self, now: float, me: Entry, view: View) -> Ballot:
+        if self._yielding or (self.failed and self._sees_standby):
+            self._yielding = True
+            return self._resign(Loss.YIELDED)
+        if self._seen_at < self._present_since:
+            self.pause_s = now - self._seen_at
+        if not self.term.holds(now) or (view.stalled and not self.grace_s):
+            return self._resign(Loss.PAUSED)
         # A leader yields only to a rival that has named it. The outdated ballot of a leader that
         # was paused therefore deposes nobody.
-        rivals = [other for other in others if other.role is Role.LEADING]
+        rivals = [other for other in view.others if other.role is Role.LEADING]
         outranked = any(rival.vote == me.ref for rival in rivals)
-        if outranked or not self._has_quorum(others) or not self.term.holds(now):
-            self.term.ended = True
-            return Ballot(Role.RESIGNING)  # also if idle: a job may just be starting
-        self.term.until = now + self._pause_max_s
-        return Ballot(Role.LEADING, rivals[-1].ref if rivals and me < rivals[-1] else "")
+        limiter, call = self._agree_on_grace(me, view), self._call_after_pause(now, me, view)
+        self.term.until = self._lease_end(now)
+        # A candidate with a shorter grace period may have started and won during the pause.
+        replaced = not self.has_met and any(rival.grace_s < me.grace_s for rival in rivals)
+        if replaced or not self.term.holds(now):
+            return self._resign(Loss.PAUSED)
+        if outranked or not self._has_quorum(view):
+            return self._resign(Loss.OUTVOTED)
+        rival = rivals[-1].ref if rivals and me < rivals[-1] else ""
+        return Ballot(Role.LEADING, rival or call or limiter)
 
-    def _stand(self, me: Entry, others: Sequence[Entry], *, ready: bool) -> Ballot:
-        eligible = ready and self._has_quorum(others)
-        waiting = Role.STANDBY if eligible else Role.JOINING  # the others wait for a standby
-        if any(other.role in (Role.LEADING, Role.RESIGNING) for other in others):
+    def _resign(self, loss: Loss) -> Ballot:
+        self.term.ended, self.loss = True, loss
+        return Ballot(Role.RESIGNING)  # also if idle: a job may just be starting
+
+    def _agree_on_grace(self, me: Entry, view: View) -> str:
+        """Adopt the shortest grace period; return the client id that has it, unless it is ours."""
+        limiter = min([me, *view.others, *view.silent], key=lambda entry: entry.grace_s)
+        self.grace_s = limiter.grace_s
+        return "" if limiter is me else limiter.rank[1]
+
+    def _call_after_pause(self, now: float, me: Entry, view: View) -> str:
+        """Advance `_seen_at`; return the call that the others have yet to answer, if any."""
+        voters = [x for x in view.others if x.role not in (Role.LEADING, Role.RESIGNING)]
+        if me.vote.startswith(CALL):
+            if view.stalled or any(voter.vote != me.ref for voter in voters):
+                return me.vote
+            self._seen_at = self._called_at
+        if self._seen_at >= self._present_since or not (voters or view.stalled):
+            self._seen_at = now
+            return ""
+        self._called_at = now
+        return f"{CALL}{now}"
+
+    def _lease_end(self, now: float) -> float:
+        lease_s = max(self._pause_max_s, _with_margin(self.grace_s))
+        hidden_at = self._seen_at + self._pause_max_s  # at the earliest; then the others wait
+        return min(now, hidden_at) + lease_s
+
+    # ---------------------------------------------------------------- waiting
+
+    def _stand(self, now: float, me: Entry, view: View, *, ready: bool) -> Ballot:
+        others = view.others
+        leaders = [other for other in others if other.role is Role.LEADING]
+        self._saw_leader |= self.has_met and bool(leaders)
+        if leaders or not self._sees_standby:
+            self._yielding = False
+        is_last_resort = self.failed or self._yielding
+        eligible = ready and self._has_quorum(view) and not self._may_miss_leader(now, me, view)
+        # The others wait for a standby.
+        waiting = Role.STANDBY if eligible and not is_last_resort else Role.JOINING
+        if calls := [leader.ref for leader in leaders if leader.vote.startswith(CALL)]:
+            return Ballot(waiting, calls[0])
+        resigning = any(other.role is Role.RESIGNING for other in others)
+        if leaders or resigning or self._awaits_silent_leader(now, me, view):
             return Ballot(waiting, me.vote)  # clearing the vote would cost another broadcast
         claims = [other for other in others if other.role is Role.CLAIMING]
         if eligible and me.role is Role.CLAIMING and all(me < claim for claim in claims):
             elected = all(other.vote == me.ref for other in others)
-            return Ballot(Role.LEADING if elected else Role.CLAIMING)
+            return self._begin_term(now, me, view) if elected else Ballot(Role.CLAIMING)
         if claims and all(claim.ref != me.vote for claim in claims):
             return Ballot(waiting, claims[0].ref)
-        first = all(me < other for other in others if other.role is Role.STANDBY)
+        first = all(me < x and not is_last_resort for x in others if x.role is Role.STANDBY)
         if eligible and first and not claims:
             return Ballot(Role.CLAIMING)
         return Ballot(waiting, me.vote)
 
-    def _has_quorum(self, others: Sequence[Entry]) -> bool:
-        return len(others) + 1 >= self._quorum
+    def _awaits_silent_leader(self, now: float, me: Entry, view: View) -> bool:
+        """Return whether a hidden candidate may be a leader within its grace period.
+
+        A claimant may have won, and paused before its next ballot left. A third candidate shortens
+        the wait only if the leader has named it: it may have joined during the pause.
+        """
+        for leader in view.silent:
+            if leader.role not in (Role.JOINING, Role.STANDBY):
+                named = [x for x in (*view.others, *view.silent) if x.rank[1] == leader.vote]
+                grace_s = min(entry.grace_s for entry in (me, leader, *named))
+                if now < self._silent_since[leader.ref] + _with_margin(grace_s):
+                    return True
+        return False
+
+    def _may_miss_leader(self, now: float, me: Entry, view: View) -> bool:
+        """Return whether a paused node may lead that this one has not seen since it was absent."""
+        in_doubt = view.incomplete or any(other.grace_s for other in view.silent)
+        until = self._present_since + self._pause_max_s + _with_margin(me.grace_s)
+        return in_doubt and me.grace_s > 0 and not self._saw_leader and now < until
+
+    def _has_quorum(self, view: View) -> bool:
+        return len(view.others) + 1 >= self._quorum
+
+
+def _with_margin(grace_s: float) -> float:
+    return grace_s and grace_s + GRACE_MARGIN_S

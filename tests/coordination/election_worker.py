@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import logging
 import os
 import signal
 import sys
@@ -22,10 +24,11 @@ def record(directory: str, pid: int, event: str) -> None:
 
 
 async def work(
-    pipe: Pipe, directory: str, options: dict[str, Any], quorum: int, sharded: bool | None
+    pipe: Pipe, directory: str, options: dict[str, Any], rules: dict[str, Any], sharded: bool | None
 ) -> None:
     """Start at the time that the test sends, and then answer its commands until None."""
     os.environ["CRDTPUBSUB_RUNTIME_DIR"] = directory
+    logging.basicConfig(filename=Path(directory, f"{os.getpid()}.log"))
     resumed_at = 0.0
 
     async def job() -> None:
@@ -48,7 +51,7 @@ async def work(
     sleep(max(0.0, start_at - monotonic()))  # noqa: ASYNC251
     async with node:
         scope = node if sharded is None else node.scope("jobs", sharded=sharded)
-        async with Election(scope, "cron", quorum=quorum) as election:
+        async with Election(scope, "cron", **rules) as election:
             running = asyncio.create_task(election.run(job))
             while (command := await pipe.receive_async()) is not None:
                 if command == "stop":
@@ -57,6 +60,13 @@ async def work(
                     is_leader = election.is_leader
                     sys.setswitchinterval(0.005)
                     pipe.send(is_leader)
+                elif isinstance(command, list):
+                    for seconds in command:  # C calls that hold the GIL
+                        await asyncio.to_thread(ctypes.PyDLL(None).usleep, int(seconds * 1e6))
+                    pipe.send(election.is_leader)
+                elif command in ("drain", "close"):
+                    await getattr(node, command)()
+                    pipe.send(None)
                 else:
                     leader = election.leader
                     pipe.send({"leader": leader and leader.node, "resumed_at": resumed_at})

@@ -17,6 +17,7 @@ import pytest
 from crdtpubsub import ClosedError, Codec, Config, ConfigError, InvalidNameError, Node, SyncNode
 from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, in_a_child, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
@@ -117,25 +118,191 @@ async def test_job_runs_only_with_the_quorum_and_starts_again() -> None:
 
 
 @async_test
-async def test_run_ends_with_its_job_and_the_leadership_stays(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async def fail() -> None:
-        async with asyncio.timeout(0):
-            await asyncio.Event().wait()
-
-    async with leading() as (_, election):
+async def test_leadership_outlasts_a_job_that_returns_or_is_cancelled() -> None:
+    async with leading() as (node, election), Election(node, "cron"):
+        await until(lambda: roles(node) == ["leading", "standby"])
         assert await election.run(lambda: asyncio.sleep(0)) is None
-        with pytest.raises(TimeoutError):
-            await election.run(fail)
-        assert "'cron': the job raised TimeoutError(); this candidate remains" in caplog.text
         job = Job()
         running = asyncio.create_task(election.run(job))
         await until(lambda: job.begun)
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
+        assert await election.lost(timeout=2 * election_thread.STEP_S) is False
         assert (job.cancelled, election.is_leader) == (1, True)
+
+
+async def time_out() -> None:
+    async with asyncio.timeout(0):
+        await asyncio.Event().wait()
+
+
+async def await_cancelled_task() -> None:
+    task = asyncio.create_task(asyncio.Event().wait())
+    task.cancel()
+    await task
+
+
+@pytest.mark.parametrize(
+    ("job", "error"), [(time_out, TimeoutError), (await_cancelled_task, asyncio.CancelledError)]
+)
+@async_test
+async def test_failed_leader_stays_until_there_is_a_standby(
+    job: Any, error: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with leading() as (node, first):
+        with pytest.raises(error):
+            await first.run(job)
+        assert f"'cron': the job raised {error.__name__}(); this candidate yields" in caplog.text
+        assert await first.lost(timeout=2 * election_thread.STEP_S) is False
+        async with Election(node, "cron") as second:
+            await second.won(timeout=WAIT_S)
+        assert "no longer leads" not in caplog.text
+        await until(lambda: roles(node) == ["joining"])
+        with pytest.raises(TimeoutError):  # it does not stand
+            async with asyncio.timeout(2 * election_thread.STEP_S):
+                await until(lambda: roles(node) != ["joining"])
+        await first.won(timeout=WAIT_S)
+        async with Election(node, "cron"):
+            await until(lambda: roles(node) == ["leading", "standby"])
+            assert await first.lost(timeout=2 * election_thread.STEP_S) is False
+
+
+@async_test
+async def test_candidates_take_turns_if_each_retries_at_once() -> None:
+    turns: list[int] = []
+
+    async def retry(number: int, election: Election) -> None:
+        async def job() -> None:
+            await until(lambda: roles(node) == ["leading", "standby"])
+            await election.lost(timeout=2 * election_thread.STEP_S)  # its thread has seen that too
+            turns.append(number)
+            raise ConnectionError
+
+        while True:
+            with suppress(ConnectionError):
+                return await election.run(job)
+
+    async with (
+        asyncio.TaskGroup() as tasks,
+        leading() as (node, first),
+        Election(node, "cron") as second,
+    ):
+        tasks.create_task(retry(1, first))
+        tasks.create_task(retry(2, second))
+        await until(lambda: len(turns) >= 3)
+    assert turns[:3] == [1, 2, 1]
+
+
+@async_test
+async def test_other_job_of_a_failed_candidate_runs_only_as_a_last_resort() -> None:
+    async with leading() as (node, first):
+        job = Job()
+        running = asyncio.create_task(first.run(job))
+        await until(lambda: job.begun)
+        with pytest.raises(TimeoutError):
+            await first.run(time_out)
+        for count in (1, 2):
+            async with Election(node, "cron") as second:
+                await second.won(timeout=WAIT_S)
+                assert (job.begun, job.cancelled) == (count, count)
+            await until(lambda count=count: job.begun > count)
+    await running
+
+
+@async_test
+async def test_job_that_raises_while_it_is_cancelled_has_failed() -> None:
+    async def job() -> None:
+        try:
+            await node.del_channel(CHANNEL)
+            await asyncio.Event().wait()
+        finally:
+            raise ConnectionError
+
+    async with leading() as (node, first):
+        with pytest.raises(ConnectionError):
+            await first.run(job)
+        async with Election(node, "cron") as second:
+            await second.won(timeout=WAIT_S)
+            assert roles(node) == ["joining", "leading"]
+
+
+@pytest.mark.parametrize("error", [ConnectionError, SystemExit])
+def test_failed_blocking_job_yields_and_runs_again(error: type[BaseException]) -> None:
+    def job() -> None:
+        raise error
+
+    with SyncNode(config=PATIENT) as node, SyncElection(node, "cron", grace_s=5) as first:
+        first.won(timeout=WAIT_S)
+        with SyncElection(node, "cron", grace_s=5) as second:
+            with pytest.raises(error):
+                first.run(job)
+            second.won(timeout=WAIT_S)
+        led = []
+        first.run(lambda: led.append(first.is_leader))
+        assert led == [True]
+
+
+@pytest.mark.parametrize("how", ["close", "stop", "drain", "drain in the background"])
+@pytest.mark.parametrize("sharded", [False, True])
+@async_test
+async def test_node_that_ends_hands_over_after_the_job(
+    how: str, sharded: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def end() -> None:
+        if how == "stop":
+            old.stop()
+        else:
+            await (old.close() if how == "close" else old.drain(wait=how == "drain"))
+
+    async with nodes(2, config=PATIENT) as (old, new):
+        here, there = (node.scope("jobs", sharded=sharded) for node in (old, new))
+        async with Election(here, "cron") as first:
+            job = Job()
+            job.may_end.clear()
+            running = asyncio.create_task(first.run(job))
+            await until(lambda: job.begun)
+            async with Election(there, "cron") as second:
+                await until(lambda: second.leader and roles(there) == ["leading", "standby"])
+                ending = asyncio.create_task(end())
+                await until(lambda: job.cancelled)
+                try:
+                    with pytest.raises(TimeoutError):
+                        await second.won(timeout=0.3)
+                    if "drain" in how:
+                        await old.publish("results", "the job may publish its last one")
+                finally:
+                    job.may_end.set()
+                await second.won(timeout=WAIT_S)
+                await asyncio.gather(running, ending)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("how", ["close", "drain"])
+@async_test
+async def test_node_waits_for_the_job_only_within_its_limit(
+    how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with leading() as (node, election):
+        job = Job()
+        job.may_end.clear()
+        running = asyncio.create_task(election.run(job))
+        await until(lambda: job.begun)
+        if how == "close":
+            core_of(node).close_max_s = 0.1
+        await (node.close() if how == "close" else node.drain(timeout=0.1))
+        job.may_end.set()
+        await running
+    assert caplog.text.count("closing while the job of election:cron still runs") == 1
+
+
+@pytest.mark.parametrize("how", ["close", "drain"])
+def test_node_does_not_wait_for_the_job_that_ends_it(
+    how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with SyncNode(config=PATIENT) as node, SyncElection(node, "cron") as election:
+        election.run(getattr(node, how))
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("how", ["close", "drain", "scope", "sharded scope"])
@@ -290,7 +457,7 @@ async def test_other_members_and_elections_have_no_influence() -> None:
     async with Node(config=PATIENT, codec=Codec.standard()) as node:
         for meta in garbage:
             await node.client().join(CHANNEL, meta=meta)
-        async with Election(node, "cron") as cron, Election(node, "mail") as mail:
+        async with Election(node, "cron") as cron, Election(node, "mail", grace_s=1e300) as mail:
             await cron.won(timeout=WAIT_S)
             await mail.won(timeout=WAIT_S)
         assert (node.count(CHANNEL), node.stats().clients) == (len(garbage), len(garbage))
@@ -370,6 +537,9 @@ async def test_wrong_arguments_and_wrong_order() -> None:
         for quorum in (0, True, None, wrong):
             with pytest.raises(ConfigError, match="quorum must be"):
                 Election(node, "cron", quorum=quorum)
+        for grace_s in (-1, True, "10", float("inf"), float("nan")):
+            with pytest.raises(ConfigError, match="grace_s must be a number of seconds"):
+                Election(node, "cron", grace_s=grace_s)
         for name in ("", "a\nb", "x" * 247, wrong):
             with pytest.raises(InvalidNameError):
                 Election(node, name)

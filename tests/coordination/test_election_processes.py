@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Iterator
@@ -21,12 +22,15 @@ from tests.cluster.cluster import Cluster, suspend
 from tests.conftest import NIGHTLY, scaled
 from tests.coordination.election_worker import record, work
 from tests.support.coroutines import async_test
+from tests.support.nodes import until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
 
 WAIT_S: Final = 60.0
 QUICK: Final = Config(suspicion_max_mult=1.0)
+LONG_S: Final = 600.0
+"""A grace period that outlasts every wait of a test."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -41,8 +45,11 @@ class Workers:
         self.ids: dict[Child, str] = {}
         Path(directory, "journal").touch()
 
-    async def create(self, quorum: int = 1, sharded: bool | None = None, **options: Any) -> Child:
-        child = Child(work, self.directory, options, quorum, sharded)
+    async def create(
+        self, quorum: int = 1, sharded: bool | None = None, grace_s: float = 0.0, **options: Any
+    ) -> Child:
+        rules = {"quorum": quorum, "grace_s": grace_s}
+        child = Child(work, self.directory, options, rules, sharded)
         self.ids[child] = await child.receive_async()
         return child
 
@@ -53,7 +60,7 @@ class Workers:
             child.send(at)
         return created
 
-    async def ask(self, child: Child, command: str = "state") -> Any:
+    async def ask(self, child: Child, command: object = "state") -> Any:
         child.send(command)
         return await child.receive_async()
 
@@ -94,6 +101,15 @@ class Workers:
 
     def events(self, child: Child) -> list[str]:
         return [event for pid, event in self.journal() if pid == child.pid]
+
+    def log(self, child: Child) -> str:
+        return Path(self.directory, f"{child.pid}.log").read_text("utf-8")
+
+    async def until_hidden(self, *among: Child) -> None:
+        """Wait until none of these sees a leader."""
+        async with asyncio.timeout(WAIT_S):
+            while any([(await self.ask(x))["leader"] for x in among]):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
 
     def assert_one_after_the_other(self, *leaders: Child) -> None:
         expected = [(leader.pid, event) for leader in leaders for event in ("begin", "end")]
@@ -248,3 +264,146 @@ async def test_partition_and_heal(quorum: int) -> None:
         assert last is new or (quorum, last) == (1, old)
         await fleet.until(old if last is new else new, "end")
         assert len(fleet.journal()) == 3
+
+
+# ---------------------------------------------------------------- grace periods
+
+
+@pytest.mark.parametrize("sharded", [None, pytest.param(True, marks=pytest.mark.nightly)])
+@async_test
+async def test_others_wait_for_a_stopped_leader_but_not_for_a_killed_one(
+    sharded: bool | None,
+) -> None:
+    async with workers() as fleet:
+        started = await fleet.start(3, sharded=sharded, grace_s=LONG_S, config=QUICK)
+        old = await fleet.elected()
+        others = [x for x in started if x is not old]
+        suspend(old.pid)
+        await fleet.until_hidden(*others)
+        await asyncio.sleep(1)  # the rest of the pause, in which they could elect
+        os.kill(old.pid, signal.SIGCONT)
+        assert await fleet.elected() is old
+        fleet.kill(old)
+        fleet.assert_one_after_the_other(old, await fleet.elected())
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("discovery", ["host", "seed"])
+@pytest.mark.parametrize("how", ["kill", "stop and kill", "end", "close", "drain"])
+@async_test
+async def test_dead_leader_is_replaced_at_once(how: str, discovery: str) -> None:
+    async with workers() as fleet:
+        started = await fleet.start(2, grace_s=LONG_S, config=QUICK, **_options(discovery))
+        old = await fleet.elected()
+        (new,) = [x for x in started if x is not old]
+        if how == "stop and kill":
+            suspend(old.pid)
+            await fleet.until_hidden(new)
+        if "kill" in how:
+            fleet.kill(old)
+        else:
+            await (fleet.end(old) if how == "end" else fleet.ask(old, how))
+        fleet.assert_one_after_the_other(old, await fleet.elected(new))
+
+
+@pytest.mark.nightly
+@async_test
+async def test_leader_that_is_killed_after_a_long_hang_is_not_waited_for() -> None:
+    async with workers() as fleet:
+        started = await fleet.start(2, grace_s=LONG_S, **_options("seed"))
+        old = await fleet.elected()
+        (new,) = [x for x in started if x is not old]
+        suspend(old.pid)
+        await asyncio.sleep(45)  # as a liveness probe would; the next redial is over a minute off
+        fleet.kill(old)
+        fleet.assert_one_after_the_other(old, await fleet.elected(new))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("count", [1, 3])
+@async_test
+async def test_leader_keeps_its_job_through_c_calls(count: int) -> None:
+    async with workers() as fleet:
+        await fleet.start(count, grace_s=12, config=QUICK)
+        old = await fleet.elected()
+        for _ in range(3):
+            assert await fleet.ask(old, [6.0]) is True
+            assert await fleet.elected() is old
+        fleet.assert_one_after_the_other(old)
+        assert "no longer leads" not in fleet.log(old)
+
+
+@pytest.mark.nightly
+@async_test
+async def test_c_calls_without_a_break_never_give_two_leaders() -> None:
+    """Between the calls, the election's thread may run, and the node's I/O thread may not."""
+    async with workers() as fleet:
+        await fleet.start(2, grace_s=5, config=QUICK)
+        old = await fleet.elected()
+        still_leads = await fleet.ask(old, [4.0] * 5)
+        assert not still_leads or {pid for pid, _ in fleet.journal()} == {old.pid}
+        await fleet.elected()
+
+
+@pytest.mark.parametrize(
+    ("graces", "cause"),
+    [
+        ([0], "this candidate has grace_s=0"),
+        pytest.param([2], "this candidate has grace_s=2", marks=pytest.mark.nightly),
+        pytest.param([LONG_S, 2], "another candidate has grace_s=2", marks=pytest.mark.nightly),
+        pytest.param([LONG_S, 0], "another candidate has grace_s=0", marks=pytest.mark.nightly),
+    ],
+)
+@async_test
+async def test_restart_after_a_c_call_is_logged(graces: list[float], cause: str) -> None:
+    async with workers() as fleet:
+        for grace_s in graces:
+            await fleet.start(1, grace_s=grace_s)
+            old = await fleet.elected()
+        assert await fleet.ask(old, [2.6]) is False
+        await until(lambda: "no longer leads election:cron" in fleet.log(old), timeout=WAIT_S)
+        pause = re.search(rf"for ([0-9.]+) s, as during a C call .* {cause}\.", fleet.log(old))
+        assert pause is not None
+        assert float(pause[1]) >= 2.6
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("graces", [[6, 6, 6], [LONG_S, LONG_S, 6], [6, LONG_S]], ids=str)
+@async_test
+async def test_silent_leader_is_replaced_after_the_shortest_grace(graces: list[float]) -> None:
+    async with workers() as fleet:
+        for grace_s in graces:
+            await fleet.start(1, grace_s=grace_s, config=QUICK)
+            old = await fleet.elected()
+        assert await fleet.ask(old, [0.5]) is True  # by now it knows the last candidate
+        stopped_at = monotonic()
+        answer = asyncio.create_task(fleet.ask(old, "stop"))
+        new = await fleet.elected(*[x for x in fleet.ids if x is not old])
+        woken_at = monotonic()
+        os.kill(old.pid, signal.SIGCONT)
+        assert (await answer, woken_at - stopped_at > 6 + 2) == (False, True)
+        await fleet.until(old, "end")
+        assert (await fleet.ask(old))["resumed_at"] < woken_at
+        assert await fleet.elected() is new
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("discovery", ["host", "seed", "sharded"])
+@pytest.mark.parametrize(("count", "newcomer_s"), [(1, LONG_S), (2, LONG_S), (2, 0)])
+@async_test
+async def test_candidate_that_starts_during_the_pause_is_not_elected(
+    count: int, newcomer_s: float, discovery: str
+) -> None:
+    options = {"config": QUICK, **_options(discovery)}
+    async with workers() as fleet:
+        await fleet.start(count, grace_s=LONG_S, **options)
+        old = await fleet.elected()
+        suspend(old.pid)
+        await fleet.start(1, grace_s=newcomer_s, **options)
+        await asyncio.sleep(10)  # the length of the pause; by default a newcomer waits for 6 s
+        fleet.assert_one_after_the_other(old)
+        if newcomer_s:
+            os.kill(old.pid, signal.SIGCONT)
+            assert await fleet.elected() is old
+        fleet.kill(old)
+        fleet.assert_one_after_the_other(old, await fleet.elected())

@@ -1,7 +1,8 @@
 """The rules of an election in seeded random clusters, on simulated time.
 
-Each candidate has its own, late view of the others' ballots. Processes start, exit, die, pause and
-block their loops; the network is split and healed.
+Each candidate has its own, late view of the others' ballots. Processes start, exit, die, lose their
+host, pause and block their loops; jobs fail; the network is split and healed. Candidates have equal
+or different grace periods, and some run the rules of release 0.2.0.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ import pytest
 
 from crdtpubsub.coordination import election_rules
 from tests.conftest import NIGHTLY, scaled
+from tests.support.releases import unpack_release
 
 TICK_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 HIDDEN_AFTER_S: Final = 2.15
 MEET_MAX_S: Final = 4.0
-SETTLE_MAX_S: Final = 20.0
+SETTLE_MAX_S: Final = 60.0
+RELEASED: Final = -1.0
+"""In a list of grace periods: a candidate of release 0.2.0."""
+GRACES: Final = [[0.0], [0.0], [8.0], [8.0], [8.0, 8.0, 4.0, 0.0], [8.0, 8.0, 8.0, RELEASED]]
 
 
 @dataclass(eq=False, repr=False)  # a repr would follow every path through `known`
@@ -29,6 +34,8 @@ class Process:
     name: str
     side: int
     candidate: Any
+    grace_s: float
+    released: bool
     ballots: list[Any] = field(default_factory=list)  # all that it has published
     known: dict[Process, int] = field(default_factory=dict)  # an index into their `ballots`
     silent_s: dict[Process, float] = field(default_factory=dict)
@@ -37,17 +44,22 @@ class Process:
     paused_until: float = 0.0
     blocked_until: float = 0.0
     job: Any = None  # the term in which its running job began
+    paused_in: Any = None  # the term of its last pause
     excused: Any = None  # a term that had a reason to end
     replaced: Any = None  # a term whose job may outlast the next election
+    stalled: bool = False  # its I/O thread hangs
+    failed: bool = False
     leaving: bool = False
     gone: bool = False
 
 
 class World:
-    def __init__(self, seed: int, rules: ModuleType) -> None:
-        self.rng, self.rules, self.now = Random(seed), rules, 0.0
+    def __init__(self, seed: int, rules: ModuleType, released: ModuleType) -> None:
+        self.rng, self.rules, self.released, self.now = Random(seed), rules, released, 0.0
         self.quorum = self.rng.choice([1, 1, 2, 3])
+        self.graces = GRACES[seed % len(GRACES)]
         self.processes: list[Process] = []
+        self.vanished: list[Process] = []  # silent for ever
         self.sides = 1
         self.connected = True  # and has been since there was one leader
         self.terms, self.changed_at = 0, 0.0
@@ -61,6 +73,7 @@ class World:
                 self.split_and_heal()
             else:
                 self.disturb()
+            self.connected = True
 
     def disturb(self) -> None:
         for _ in range(6):
@@ -78,51 +91,100 @@ class World:
             process.side = 0
         self.connected = len(self.leaders()) == 1  # the other side's outdated view must do no harm
         self.settle()
-        self.connected = True
+
+    def patience_s(self) -> float:
+        """Return how long the candidates may wait for a silent one, without any new ballot."""
+        return max(self.graces) * 1.25 if self.vanished or self.sides > 1 else 0.0
 
     def settle(self) -> None:
         until, self.changed_at = self.now + SETTLE_MAX_S, self.now
-        while self.now < self.changed_at + HIDDEN_AFTER_S + 0.5:
+        while self.now < self.changed_at + HIDDEN_AFTER_S + 0.5 + self.patience_s():
             assert self.now < until, "the election does not come to rest"
             for p in self.processes:
                 if p.meeting or p.paused_until > self.now or (p.job and not self.leads(p)):
                     self.changed_at = self.now
+                near = [x for x in self.processes if x.side == p.side and x is not p]
+                if any(p.known.get(x) != len(x.ballots) - 1 for x in near):
+                    self.changed_at = self.now
             self.advance(0.5)
         for side in range(self.sides):
             here = [p for p in self.processes if p.side == side]
-            able = any(p.blocked_until < self.now - 1 for p in here)
+            able = [p for p in here if p.blocked_until < self.now - 1]
             leaders = [p for p in self.leaders() if p.side == side]
             if len(here) < self.quorum:
                 assert not leaders, "a leader below the quorum"
             elif able or leaders:
                 assert len(leaders) == 1, f"{len(leaders)} leaders at rest"
+                assert not leaders[0].failed or all(p.failed for p in able), "a leader has no job"
 
     # ---------------------------------------------------------------- faults
 
-    def start(self) -> None:
-        candidate = self.rules.Candidate(self.quorum, PAUSE_MAX_S)
-        name = f"{self.rng.getrandbits(32):08x}"
-        self.processes.append(Process(name, self.rng.randrange(self.sides), candidate))
+    def start(self, grace_s: float | None = None) -> Process:
+        grace_s = self.rng.choice(self.graces) if grace_s is None else grace_s
+        released = grace_s == RELEASED
+        candidate = (self.released if released else self.rules).Candidate(self.quorum, PAUSE_MAX_S)
+        name, side = f"{self.rng.getrandbits(32):08x}", self.rng.randrange(self.sides)
+        self.processes.append(Process(name, side, candidate, max(grace_s, 0.0), released))
+        for other in self.processes:
+            if grace_s < other.grace_s and other.paused_in is other.candidate.term:
+                other.excused = other.replaced = other.paused_in
+        return self.processes[-1]
 
     def fault(self) -> None:
-        kind = self.rng.choice(["start", "start", "kill", "exit", "pause", "stop", "block"])
+        kinds = ["start", "start", "kill", "vanish", "exit", "pause", "stop", "stutter", "block"]
+        kind = self.rng.choice([*kinds, "fail", "retry"])
         if kind == "start" or not self.processes:
             self.start()
             return
         process = self.rng.choice(self.rng.choice([self.leaders(), []]) or self.processes)
         if kind == "kill":
             self.end(process)
+        elif kind == "vanish":
+            self.vanish(process)
         elif kind == "exit":
             process.leaving = True
         elif kind == "block" and process not in self.leaders():
             process.blocked_until = self.now + 30
         elif kind in ("pause", "stop") and process.paused_until + 1 < self.now:
-            pause_s = self.rng.choice([1.5, 1.95] if kind == "pause" else [2.5, 6.0])
-            process.paused_until = self.now + pause_s
-            if pause_s > 1.5:
-                process.excused = process.candidate.term
-            if pause_s > HIDDEN_AFTER_S:
-                process.replaced = process.candidate.term
+            self.pause(process, self.rng.choice([1.5, 1.95] if kind == "pause" else [2.5, 7, 14]))
+        elif kind == "stutter" and process.paused_until + 1 < self.now:
+            self.stutter(process)
+        elif kind == "fail" and process.job is not None and not process.released:
+            self.fail(process)
+        elif kind == "retry":
+            process.failed = process.candidate.failed = False
+
+    def pause(self, process: Process, pause_s: float) -> None:
+        process.paused_until, term = self.now + pause_s, process.candidate.term
+        grace_s = min(x.grace_s for x in (process, *self.processes, *process.known))
+        is_recent = process.paused_in is term and process.candidate.ballot.vote.startswith("?")
+        if pause_s > max(1.5, grace_s) or is_recent:
+            process.excused = term
+        if pause_s > max(HIDDEN_AFTER_S, grace_s) or (is_recent and grace_s):
+            process.replaced = term
+        if pause_s > 1.5:
+            process.paused_in = term
+        for other in self.processes:  # a paused standby does not answer the call of its leader
+            if other is not process and other.paused_in is other.candidate.term:
+                other.excused = other.paused_in
+
+    def stutter(self, process: Process) -> None:
+        """Pause again and again, and run too briefly in between to be heard for sure."""
+        for _ in range(5):
+            self.pause(process, 3.0)
+            self.advance(3.0 + TICK_S)
+
+    def fail(self, process: Process) -> None:
+        process.failed, process.job, process.excused = True, None, process.candidate.term
+        process.candidate.fail()
+
+    def vanish(self, process: Process) -> None:
+        self.processes.remove(process)
+        self.vanished.append(process)
+        self.changed_at = self.now
+        for other in self.processes:
+            if other.paused_in is other.candidate.term:
+                other.excused = other.paused_in
 
     def end(self, process: Process) -> None:
         process.gone, self.changed_at = True, self.now
@@ -151,40 +213,36 @@ class World:
         known, silent_s = process.known, process.silent_s
         for other in [x for x in known if x.gone and self.rng.random() < 0.5]:
             del known[other]
-        for other in self.processes:
+        for other in (*self.processes, *self.vanished):
             if other is process or not other.ballots:
                 continue
-            if other.side != process.side or other.paused_until > self.now:
+            is_away = other.paused_until > self.now or other in self.vanished
+            if other.side != process.side or is_away:
                 silent_s[other] = silent_s.get(other, 0.0) + TICK_S
                 continue
-            if silent_s.get(other, 0.0) < HIDDEN_AFTER_S or self.rng.random() < 0.3:
-                silent_s[other] = 0.0  # a hidden one is back with its old ballot
+            if silent_s.get(other, 0.0) >= HIDDEN_AFTER_S and self.rng.random() >= 0.4:
+                continue
+            silent_s[other] = 0.0  # a hidden one is back with its old ballot
             latest = len(other.ballots) - 1
             if known.get(other) != latest and self.rng.random() < 0.5:
                 known[other] = self.rng.randint(known.get(other, latest), latest)
 
     def step(self, process: Process) -> None:
         candidate, process.stepped_at = process.candidate, self.now
-        if process.job is not None and not self.leads(process) and self.rng.random() < 0.2:
+        if process.job is not None and not self.leads(process) and self.rng.random() < 0.1:
             process.job = None
         if process.leaving and process.job is None:
             self.end(process)
             return
         visible = [x for x in process.known if process.silent_s.get(x, 0.0) < HIDDEN_AFTER_S]
-        others = sorted(x.ballots[process.known[x]] for x in visible)
-        me = process.ballots[-1] if process.ballots else None
-        presence, term = candidate.presence, candidate.term
-        led, able = candidate.ballot.role == "leading", process.blocked_until < self.now
-        candidate.step(self.now, me, others, idle=process.job is None, able=able)
-        if me is None or (me.role, me.vote) != candidate.ballot:
-            ref, self.changed_at = f"{process.name}-{len(process.ballots)}", self.now
-            process.ballots.append(self.rules.Entry((process.name, ""), ref, *candidate.ballot))
+        near = [x for x in self.processes if x.side == process.side and x is not process]
+        presence, term, led = candidate.presence, candidate.term, candidate.ballot.role == "leading"
+        self.decide(process, visible, near)
         if led and candidate.ballot.role != "leading" and self.connected:
-            assert term is process.excused or len(others) + 1 < self.quorum, "needlessly deposed"
+            assert term is process.excused or len(visible) + 1 < self.quorum, "needlessly deposed"
         if candidate.term is not term:
-            self.begin_term(process)
+            self.begin_term(process, visible)
         if candidate.presence is not presence:
-            near = [x for x in self.processes if x.side == process.side and x is not process]
             wanted = {x: len(x.ballots) - 1 for x in near if x.ballots}
             process.meeting = self.now + MEET_MAX_S, wanted
         if process.meeting is not None:
@@ -193,24 +251,197 @@ class World:
             if met or self.now > until:
                 candidate.has_met, process.meeting = True, None
 
-    def begin_term(self, process: Process) -> None:
+    def decide(self, process: Process, visible: list[Process], near: list[Process]) -> None:
+        """Run the rules of a process on its view, and publish its ballot."""
+        rules, candidate = self.released if process.released else self.rules, process.candidate
+
+        def read(owner: Process, index: int) -> Any:
+            role, vote = owner.ballots[index]
+            fields = (owner.name, owner.name), f"{owner.name}-{index}", rules.Role(role), vote
+            return rules.Entry(*fields) if process.released else rules.Entry(*fields, owner.grace_s)
+
+        me = read(process, len(process.ballots) - 1) if process.ballots else None
+        others = sorted(read(x, process.known[x]) for x in visible)
+        options = {"idle": process.job is None, "able": process.blocked_until < self.now}
+        if process.released:
+            candidate.step(self.now, me, others, **options)
+        else:
+            silent = [read(x, at) for x, at in process.known.items() if x not in visible]
+            incomplete = any(x.ballots and x not in process.known for x in near)
+            view = rules.View(me, others, silent, incomplete, process.stalled)
+            candidate.step(self.now, view, **options)
+        if me is None or (me.role, me.vote) != candidate.ballot:
+            self.changed_at = self.now
+            process.ballots.append(candidate.ballot)
+
+    def begin_term(self, process: Process, voters: list[Process]) -> None:
         assert process.blocked_until < self.now, "elected with a blocked loop"
+        for old in self.processes:
+            if old.paused_in is old.candidate.term and self.now < old.paused_in.until:
+                witnesses = [x for x in voters if old in x.known]
+                if old.grace_s and all(x.grace_s < old.grace_s for x in (process, *witnesses)):
+                    self.connected = False  # these have started during its pause, with less grace
         busy = [x for x in self.processes if x.job is not None and x.job is not x.replaced]
         assert not (self.connected and busy), "two jobs"
-        process.job = process.candidate.term
+        if process.failed:
+            process.excused = process.candidate.term
+        else:
+            process.job = process.candidate.term
         self.terms += 1
 
 
-def test_random_clusters_have_one_leader() -> None:
+def load(source: str) -> ModuleType:
+    rules = ModuleType(election_rules.__name__)
+    exec(source, vars(rules))
+    return rules
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
+    package = unpack_release("c2cf8e1", tmp_path_factory)
+    return load((package / "crdtpubsub/coordination/election_rules.py").read_text("utf-8"))
+
+
+def test_random_clusters_have_one_leader(released: ModuleType) -> None:
     terms = 0
-    for seed in range(worlds := scaled(200) if NIGHTLY else 12):
-        world = World(seed, election_rules)
+    for seed in range(worlds := scaled(300) if NIGHTLY else 18):
+        world = World(seed, election_rules, released)
         try:
             world.run()
         except AssertionError as error:
             pytest.fail(f"seed {seed}, at {world.now:.1f} s: {error}")
         terms += world.terms
     assert terms > 2 * worlds
+
+
+@pytest.fixture
+def world(released: ModuleType) -> World:
+    return World(0, election_rules, released)
+
+
+def elect_the_first(world: World, *graces: float) -> Process:
+    world.quorum = 1
+    leader = world.start(graces[0])
+    world.settle()
+    for grace_s in graces[1:]:
+        world.start(grace_s)
+    world.settle()
+    assert world.leaders() == [leader]
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("graces", "agreed_s"),
+    [
+        ((0, 0), 0),
+        ((20, 20, 20), 20),
+        ((20, 10), 10),
+        ((10, 20), 10),
+        ((20, 20, 10), 10),
+        ((20, 0), 0),
+        ((20, 20, RELEASED), 0),
+        ((RELEASED, 20), 0),
+    ],
+    ids=str,
+)
+def test_smallest_grace_period_applies_to_both_sides(
+    graces: tuple[float, ...], agreed_s: float, world: World
+) -> None:
+    leader = elect_the_first(world, *graces)
+    term = leader.candidate.term
+    world.pause(leader, max(agreed_s, 1.5))
+    world.settle()
+    assert world.leads(leader)
+    assert leader.candidate.term is term
+    world.pause(leader, 100)
+    world.advance(max(agreed_s + 0.5, PAUSE_MAX_S) + TICK_S)
+    assert (world.leaders(), world.terms) == ([], 1)
+    world.advance(HIDDEN_AFTER_S + 2.5)
+    assert world.terms == 2
+
+
+@pytest.mark.parametrize("graces", [(5,), (5, 5, 5)], ids=str)
+def test_pauses_do_not_add_up(graces: tuple[float, ...], world: World) -> None:
+    leader = elect_the_first(world, *graces)
+    for _ in range(10):
+        world.pause(leader, 4)
+        world.advance(6)
+    assert (world.leaders(), world.terms) == ([leader], 1)
+
+
+@pytest.mark.parametrize(("grace_s", "kept_s"), [(0, 0), (10, 10)])
+def test_stalled_node_counts_as_paused(grace_s: float, kept_s: float, world: World) -> None:
+    leader = elect_the_first(world, grace_s)
+    leader.stalled, leader.excused = True, leader.candidate.term
+    world.advance(kept_s)
+    assert world.leads(leader)
+    world.advance(3 if grace_s else 0.3)
+    assert not world.leads(leader)
+
+
+def test_grace_period_returns_when_the_candidate_without_one_has_left(world: World) -> None:
+    leader = elect_the_first(world, 10, 10, RELEASED)
+    world.end(world.processes[-1])
+    world.settle()
+    world.pause(leader, 10)
+    world.settle()
+    assert (world.leaders(), world.terms) == ([leader], 1)
+
+
+@pytest.mark.parametrize("graces", [(0, 0), (0, 0, 0), (0, RELEASED)], ids=str)
+def test_failed_leader_yields_even_if_it_retries_at_once(
+    graces: tuple[float, ...], world: World
+) -> None:
+    leader = elect_the_first(world, *graces)
+    for _ in range(6):  # whatever its rank
+        world.fail(leader)
+        leader.failed = leader.candidate.failed = False
+        world.settle()
+        (successor,) = world.leaders()
+        assert successor is not leader
+        if successor.released:
+            break
+        leader = successor
+
+
+def test_candidates_that_have_all_failed_come_to_rest(world: World) -> None:
+    elect_the_first(world, 0, 0, 0)
+    for _ in range(3):
+        world.fail(*world.leaders())
+        world.settle()
+    assert world.terms == 3
+
+
+@pytest.mark.parametrize(
+    ("graces", "newcomer_s"),
+    [((20,), 20), ((20,), 30), ((20, 20), 0), ((20, 20), RELEASED)],
+    ids=str,
+)
+def test_candidate_that_starts_during_the_pause_waits(
+    graces: tuple[float, ...], newcomer_s: float, world: World
+) -> None:
+    leader = elect_the_first(world, *graces)
+    world.pause(leader, 20)
+    world.advance(1)
+    world.start(newcomer_s)
+    world.advance(18.9)
+    assert world.terms == 1
+    world.settle()
+    assert (world.terms == 1) is (newcomer_s >= 20)
+
+
+@pytest.mark.parametrize("newcomer_s", [0, RELEASED])
+@pytest.mark.parametrize("seed", range(4))  # either rank
+def test_lone_leader_gives_way_to_a_winner_without_grace(
+    newcomer_s: float, seed: int, world: World
+) -> None:
+    world.rng.seed(seed)
+    leader = elect_the_first(world, 20)
+    world.pause(leader, 10)
+    newcomer = world.start(newcomer_s)
+    world.settle()
+    assert (world.leaders(), world.terms) == ([newcomer], 2)
+    assert (leader.candidate.loss.name, round(leader.candidate.pause_s)) == ("PAUSED", 10)
 
 
 PLANTED: Final = {
@@ -221,18 +452,38 @@ PLANTED: Final = {
     "a pause is not noticed": ("if now >= self.until:", "if self.until == -inf:"),
     "an old ballot deposes": ("rival.vote == me.ref for", "rival < me for"),
     "no leader yields": ("if outranked or ", "if "),
-    "a leader ignores the quorum": (" or not self._has_quorum(others)", ""),
+    "a leader ignores the quorum": (" or not self._has_quorum(view)", ""),
     "the job is not waited for": ("was is not Role.RESIGNING or idle", "True"),
     "no claim is withdrawn": ("all(me < claim for claim in claims)", "True"),
+    "a failed leader stays": ("(self.failed and self._sees_standby)", "False"),
+    "a failed candidate stands": ("self.failed or self._yielding", "self._yielding"),
+    "grace is not kept": ("max(self._pause_max_s, _with_margin(self.grace_s))", "2.0"),
+    "grace is not agreed": ("self.grace_s = limiter.grace_s", "self.grace_s = me.grace_s"),
+    "a silent leader is not awaited": (" or self._awaits_silent_leader(now, me, view)", ""),
+    "a silent leader is awaited for ever": ("self._silent_since.get(x.ref, now)", "now"),
+    "a newcomer ignores a silent node": ("view.incomplete or ", ""),
+    "pauses never add up": ("min(now, hidden_at)", "now"),
+    "a call is not answered": ("Ballot(waiting, calls[0])", "Ballot(waiting)"),
 }
 
 
+FIRST_SEED: Final = {
+    "the job is not waited for": 75,
+    "pauses never add up": 95,
+    "a newcomer claims at once": 90,
+}
+"""Where to start looking for the rare ones. This only saves time."""
+
+
 @pytest.mark.parametrize("bug", PLANTED)
-def test_planted_bug_is_found(bug: str) -> None:
+def test_planted_bug_is_found(bug: str, released: ModuleType) -> None:
     right, wrong = PLANTED[bug]
-    source, rules = inspect.getsource(election_rules), ModuleType(election_rules.__name__)
+    source = inspect.getsource(election_rules)
     assert source.count(right) == 1
-    exec(source.replace(right, wrong), vars(rules))
+    rules = load(source.replace(right, wrong))
     with pytest.raises(AssertionError):  # noqa: PT012
-        for seed in range(400):
-            World(seed, rules).run()
+        test_candidates_that_have_all_failed_come_to_rest(World(0, rules, released))
+        test_candidate_that_starts_during_the_pause_waits((20,), 20, World(0, rules, released))
+        test_smallest_grace_period_applies_to_both_sides((20, 10), 10, World(0, rules, released))
+        for seed in range(FIRST_SEED.get(bug, 0), 500):
+            World(seed, rules, released).run()

@@ -33,6 +33,7 @@ class Drain:
     def exclude_caller(self) -> None:
         """Do not wait for the loops of the calling task or thread, or for their requests."""
         caller = Caller()
+        self._core.leader_jobs.exclude_caller()
         for loop in self._loops.snapshot():
             if loop.reader is not None and caller.blocks(loop.reader):
                 loop.calls_drain = True
@@ -49,8 +50,9 @@ class Drain:
             listings = [
                 (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
             ]
+        leaders = core.leader_jobs.stop()  # these leave when their jobs have ended
         for scope, listing in listings:
-            rows = iter(listing)
+            rows = (row for row in listing if row[1] not in leaders)
             while batch := list(islice(rows, core.config.slice_births)):
                 with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
                     core.submit(partial(self._depart, scope, batch), int, while_sealed=True)
@@ -67,7 +69,9 @@ class Drain:
         """
 
         def operation() -> bool:
-            idle = not (self._busy_loops() or self._unanswered())
+            idle = not (
+                self._busy_loops() or self._unanswered() or self._core.leader_jobs.awaited()
+            )
             if idle:
                 self._core.status.seal()
             return idle
@@ -78,6 +82,7 @@ class Drain:
         """Refuse new messages, and warn of the loops that have not finished."""
         core = self._core
         core.submit(core.status.seal, while_sealed=True)
+        core.leader_jobs.give_up(core.status.name)
         if busy := core.submit(self._busy_loops, while_sealed=True):
             log.warning(
                 "%s: drain timed out while %d loop(s) still worked, with %d unread message(s), for "

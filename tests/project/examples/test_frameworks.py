@@ -135,15 +135,6 @@ async def test_cache_entries_expire(recipes: Path) -> None:
 
 @pytest.mark.nightly
 @async_test
-async def test_periodic_job_survives_its_errors(recipes: Path) -> None:
-    (recipes / "fast.py").write_text("import cron\ncron.INTERVAL_S = 0.01\napp = cron.app\n")
-    (runs := recipes / "runs").touch()
-    with served(recipes, "uvicorn", "--port", str(free_port()), "fast:app"):
-        await until(lambda: runs.read_text().count("run") >= 3, timeout=WAIT_S)
-
-
-@pytest.mark.nightly
-@async_test
 async def test_cache_survives_invalid_keys_and_failed_loads(recipes: Path) -> None:
     port = free_port()
     with served(recipes, "uvicorn", "--port", str(port), "prices:app"):

@@ -475,7 +475,7 @@ def with_threads() -> None:  # noqa: PLR0915 - every name once
 
 
 async def elections(node: Node, blocking: SyncNode) -> None:
-    async with Election(node, "cron", quorum=2) as election:
+    async with Election(node, "cron", quorum=2, grace_s=30) as election:
         assert_type(await election.won(timeout=5), None)
         assert_type(election.is_leader, bool)
         assert_type(election.leader, Member | None)

@@ -1,0 +1,59 @@
+"""The running jobs of a node's elections, which `drain` and `close` stop and then wait for.
+
+The other candidates elect a successor as soon as the leader's member is gone. So that member stays
+until its job has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from crdtpubsub.concurrency.callers import Caller
+
+
+class LeaderJob:
+    """One run of a job, in the task or thread that creates this."""
+
+    def __init__(self, channel: str, client: str, stop: Callable[[], None]) -> None:
+        self.channel, self.client = channel, client
+        self.stop = stop
+        """Ends the leadership, without waiting. Any thread may call it."""
+        self.runner = Caller()
+        self.is_awaited = True
+
+
+class LeaderJobs:
+    """Takes no lock: each change is one operation on a set."""
+
+    def __init__(self, warn: Callable[..., None]) -> None:
+        self._warn = warn
+        self._jobs: set[LeaderJob] = set()
+
+    def add(self, job: LeaderJob) -> None:
+        """Add a job before it checks that the node is not draining."""
+        self._jobs.add(job)
+
+    def discard(self, job: LeaderJob) -> None:
+        self._jobs.discard(job)
+
+    def stop(self) -> set[str]:
+        """Stop all jobs, and return the ids of their candidates' clients."""
+        jobs = self._jobs.copy()
+        for job in jobs:
+            job.stop()
+        return {job.client for job in jobs}
+
+    def exclude_caller(self) -> None:
+        """Do not wait for a job that cannot end while the calling task or thread waits."""
+        for job in self._jobs.copy():
+            if Caller().blocks(job.runner):
+                job.is_awaited = False
+
+    def awaited(self) -> list[LeaderJob]:
+        return [job for job in self._jobs.copy() if job.is_awaited and job.runner.is_running()]
+
+    def give_up(self, node_name: str) -> None:
+        for job in self.awaited():
+            job.is_awaited = False
+            text = "%s: closing while the job of %s still runs, so it may overlap with the next"
+            self._warn(text, node_name, job.channel)
