@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
+from crdtpubsub.engine.membership.seed_wait import RETURN_S
 from crdtpubsub.engine.replication.join_acks import CHURN_S, HUNG_S, JoinAcks
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
@@ -107,6 +108,7 @@ def test_subscriber_waits_only_for_messages_that_peers_do_not_send_yet(first, se
 
 def test_concurrent_subscribers_share_a_round(monkeypatch):
     world = World(1, 3, settle=True)
+    world.run_for(RETURN_S)
     sent = sent_messages(monkeypatch)
     rounds = [begin(world, 0, f"job.{n}") for n in range(100)]
     assert begin(world, 0, "job.0", "second") is rounds[0]
@@ -169,6 +171,7 @@ def test_leaves_travel_with_the_next_join_under_churn(monkeypatch):
 @pytest.mark.parametrize("case", ["single", "group", "join", "publish"])
 def test_other_changes_are_not_delayed(case):
     world = World(1, 3, settle=True)
+    world.run_for(RETURN_S)
     if case != "single":
         subscribe(world, 0, "before")
     subscribe(world, 0, "a", group="g" * (case == "group"))

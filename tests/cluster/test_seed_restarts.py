@@ -1,0 +1,62 @@
+"""The only seed restarts. It has nobody to dial, so its cluster has to return to it in time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import zmq
+
+from crdtpubsub import Node
+from crdtpubsub.engine.membership import discovery, seed_wait
+from crdtpubsub.engine.replication import join_acks
+from crdtpubsub.runtime import runtime
+from tests.support.coroutines import async_test
+from tests.support.internals import core_of
+from tests.support.nodes import WAIT_S, until
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+
+@async_test
+async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed() -> None:
+    async with Node("tcp://127.0.0.1:*") as seed, Node(seeds=[seed.endpoint]) as worker:
+        await worker.met(timeout=WAIT_S)
+        quick, slow = [
+            core_of(node).transport._links[other.endpoint].socket.get(zmq.RECONNECT_IVL_MAX)
+            for node, other in ((worker, seed), (seed, worker))
+        ]
+    assert 2 * quick <= 1000 * seed_wait.RETURN_S < slow
+
+
+@pytest.mark.parametrize("scheme", ["tcp://127.0.0.1", "dns://localhost"])
+@async_test
+async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatch) -> None:
+    for module, name in ((discovery, "RETURN_S"), (seed_wait, "RETURN_S"), (join_acks, "HUNG_S")):
+        monkeypatch.setattr(module, name, 4 * WAIT_S)
+    port = free_port(4)
+    bind, seeds = f"tcp://127.0.0.1:{port}-{port + 3}", [f"{scheme}:{port}"]
+    async with Node(bind, seeds=seeds) as seed, Node(bind, seeds=seeds) as sibling:
+        for node in (seed, sibling):
+            await until(lambda node=node: any(peer.linked for peer in node.peers()))
+            assert discovery.RETURNING in core_of(node).engine.awaited("default")
+
+
+@pytest.mark.parametrize(("earlier_ms", "gaps"), [(60_000, 1), (0, 0)])
+@async_test
+async def test_node_that_returns_too_late_is_a_gap(earlier_ms, gaps, monkeypatch) -> None:
+    seed, reported = f"tcp://127.0.0.1:{free_port()}", []
+    async with (
+        Node(seed, seeds=[seed]) as web,
+        web.subscribe("answer", on_gap=lambda: reported.append(1)) as answer,
+    ):
+        process = runtime.this_process()
+        process = replace(process, started_ms=process.started_ms - earlier_ms)
+        monkeypatch.setattr(runtime, "this_process", lambda: process)
+        async with Node(seeds=[seed]) as worker:
+            await worker.wait_for("answer", timeout=WAIT_S)
+            await until(lambda: core_of(web).engine.cluster.counters["gaps_signalled"] >= gaps)
+            await worker.publish("answer", "rest")
+            assert (await answer.get(timeout=WAIT_S)).data == "rest"
+    assert len(reported) == gaps
