@@ -76,16 +76,10 @@ async def start() -> None:
     sio.start_background_task(tell_people)
 
 
-async def stop() -> None:
-    """Deliver the last events: uvicorn skips exit handlers after SIGTERM."""
-    node = await Node.shared()
-    await node.close()
-
-
 files: dict[str, Any] = {
     "/": str(STATIC / "page.html"),
     "/client.js": str(HERE / "client.js"),
     "/static": str(STATIC),
     "/socket.io.js": str(CLIENT),
 }
-app = socketio.ASGIApp(sio, static_files=files, on_startup=start, on_shutdown=stop)
+app = socketio.ASGIApp(sio, static_files=files, on_startup=start)

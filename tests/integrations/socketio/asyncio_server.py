@@ -13,6 +13,7 @@ from crdtpubsub.socketio import AsyncManager
 from tests.integrations.socketio.handlers import handlers, listens
 
 sio = socketio.AsyncServer(async_mode="asgi", client_manager=AsyncManager())
+app = socketio.ASGIApp(sio)
 
 
 @sio.event
@@ -43,5 +44,5 @@ class Server(uvicorn.Server):
 if __name__ == "__main__":
     for name, handler in handlers(sio).items():
         sio.on(name, awaited(handler))
-    config = uvicorn.Config(socketio.ASGIApp(sio), port=0, log_level="warning", lifespan="off")
+    config = uvicorn.Config(app, port=0, log_level="warning", lifespan="off")
     asyncio.run(Server(config).serve())
