@@ -83,7 +83,8 @@ class Channels:
                 needs `relay` or a handler. A frame replaces the queued frame of the same event and
                 topic, and is not refused above the rate limits.
             on_leave: an async function that is called with a `Leave` once for each successful join,
-                when it ends for any reason. A process that is killed cannot call it.
+                when it ends for any reason. A server that stops gives it at least 5 seconds; a
+                process that is killed cannot call it.
             grace_s: a grace period: browsers keep listing a user for this many seconds after the
                 last connection has left a topic, and see no leave if the user is back by then, on
                 any worker. `on_leave` and `presences` are not delayed.
@@ -237,7 +238,8 @@ class Channels:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.
 
         Use `wrap` with frameworks that cannot mount an ASGI application, such as Django and Quart.
-        When the server shuts down, the result flushes the node, after the lifespan of `app`.
+        When the server shuts down, the result waits for `on_leave`, ends the lifespan of `app`, and
+        flushes the node. The node stays open until the process exits.
 
         Args:
             app: the ASGI application to wrap.
@@ -251,7 +253,7 @@ class Channels:
             if scope["type"] in {"http", "websocket"} and inside.startswith(below):
                 await self(scope, receive, send)
             elif scope["type"] == "lifespan":
-                await serve_lifespan(app, self._service.given, scope, receive, send)
+                await serve_lifespan(app, self._service, scope, receive, send)
             else:
                 await app(scope, receive, send)
 
@@ -270,7 +272,7 @@ class Channels:
             case "http":
                 await _explain(scope, send)
             case "lifespan":
-                await serve_lifespan(None, self._service.given, scope, receive, send)
+                await serve_lifespan(None, self._service, scope, receive, send)
             case other:
                 raise ValueError(f"Channels cannot serve an ASGI scope of type {other!r}")
 

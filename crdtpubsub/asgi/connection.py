@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Any, Final
 
 from crdtpubsub import PayloadError, PayloadTooLargeError, names
-from crdtpubsub.asgi import frames
+from crdtpubsub.asgi import frames, shutdown
 from crdtpubsub.asgi.frames import HEARTBEATS, Incoming
 from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, Inbox
 from crdtpubsub.asgi.limits import Bucket
@@ -24,7 +24,15 @@ from crdtpubsub.system import monotonic
 
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 
-IDLE, MALFORMED, FLOOD, TOO_BIG, SEND_FAILED, TOO_SLOW = 1001, 1007, 1008, 1009, 1011, 1013
+IDLE, MALFORMED, FLOOD, TOO_BIG, SEND_FAILED, RESTART, TOO_SLOW = (
+    1001,
+    1007,
+    1008,
+    1009,
+    1011,
+    1012,
+    1013,
+)
 """Codes of close frames."""
 
 EXCESS_S: Final = 10.0
@@ -107,6 +115,20 @@ class Connection:
 
     async def run(self, receive: Receive) -> None:
         """Handle the frames of the browser until the connection is closed."""
+        with shutdown.stopped_with_server(self, self._service):
+            try:
+                await self._serve(receive)
+            except asyncio.CancelledError:
+                await shutdown.stop([self])
+                raise
+
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Close the connection because the server stops; return the calls of `on_leave`."""
+        self._close_after(0, RESTART)
+        self._end()
+        return self._leaving
+
+    async def _serve(self, receive: Receive) -> None:
         code: int | None = None
         try:
             async with self._deadline:
@@ -118,18 +140,21 @@ class Connection:
         except TimeoutError:
             code = self._close_code
         finally:
-            self._closed = True
-            self._outbox.stop()
-            self._inbox.clear()
-            for task in self._inbox.tasks():
-                self._service.tasks.keep(task)
-            for session in tuple(self._sessions.values()):
-                session.end()
+            self._end()
         if code is not None:
             await self._outbox.close(code)
             await _discard(receive)
         if self._leaving:  # a server that shuts down waits only for this task
             await asyncio.wait(self._leaving)
+
+    def _end(self) -> None:
+        self._closed = True
+        self._outbox.stop()
+        self._inbox.clear()
+        for task in self._inbox.tasks():
+            self._service.tasks.keep(task)
+        for session in tuple(self._sessions.values()):
+            session.end()
 
     def _close_after(self, delay_s: float, code: int) -> None:
         if not self._closed and self._close_code == IDLE and not self._deadline.expired():
@@ -337,7 +362,7 @@ class Connection:
         del self._sessions[topic]
         if service.on_leave is not None:
             work = _report_leave(service.on_leave, session)
-            task = service.tasks.keep(asyncio.create_task(work, context=self._context.copy()))
+            task = service.tasks.keep(shutdown.LeaveTask(work, context=self._context.copy()))
             self._leaving.append(task)
             task.add_done_callback(self._leaving.remove)
 

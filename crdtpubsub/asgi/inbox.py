@@ -11,6 +11,7 @@ from typing import Final
 from crdtpubsub.asgi import frames
 from crdtpubsub.asgi.frames import Incoming
 from crdtpubsub.asgi.limits import Bucket
+from crdtpubsub.asgi.tasks import start_task
 from crdtpubsub.system import monotonic
 
 BURST_S: Final = 1.0
@@ -80,7 +81,7 @@ class Inbox:
             if delay_s > DELAY_S:
                 return frame, TOO_FAST
         if queue is None:
-            queue = self.queues[frame.topic] = _Queue(asyncio.create_task(self._work(frame.topic)))
+            queue = self.queues[frame.topic] = _Queue(start_task(self._work(frame.topic)))
         rate.spend(now, cost_s)
         queue.cost_s += cost_s
         queue.waiting.append(_Waiting(frame, cost_s, now + delay_s))

@@ -1,7 +1,4 @@
-"""Deliver published messages when an ASGI server shuts down.
-
-The exit hooks cannot: after its shutdown, uvicorn raises `SIGTERM` again, which skips them.
-"""
+"""The ASGI lifespan: at shutdown, browsers leave and published messages are delivered."""
 
 from __future__ import annotations
 
@@ -9,11 +6,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from crdtpubsub import ClosedError, DrainError, Node, Scope
+from crdtpubsub import ClosedError, DrainError, Node
 from crdtpubsub.api.node import shared_nodes
+from crdtpubsub.asgi import shutdown
 from crdtpubsub.asgi.connection import Receive
 from crdtpubsub.asgi.outbox import Send
+from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.tasks import log
+from crdtpubsub.runtime.lifecycle import install_uvicorn_hook
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""
@@ -24,9 +24,9 @@ async def node_lifespan(_app: object, /) -> AsyncIterator[None]:
     """Start `Node.shared()` with the server, and close it at shutdown.
 
     Use `FastAPI(lifespan=node_lifespan)` or `Starlette(lifespan=node_lifespan)`, or enter
-    `async with node_lifespan(app):` first in your own lifespan. Without it, the last messages can
-    be lost, because uvicorn skips exit handlers after `SIGTERM`. FastAPI runs the lifespans of
-    included routers inside this one.
+    `async with node_lifespan(app):` first in your own lifespan. The node then knows its peers
+    before the first request, and a wrong setting stops the server at its start. FastAPI runs the
+    lifespans of included routers inside this one.
 
     Raises:
         BindError, ConfigError: as for `Node.shared`.
@@ -35,23 +35,31 @@ async def node_lifespan(_app: object, /) -> AsyncIterator[None]:
     try:
         yield
     finally:
+        await shutdown.stop_all()
         for node in shared_nodes():
             await node.close()
 
 
 async def serve_lifespan(
-    app: Application | None, given: Node | Scope | None, scope: Any, receive: Receive, send: Send
+    app: Application | None, service: Service, scope: Any, receive: Receive, send: Send
 ) -> None:
-    """Run the lifespan of `app`, if it has one, and then flush `given` and the shared nodes.
+    """Run the lifespan of `app`, if it has one, and then flush the nodes.
 
     The nodes stay open: the program did not ask for this, and may use them after the server.
     """
-    supported = False
+    install_uvicorn_hook()  # also the nodes that have started before the server
+    supported, given = False, service.given
+
+    async def receive_and_stop() -> Any:
+        message = await receive()
+        if message["type"] == "lifespan.shutdown":  # `on_leave` may need what `app` closes next
+            await shutdown.stop_all(service)
+        return message
 
     async def receive_for_app() -> Any:
         nonlocal supported
         supported = True
-        return await receive()
+        return await receive_and_stop()
 
     async def flush_and_send(message: Any) -> None:
         if message["type"].startswith("lifespan.shutdown."):
@@ -66,7 +74,7 @@ async def serve_lifespan(
         if supported:  # else this is how ASGI applications, such as Django, decline a lifespan
             raise
     if not supported:
-        while (await receive())["type"] == "lifespan.startup":
+        while (await receive_and_stop())["type"] == "lifespan.startup":
             await send({"type": "lifespan.startup.complete"})
         await flush_and_send({"type": "lifespan.shutdown.complete"})
 

@@ -12,6 +12,7 @@ from types import coroutine
 from typing import Any, Final
 
 from crdtpubsub.asgi.frames import Outgoing
+from crdtpubsub.asgi.tasks import start_task
 from crdtpubsub.concurrency.timeouts import time_limit
 
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
@@ -80,7 +81,7 @@ class Outbox:
             self._busy = True
             if (ready := _ready.get(self._loop)) is None:
                 ready = _ready[self._loop] = []
-                task = self._loop.create_task(_write_ready(self._loop))
+                task = start_task(_write_ready(self._loop))
                 task.add_done_callback(partial(_forget_ready, self._loop, ready))
             ready.append(self)
         elif self._sending and self._pending_bytes > self._limit_bytes:
@@ -97,7 +98,7 @@ class Outbox:
 
     def write_in_task(self) -> None:
         """Send the frames in a new task."""
-        self._writer = self._loop.create_task(self._write(), context=self._context)
+        self._writer = start_task(self._write(), self._context)
 
     async def _write(self) -> None:
         turn_bytes = 0

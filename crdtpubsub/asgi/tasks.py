@@ -4,11 +4,34 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextvars import Context
 from typing import Any, Final
 
 from crdtpubsub.runtime.reports.logs import child_log
 
 log: Final = child_log("asgi")
+
+
+def start_task(
+    work: Coroutine[Any, Any, None], context: Context | None = None
+) -> asyncio.Task[None]:
+    """Create a task that begins after its caller suspends, even under `eager_task_factory`.
+
+    Callers store the task, or finish the state that it reads, after this call.
+    """
+    loop = asyncio.get_running_loop()
+    if loop.get_task_factory() is None:
+        return loop.create_task(work, context=context)
+    task: asyncio.Task[None] | None = None
+
+    async def run() -> None:
+        if task is None:
+            await asyncio.sleep(0)
+        await work
+
+    task = loop.create_task(run(), context=context)
+    task.add_done_callback(lambda _: work.close())  # it may be cancelled before `work` begins
+    return task
 
 
 class Tasks:
@@ -19,7 +42,7 @@ class Tasks:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task and keep it."""
-        return self.keep(asyncio.create_task(work))
+        return self.keep(start_task(work))
 
     def keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         """Keep a task until it is done."""

@@ -55,8 +55,8 @@ class Inbox:
         reader = self._reader()
         if reader is None or reader.done():  # else the same task still reads
             self._reader = _this_task()
-            if not self._last_read:
-                self.of_consumer = _dispatches(self._creator(), self._reader())
+            if not self._last_read:  # later: an eager task begins before Channels has stored it
+                asyncio.get_running_loop().call_soon(self._identify, self._reader)
         self._reading += 1
         try:
             while True:
@@ -77,6 +77,9 @@ class Inbox:
         """Return the numbers of skipped and of expired messages, while the consumer ran."""
         has_ended = self.of_consumer and not _runs(self._creator())
         return max(self._losses_at_end, self.reported) if has_ended else losses_of(self.client)
+
+    def _identify(self, reader: ref[asyncio.Task[Any]]) -> None:
+        self.of_consumer = _dispatches(self._creator(), reader())
 
     def note_use(self) -> None:
         """Restart the time after which the inbox is closed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, Final, ParamSpec
@@ -12,6 +13,9 @@ P = ParamSpec("P")
 LOOP: Final = getattr(asyncio, "ProactorEventLoop", None)
 """The default of Windows. Importing Daphne would select a loop that cannot start processes."""
 
+EAGER: Final = "EAGER_TASKS"
+"""With this environment variable, the tests run under `asyncio.eager_task_factory`."""
+
 
 def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Turn a coroutine function into a synchronous test."""
@@ -19,6 +23,8 @@ def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         with asyncio.Runner(loop_factory=LOOP) as runner:
+            if EAGER in os.environ:
+                runner.get_loop().set_task_factory(asyncio.eager_task_factory)
             runner.run(test(*args, **kwargs))
 
     return run

@@ -30,6 +30,7 @@ SERVERS: Final = {
     "gunicorn with uvicorn": (*GUNICORN, "-k", "uvicorn.workers.UvicornWorker"),
     "hypercorn": ("hypercorn", "--workers=2", "--bind", "127.0.0.1:{port}", APP),
     "daphne": ("daphne", "-p", "{port}", APP),
+    "granian": ("granian", "--interface", "asgi", "--workers=2", "--port", "{port}", APP),
 }
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from typing import Any
 
 import pytest
@@ -91,3 +93,14 @@ async def test_an_error_of_the_application_is_raised() -> None:
 
     with pytest.raises(KeyError, match="session"):
         await TestClient(broken).__aenter__()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+@async_test
+async def test_browser_is_served_under_eager_tasks() -> None:
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        for number in range(2):
+            await ann.push("room", "message", {"number": number})
+            assert await ann.receive("room") == {"number": number, "from": "ann"}

@@ -1,0 +1,99 @@
+"""Lets `on_leave` finish when a server stops. ASGI does not say how open WebSockets end then.
+
+- uvicorn disconnects them, and waits for their tasks.
+- hypercorn cancels their tasks. As soon as any one has ended, it ends the lifespan, and then
+  cancels all other tasks.
+- granian leaves them running, and only ends the lifespan, if the application has one.
+- Daphne cancels them, and stops its event loop as soon as any one request has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from importlib import import_module
+from typing import Any, Final, Protocol
+
+from crdtpubsub.asgi.service import Service
+from crdtpubsub.asgi.tasks import log
+from crdtpubsub.runtime.reports.throttle import Throttle
+
+LEAVE_S: Final = 5.0
+"""The longest wait for `on_leave`. Docker kills a container 10 s after it has asked it to stop."""
+
+_throttle: Final = Throttle()
+
+
+class LeaveTask(asyncio.Task[None]):
+    """A call of `on_leave`, which gets `LEAVE_S` more when `asyncio.run` cancels all tasks."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the task; later, if the event loop has stopped."""
+        if (loop := self.get_loop()).is_running() or self.done():
+            return super().cancel(msg)
+        loop.call_later(LEAVE_S, self._give_up)
+        return True
+
+    def _give_up(self) -> None:
+        if self.cancel():
+            _warn_of_unfinished()
+
+
+def _warn_of_unfinished() -> None:
+    if _throttle.allows("on_leave"):
+        log.warning("the server is stopping, and on_leave has not finished after %g s", LEAVE_S)
+
+
+class Stoppable(Protocol):
+    """The WebSocket of one browser."""
+
+    def stop(self) -> Iterable[asyncio.Task[None]]:
+        """Leave all topics, and return the calls of `on_leave` that are running."""
+
+
+_open: Final[dict[Stoppable, tuple[asyncio.AbstractEventLoop, Service]]] = {}
+
+
+@contextmanager
+def stopped_with_server(connection: Stoppable, service: Service) -> Iterator[None]:
+    """Register a connection for `stop_all`, and for the exit of the process."""
+    _install_exit_hook()
+    _open[connection] = asyncio.get_running_loop(), service
+    try:
+        yield
+    finally:
+        _open.pop(connection, None)
+
+
+async def stop(connections: list[Stoppable]) -> None:
+    """Stop these connections, and wait up to `LEAVE_S` for their calls of `on_leave`."""
+    if calls := [call for connection in connections for call in connection.stop()]:
+        _, unfinished = await asyncio.wait(calls, timeout=LEAVE_S)
+        if unfinished:
+            _warn_of_unfinished()
+    for connection in connections:  # only now: Daphne may stop the loop during the wait
+        _open.pop(connection, None)
+
+
+async def stop_all(service: Service | None = None) -> None:
+    """Stop the connections of this event loop: those of one `service`, or all."""
+    here = asyncio.get_running_loop()
+    found = _open.copy().items()  # other threads change it
+    await stop([x for x, (loop, its) in found if loop is here and service in {None, its}])
+
+
+@cache
+def _install_exit_hook() -> None:
+    # Not `atexit`: by then thread pools refuse work, such as that of Django's `sync_to_async`.
+    # These hooks run in reverse order, also in the workers of `multiprocessing`.
+    import_module("concurrent.futures.thread")
+    threading._register_atexit(_resume_stopped_loops)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def _resume_stopped_loops() -> None:
+    for loop in {loop for loop, _ in _open.copy().values()}:
+        if not loop.is_running() and not loop.is_closed():
+            loop.run_until_complete(stop_all())

@@ -1,0 +1,133 @@
+"""A server that stops lets `on_leave` finish, and its node leaves the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from crdtpubsub import Node
+from crdtpubsub.asgi import Leave, TestClient, shutdown
+from crdtpubsub.runtime.reports.throttle import Throttle
+from tests.integrations.asgi.client import browser
+from tests.integrations.asgi.direct import Raw, site
+from tests.integrations.asgi.workers import WAIT_S, workers
+from tests.support.coroutines import async_test
+from tests.support.nodes import until
+
+pytestmark = pytest.mark.net
+
+GUNICORN: Final = ("gunicorn", "--bind", "127.0.0.1:{port}", "-k", "uvicorn.workers.UvicornWorker")
+SERVERS: Final = {
+    "uvicorn": ("uvicorn", "--port", "{port}"),
+    "uvicorn with workers": ("uvicorn", "--workers=2", "--port", "{port}"),
+    "gunicorn with uvicorn": GUNICORN,
+    "hypercorn": ("hypercorn", "--graceful-timeout=1", "--bind", "127.0.0.1:{port}"),
+    "daphne": ("daphne", "-p", "{port}"),
+    "granian": ("granian", "--interface", "asgi", "--port", "{port}"),
+}
+DAILY: Final = {("uvicorn", "wrapped"), ("daphne", "mounted")}
+
+
+@pytest.mark.parametrize(
+    ("name", "app"),
+    [
+        pytest.param(name, app, marks=() if (name, app) in DAILY else pytest.mark.nightly)
+        for name in SERVERS
+        for app in ("wrapped", "mounted", "with_node_lifespan")
+    ],
+)
+@async_test
+async def test_sigterm_finishes_on_leave_and_is_no_crash(name: str, app: str, tmp_path: Path):
+    program = SERVERS[name][0]
+    pytest.importorskip(program, reason=f"{program} is not installed: pip install -e '.[nightly]'")
+    command = (*SERVERS[name], f"tests.integrations.asgi.last_seen:{app}")
+    async with workers(1, command, tmp_path) as (server,), AsyncExitStack() as stack:
+        node = await stack.enter_async_context(Node.from_env())
+        leaves = await stack.enter_async_context(node.subscribe("web:leaves"))
+        # The first has nothing to wait for, which must not end the wait for the others.
+        for user in (None, "ann", "bob"):
+            tab = await stack.enter_async_context(browser(server.port, "/socket/websocket"))
+            if user is not None:
+                await tab.join("room", name=user)
+        await node.wait_for("web:room", 2, timeout=WAIT_S)
+        await server.end(signal.SIGTERM)
+        assert sorted((tmp_path / "leaves").read_text("utf-8").split()) == ["ann", "bob"]
+        assert {(await leaves.get(timeout=WAIT_S)).data["key"] for _ in range(2)} == {"ann", "bob"}
+        await until(lambda: all(peer.state == "down" for peer in node.peers()))
+        assert node.peers() == ()
+
+
+@async_test
+async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application() -> None:
+    steps: list[str] = []
+
+    async def on_leave(_: Leave) -> None:
+        await asyncio.sleep(0.01)
+        steps.append("on_leave")
+
+    async def app(_scope: object, receive: Any, _send: object) -> None:
+        steps.append((await receive())["type"])
+
+    async def stop() -> dict[str, str]:
+        return {"type": "lifespan.shutdown"}
+
+    async with (
+        site(on_leave=on_leave) as (sockets, _),
+        site() as (other, _),
+        Raw(sockets, "ann") as ann,
+        TestClient(other, token="bob") as bob,
+    ):
+        await ann.join("room")
+        await sockets.wrap(app, "/socket")({"type": "lifespan"}, stop, None)
+        assert steps == ["on_leave", "lifespan.shutdown"]
+        await until(lambda: ann.close_code == 1012)
+        await bob.join("room")  # another server may run in this event loop
+
+
+@pytest.fixture
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutdown, "LEAVE_S", 0.01)
+    monkeypatch.setattr(shutdown, "_throttle", Throttle())
+
+
+@pytest.mark.usefixtures("short_wait")
+def test_event_loop_that_ends_waits_only_briefly_for_on_leave(caplog) -> None:
+    async def main() -> None:
+        began = asyncio.Event()
+
+        async def on_leave(_: Leave) -> None:
+            began.set()
+            await asyncio.Event().wait()
+
+        async with site(on_leave=on_leave) as (sockets, _):
+            client = await TestClient(sockets, token="ann").__aenter__()
+            await client.join("room")
+            await client.leave("room")
+            await began.wait()
+
+    asyncio.run(main())
+    assert caplog.text.count("on_leave has not finished") == 1
+
+
+@pytest.mark.usefixtures("short_wait")
+@async_test
+async def test_cancelled_connection_waits_only_briefly_for_on_leave(caplog) -> None:
+    database = asyncio.Event()
+
+    async def on_leave(_: Leave) -> None:
+        await database.wait()
+
+    async with site(on_leave=on_leave) as (sockets, _):
+        for name in ("ann", "bob"):
+            client = await TestClient(sockets, token=name).__aenter__()
+            await client.join("room")
+            client._task.cancel()
+            await asyncio.wait([client._task], timeout=WAIT_S)
+            assert client._task.cancelled()
+        database.set()
+    assert caplog.text.count("on_leave has not finished") == 1
