@@ -3,7 +3,7 @@ import { showChat, showMessage, showNote } from "/static/chat.js"
 import { showConnected, showDisconnected, showPeople, start } from "/static/page.js"
 
 start("Chat", (me) => {
-  const socket = new Socket("/socket")
+  const socket = new Socket("/socket", { reconnectWhenHidden: true })
   const channel = socket.channel("lobby", { name: me })
   const presence = new Presence(channel)
   let synced = false // those in the first list have not just joined

@@ -26,7 +26,7 @@ from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
 from tests.integrations.asgi.test_servers import SERVERS, rss_bytes  # noqa: E402
 from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
-from tests.project.examples.browser import Browser, Tab, browser, installed  # noqa: E402
+from tests.project.examples.browser import HIDE, Browser, Tab, browser, installed  # noqa: E402
 from tests.project.test_docs import save_programs  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
@@ -303,6 +303,7 @@ async def test_page_of_the_guide_reloads_what_it_missed(
         assert await page.tab.eval("closes") == 0
 
         store("before a reconnect")
+        await page.tab.eval(HIDE)
         await page.tab.eval("void socket.conn.close(4000)")
         await wait_for_text("#log", *lines)
         await wait_for_text("#online", "Ann")

@@ -19,6 +19,8 @@ from websockets.asyncio.client import ClientConnection, connect
 
 NAMES: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 WAIT_S: Final = 60.0
+HIDE: Final = "void Object.defineProperty(document, 'visibilityState', { value: 'hidden' })"
+"""Makes a page look like a background tab: a headless browser shows all its tabs."""
 
 
 def installed() -> str | None:

@@ -21,7 +21,7 @@ from tests.cluster.cluster import suspend  # noqa: E402
 from tests.integrations.asgi.client import Browser  # noqa: E402
 from tests.integrations.asgi.client import browser as connected  # noqa: E402
 from tests.integrations.asgi.workers import workers  # noqa: E402
-from tests.project.examples.browser import browser  # noqa: E402
+from tests.project.examples.browser import HIDE, browser  # noqa: E402
 from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromium, shows, worker_of  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
@@ -95,7 +95,8 @@ async def test_two_browsers_share_presence_and_messages() -> None:
         await bob.eval(r"text.value = '\ud800'; compose.requestSubmit()")
         await shows(bob, ".note:last-child", ["not sent (invalid payload): \ud800"].__eq__)
 
-        # If a worker dies, its browsers reconnect to the others.
+        # If a worker dies, its browsers reconnect to the others, even in a hidden tab.
+        await bob.eval(HIDE)
         killed = await worker_of(bob)
         os.kill(killed, signal.SIGKILL)
         for tab in (ann, bob):
