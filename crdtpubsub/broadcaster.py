@@ -23,11 +23,17 @@ from crdtpubsub.names import quote
 from crdtpubsub.runtime.reports.logs import child_log
 
 try:
-    from broadcaster import Broadcast, BroadcastBackend, Event
+    import broadcaster
+    from broadcaster import Broadcast, Event
 except ImportError as error:
     raise ImportError(
         "crdtpubsub.broadcaster needs broadcaster: pip install 'crdtpubsub[broadcaster]'"
     ) from error
+
+if hasattr(broadcaster, "BroadcastBackend"):
+    from broadcaster import BroadcastBackend
+else:  # permit-broadcaster, the fork that fastapi-websocket-pubsub installs
+    from broadcaster._backends.base import BroadcastBackend
 
 __all__ = ["Backend"]
 

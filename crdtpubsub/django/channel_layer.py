@@ -22,8 +22,11 @@ from crdtpubsub.django.addressing import SUFFIX_DIGITS, scope_name
 from crdtpubsub.django.inbox import Inbox
 from crdtpubsub.django.local import LocalLayer, close_dropped, drop
 from crdtpubsub.django.ports import shared_node
+from crdtpubsub.support.requirements import require_version
 from crdtpubsub.wire.limits import PAYLOAD_BYTES_MAX
 from crdtpubsub.wire.payload import pack, unpack
+
+require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
 
 _NODE_OPTIONS: Final = ("advertise", "bind", "cluster", "insecure", "secret", "seeds")
 _KNOWN: Final = ", ".join(["node", "secret_key", *_NODE_OPTIONS])
@@ -52,6 +55,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     """
 
     extensions: ClassVar = ["groups", "flush"]
+
+    if not hasattr(BaseChannelLayer, "require_valid_group_name"):  # their older names
+        require_valid_channel_name = BaseChannelLayer.valid_channel_name
+        require_valid_group_name = BaseChannelLayer.valid_group_name
 
     def __init__(
         self,

@@ -11,6 +11,10 @@ Install the extra with `pip install 'crdtpubsub[socketio]'`.
 
 from __future__ import annotations
 
+from crdtpubsub.support.requirements import require_version
+
+require_version(__name__, "python-socketio", "5.16")
+
 try:
     import socketio as _  # noqa: F401
 except ImportError as error:
@@ -18,6 +22,6 @@ except ImportError as error:
         "crdtpubsub.socketio needs python-socketio: pip install 'crdtpubsub[socketio]'"
     ) from error
 
-from crdtpubsub.socketio.managers import AsyncManager, Manager
+from crdtpubsub.socketio.managers import AsyncManager, Manager  # noqa: E402
 
 __all__ = ["AsyncManager", "Manager"]

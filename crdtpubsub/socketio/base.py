@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, ClassVar, Final
 from uuid import uuid4
 
+from engineio import json as default_json
 from socketio.base_manager import BaseManager
 
 from crdtpubsub import (
@@ -48,6 +49,9 @@ WAIT_S: Final = 1.0
 
 _FLUSH_S: Final = 2.0
 """The longest wait of an emit from a process without clients. The event is kept after that."""
+
+HAS_PRE_CONNECT: Final = hasattr(BaseManager, "pre_connect")
+"""Before python-socketio 5.19, the server calls only `connect`, and before the connect handler."""
 
 
 def _check_channel(channel: object) -> None:
@@ -110,7 +114,8 @@ class Base(BaseManager):
         if checked.get("bind") is None:
             checked["bind"] = LOOPBACK
         Node(**checked)
-        super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
+        super().__init__(channel=channel, write_only=write_only, logger=logger)
+        self.json = json or getattr(self, "json", default_json)  # python-socketio 5.16.0 has none
         self._given: Any = node._base if isinstance(node, SyncNode | SyncScope) else node  # noqa: SLF001
         self._options = options
         self._listens = False
@@ -163,6 +168,17 @@ class Base(BaseManager):
                 self._open_sessions(state)  # after `met`, which would wait during session churn
             state.has_met = True
         return state
+
+    async def _wait_for_cluster(self, eio_sid: str) -> bool:
+        """Delay the first clients until this server receives all emits; False if one has gone."""
+        if self._state is not None and self._state.ready:
+            return True
+        was_connected = eio_sid in self.server.environ
+        try:
+            await self._open()
+        except CrdtPubSubError as error:
+            self._log("connect", error)
+        return eio_sid in self.server.environ or not was_connected
 
     async def _participants(self, namespace: str, room: Any) -> list[str]:
         state = await self._open()

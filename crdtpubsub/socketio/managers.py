@@ -12,7 +12,7 @@ from socketio.pubsub_manager import PubSubManager
 
 from crdtpubsub import ClosedError, ConfigError, CrdtPubSubError, Node, Scope, SyncNode, SyncScope
 from crdtpubsub.concurrency.threads import run
-from crdtpubsub.socketio.base import Base
+from crdtpubsub.socketio.base import HAS_PRE_CONNECT, Base
 
 _POLL_S: Final = 0.2
 _RETRY_S: Final = 5.0
@@ -84,19 +84,15 @@ class AsyncManager(Base, AsyncPubSubManager):
 
     async def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
         """See python-socketio. The first clients wait until this server receives all emits."""
+        if not await self._wait_for_cluster(eio_sid):
+            return None
         sid: str | None = await super().pre_connect(eio_sid, namespace)
-        if sid is not None and (self._state is None or not self._state.ready):
-            try:
-                await self._open()
-            except CrdtPubSubError as error:
-                self._log("connect", error)
-            if self.is_pre_disconnected(sid, namespace):  # the client has not waited
-                await self.disconnect(sid, namespace, ignore_queue=True)
-                return None
         return sid
 
     async def connect(self, sid: str, namespace: str) -> str | None:
         """See python-socketio."""
+        if not HAS_PRE_CONNECT and not await self._wait_for_cluster(sid):
+            return None
         connected: str | None = await super().connect(sid, namespace)
         if connected is not None:
             self._list(self._sessions.add, namespace, connected)
@@ -165,19 +161,15 @@ class Manager(Base, PubSubManager):
 
     def pre_connect(self, eio_sid: str, namespace: str) -> str | None:
         """See python-socketio. The first clients wait until this server receives all emits."""
+        if not run(self._wait_for_cluster(eio_sid)):
+            return None
         sid: str | None = super().pre_connect(eio_sid, namespace)
-        if sid is not None and (self._state is None or not self._state.ready):
-            try:
-                run(self._open())
-            except CrdtPubSubError as error:
-                self._log("connect", error)
-            if self.is_pre_disconnected(sid, namespace):  # the client has not waited
-                self.disconnect(sid, namespace, ignore_queue=True)
-                return None
         return sid
 
     def connect(self, sid: str, namespace: str) -> str | None:
         """See python-socketio."""
+        if not HAS_PRE_CONNECT and not run(self._wait_for_cluster(sid)):
+            return None
         connected: str | None = super().connect(sid, namespace)
         if connected is not None:
             self._list(self._sessions.add, namespace, connected)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 
 import pytest
 
@@ -16,6 +18,7 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub.broadcaster import Backend
 from crdtpubsub.engine.replication import join_acks
 from tests.integrations.gaps import signal_gap
+from tests.project.test_docs import programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 
@@ -24,9 +27,17 @@ pytestmark = pytest.mark.net
 NAMES = ["room", "", "a*b", "line\nbreak", "x" * 300]
 
 
+def broadcast_on(backend: Backend) -> Broadcast:
+    if "backend" in inspect.signature(Broadcast).parameters:
+        return Broadcast(backend=backend)
+    made = Broadcast("memory://")  # the fork, as in the guide
+    made._backend = backend
+    return made
+
+
 @asynccontextmanager
 async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
-    made = [Broadcast(backend=Backend(name=name)) for name in names]
+    made = [broadcast_on(Backend(name=name)) for name in names]
     for one in made:
         await one.connect()
     try:
@@ -94,7 +105,7 @@ async def test_given_node_or_scope_is_used_and_stays_open() -> None:
             (Backend(node=node), node.scope("broadcaster")),
             (Backend(node=mine), mine),
         ):
-            async with Broadcast(backend=backend) as one, one.subscribe("room") as messages:
+            async with broadcast_on(backend) as one, one.subscribe("room") as messages:
                 await scope.publish("room", "hello")
                 assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "hello"
             assert scope.count("room") == 0
@@ -112,7 +123,7 @@ async def test_publisher_that_finds_no_other_backend_warns_once(caplog) -> None:
         async with web.subscribe("room"):
             await web.publish("empty room", "hello")
             assert caplog.messages == []
-            async with Broadcast(backend=Backend(cluster="shop")) as apart:
+            async with broadcast_on(Backend(cluster="shop")) as apart:
                 for _ in range(3):
                     await apart.publish("room", "hello")
             await (await Node.shared(cluster="shop")).close()
@@ -126,7 +137,7 @@ async def test_publisher_warns_again_after_it_has_reached_somebody(caplog) -> No
     async with Node() as node:
         backend = Backend(node=node)
         for warnings in (1, 2):
-            async with Broadcast(backend=backend) as publisher:
+            async with broadcast_on(backend) as publisher:
                 async with node.scope("broadcaster").subscribe("room"):
                     await publisher.publish("room", "heard")
                 for _ in range(2):
@@ -162,3 +173,25 @@ async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch
             assert first.cancelled()
             assert not second.done()
         assert await second == "hello"
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # its use of pydantic
+@pytest.mark.usefixtures("crdtpubsub_cluster")
+@async_test
+async def test_recipe_for_fastapi_websocket_pubsub() -> None:
+    if find_spec("fastapi_websocket_pubsub") is None:
+        pytest.skip("its fork replaces broadcaster, so test_versions.py runs this")
+    received, one, other = asyncio.Queue(), {}, {}
+    for worker in (one, other):
+        exec(programs("docs/guide/broadcaster.md")["pubsub.py"], worker)
+
+    async def receive(_subscription: object, data: object) -> None:
+        received.put_nowait(data)
+
+    await other["endpoint"].subscribe(["news"], receive)
+    async with other["endpoint"].broadcaster, asyncio.timeout(WAIT_S):
+        await (await Node.shared()).scope("broadcaster").wait_for("EventNotifier")
+        await one["endpoint"].publish(["news"], {"text": "hello"})
+        assert await received.get() == {"text": "hello"}
+        reader = other["endpoint"].broadcaster.get_reader_task()
+    await asyncio.wait([reader])

@@ -13,3 +13,4 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memor
 ROOT_URLCONF = "tests.integrations.django.server"
 ASGI_APPLICATION = "tests.integrations.django.server.application"
 CHANNEL_LAYERS = {"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
+USE_TZ = True

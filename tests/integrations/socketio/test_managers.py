@@ -26,6 +26,7 @@ import socketio
 
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.socketio import AsyncManager, Manager
+from crdtpubsub.socketio.base import HAS_PRE_CONNECT
 
 pytestmark = pytest.mark.net
 
@@ -311,6 +312,7 @@ async def test_rooms_have_the_same_members_on_all_servers() -> None:
         assert await a.manager.participants('/ "lobby"') == [two]
 
 
+@pytest.mark.skipif(not HAS_PRE_CONNECT, reason="this python-socketio does not report acceptance")
 @async_test
 async def test_session_is_listed_only_while_it_is_accepted() -> None:
     async with servers("a") as (a,):
@@ -329,17 +331,19 @@ async def test_session_is_listed_only_while_it_is_accepted() -> None:
 @async_test
 async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None:
     async with servers("a") as (a,):
-        left, start = asyncio.Event(), a.manager._open
+        starting, left, start = asyncio.Event(), asyncio.Event(), a.manager._open
 
         async def start_late() -> Any:
+            starting.set()
             await left.wait()
             return await start()
 
         a.manager._open = start_late
-        connecting = asyncio.create_task(a.manager.pre_connect("1", "/"))
-        await until(lambda: a.manager.rooms)
-        await a._handle_disconnect("1", "/")
+        await a._handle_eio_connect("1", {})
+        connecting = asyncio.create_task(a._handle_connect("1", "/", None))
+        await starting.wait()
+        await a._handle_eio_disconnect("1", "transport close")
         left.set()
-        assert await connecting is None
+        await connecting
         assert a.manager.rooms == {}
         assert await a.manager.participants() == []

@@ -1,0 +1,86 @@
+"""The integrations with older frameworks, and with the eager tasks of newer Pythons."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tomllib
+import venv
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.cluster.cluster import ROOT
+from tests.support.coroutines import EAGER
+from tests.support.network import in_machine_network
+from tests.support.tools import install_from_conda_forge
+
+EXTRAS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"][
+    "optional-dependencies"
+]
+OLDEST: Final = dict(x.split(">=") for x in (*EXTRAS["django"], *EXTRAS["socketio"]))
+TOOLS: Final = (
+    *("pytest", "pytest-timeout", "pytest-xdist", "hypothesis"),
+    *("aiohttp", "daphne", "gevent", "gunicorn", "uvicorn", "websockets", "werkzeug"),
+)
+
+
+@pytest.mark.parametrize(
+    ("statement", "package", "older"),
+    [
+        ("from crdtpubsub.django import ChannelLayer", "channels", "3.0.5"),
+        ("import crdtpubsub.socketio", "python-socketio", "5.9.0"),
+    ],
+)
+def test_import_names_the_oldest_version(statement, package, older, tmp_path: Path) -> None:
+    pytest.importorskip(package.removeprefix("python-"))
+    metadata = tmp_path / f"{package.replace('-', '_')}-{older}.dist-info/METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: {package}\nVersion: {older}\n", "utf-8")
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (tmp_path, ROOT)))}
+    ran = subprocess.run(
+        [sys.executable, "-c", statement], env=environ, capture_output=True, text=True, check=False
+    )
+    assert f"needs {package} {OLDEST[package]} or later, got {older}" in ran.stderr
+
+
+def run_daily_tests(prefix: Path, packages: list[str], tests: list[str], **environ: str) -> None:
+    """Install packages for the Python in `prefix`, and run tests of the integrations with it."""
+    python = str(prefix / "bin/python")
+    pip = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile"]
+    with in_machine_network():
+        subprocess.run([*pip, "-e", ROOT, *packages, *TOOLS], check=True)
+    ran = subprocess.run(
+        [python, "-m", "pytest", "-q", "--tb=short", *[f"tests/integrations/{x}" for x in tests]],
+        cwd=ROOT,
+        env={**os.environ, "HYPOTHESIS_PROFILE": "ci", **environ},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+@pytest.mark.nightly
+@pytest.mark.outside
+@pytest.mark.net
+def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
+    venv.create(tmp_path, symlinks=True)
+    pins = [f"{name}=={oldest}.{'*' if name == 'django' else 0}" for name, oldest in OLDEST.items()]
+    fork = "fastapi-websocket-pubsub"  # installs a fork of broadcaster
+    run_daily_tests(tmp_path, [*pins, fork], ["django", "socketio", "test_broadcaster.py"])
+
+
+@pytest.mark.nightly
+@pytest.mark.outside
+@pytest.mark.net
+def test_integrations_pass_with_eager_tasks(tmp_path: Path) -> None:
+    if sys.version_info >= (3, 12):
+        venv.create(tmp_path / "venv", symlinks=True)
+    else:
+        install_from_conda_forge(tmp_path / "venv", "python=3.13")
+    packages = ["broadcaster", "channels", "fastapi", "itsdangerous", "python-socketio", "quart"]
+    tests = ["asgi", "django", "socketio", "test_broadcaster.py"]
+    run_daily_tests(tmp_path / "venv", packages, tests, **{EAGER: "1"})
