@@ -94,8 +94,13 @@ class Held:
         self.bytes = self.publications = 0
         return entries
 
-    def shrink(self, bytes_max: int, now: float, *, harmless: bool = False) -> None:
-        """Drop the oldest entries until the rest fits `bytes_max`. Expired ones are no loss."""
+    def shrink(
+        self, bytes_max: int, now: float, *, harmless: bool = False, left: bool = False
+    ) -> None:
+        """Drop the oldest entries until the rest fits `bytes_max`.
+
+        Expired ones are no loss, and neither are the replies for a node that has `left`.
+        """
         stream, position = self.stream, self.stream.published
         lost: list[Entry] = []
         while self.entries and self.bytes > bytes_max:
@@ -109,7 +114,8 @@ class Held:
             else:
                 position += kind
                 lost.append(entry)
-        self._sent.skip(stream, lost, harmless=harmless and not any(map(_is_addressed, lost)))
+        harmless = harmless and not any(map(_is_addressed, lost))
+        self._sent.skip(stream, lost, harmless=harmless or (left and all(map(_is_reply, lost))))
 
     def recount(self) -> None:
         """Repair the counts after an interrupt. The caller clears the budget first."""
@@ -122,3 +128,9 @@ def _is_addressed(entry: Entry) -> bool:
     """Return whether an entry has a direct message or a job, which is never sent on a guess."""
     batch = batch_in(entry)
     return batch is not None and any(to.kind == MESSAGE and to.client for to in batch.envelopes)
+
+
+def _is_reply(entry: Entry) -> bool:
+    """Return whether the only publications of an entry are replies."""
+    batch = batch_in(entry)
+    return batch is not None and all(to.kind != MESSAGE for to in batch.envelopes)

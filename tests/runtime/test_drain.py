@@ -231,3 +231,30 @@ async def test_work_that_is_due_at_once_is_not_overdue(monkeypatch: pytest.Monke
             patch.setattr(type(core_of(node).engine), "next_deadline", at_once)
             await until(lambda: len(seen) > 2)
         assert all(seen)
+
+
+@async_test
+async def test_last_frames_of_a_closing_peer_precede_the_break_of_its_link() -> None:
+    async with nodes(2, config=PATIENT) as (node, peer):
+        client = peer.client()
+        await client.join("room")
+        await node.wait_for("room", timeout=WAIT_S)
+        async with stalled(peer):
+            for number in range(3):
+                await node.publish("room", number)
+        # As when the event loop has borrowed the socket, and is busy.
+        transport, lent = core_of(node).transport, []
+        receiver = runtime_of(node).loop_receiver
+
+        def lend() -> None:
+            receiver.take_back()
+            receiver.take_back = transport.take_back
+            lent.append(transport.lend())
+
+        runtime_of(node).call_soon("lead", lend)
+        await until(lambda: lent and client.pending == 3)
+        await peer.close()
+        await until(lambda: not node.peers())
+        counters = node.stats().counters
+        assert counters["publications_acknowledged"] == 3
+        assert counters["publications_unacknowledged"] == 0
