@@ -9,17 +9,19 @@ messages must arrive nevertheless.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_members
-from crdtpubsub.errors import ConfigError, short_repr
+from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
+from crdtpubsub.system import monotonic
 from crdtpubsub.wire.payload import check_headers
 
 
@@ -95,12 +97,40 @@ async def confirmed(
     confirm_s: float,
     max_age_s: float | None = None,
     headers: Mapping[str, str] | None = None,
+    *,
+    wait_s: float | None = None,
 ) -> Receipt:
     """Like `publish` with `confirm`, but without waiting for the members of new nodes.
 
     Each node looks up its own clients instead, and answers with their number.
+
+    Raises:
+        TimeoutError: `wait_s` has passed. The message is still delivered.
     """
     payload = scope._packers.packer.pack(data, scope._payload_max)
     channel = check_channel(channel)
     message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
-    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))
+    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s), (), wait_s)
+
+
+async def publish_and_flush(
+    scope: ScopeBase, channel: str, data: object, timeout_s: float
+) -> Receipt:
+    """Do `publish` and `flush`. Among known peers a confirmation does both, for a third less."""
+    runtime = scope._runtime
+    if not (runtime.awaited(scope._scope_name) or runtime.status.cannot_wait()):
+        payload = scope._packers.packer.pack(data, scope._payload_max)
+        message = scope._outgoing(channel, payload, {})
+        kept_s = max(timeout_s, runtime.config.resume_s)
+        with suppress(QueueFullError):  # nothing was sent
+            ticket = runtime.publisher.confirm(message, kept_s, timeout_s)
+            await wait_until_ready(ticket)
+            if silent := ticket.in_doubt():
+                named = zip(silent, runtime.queries.names_of(silent), strict=True)
+                missing = {str(node_id): (name, 1) for node_id, name in named}
+                waited_s = monotonic() - ticket.since
+                raise DrainError(publications=missing, waited_s=waited_s, closed=False)
+            return ticket.receipt(runtime.queries.names_of)
+    receipt = await scope.publish(channel, data)
+    await scope.node.flush(timeout=timeout_s)
+    return receipt

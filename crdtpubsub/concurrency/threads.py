@@ -8,6 +8,7 @@ suspending. A call needs no event loop or second thread, and costs one coroutine
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from functools import cache
@@ -69,7 +70,7 @@ def in_blocking_call() -> bool:
 
     Return False inside an event loop that a signal handler started during the wait.
     """
-    state = _here()
+    state = _here() if "gevent.monkey" in sys.modules else _of_thread
     return state.blocking and state.loop is _running_loop()
 
 

@@ -72,9 +72,11 @@ class Peers:
         """
         hung = self.hanging()
         one_hangs = bool(hung) and not self._nodes_of(channel).isdisjoint(hung)
+        wait_s = HUNG_SEND_S if one_hangs else SEND_S - PROBE_S
         try:
-            async with time_limit(HUNG_SEND_S if one_hangs else SEND_S - PROBE_S):
-                return await confirmed(self._scope, channel, data, self._expiry_s, max_age_s)
+            return await confirmed(
+                self._scope, channel, data, self._expiry_s, max_age_s, wait_s=wait_s
+            )
         except TimeoutError:
             if not one_hangs:
                 await asyncio.gather(*map(self._probe, sorted(self._nodes_of(channel))))

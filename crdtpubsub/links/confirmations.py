@@ -7,6 +7,7 @@ unknown. A message with a key goes to another member only if the key's owner has
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import MEMBER_GONE, Outcome, outcome_of
@@ -45,7 +46,7 @@ class _Confirmation(Question):
         self.confirmations.on_outcome(self, outcome, clients)
 
     def is_reported(self) -> bool:
-        return self.ticket.ready
+        return self.ticket.ready and not self.ticket.overdue
 
     def should_move(self) -> bool:
         return self.confirmations.should_move(self)
@@ -61,6 +62,19 @@ class Confirmations:
         self._sender = sender
         self._questions = questions
         self._driver = driver
+        self._wake_at: dict[Ticket, float] = {}
+
+    def limit_wait(self, ticket: Ticket, wait_s: float) -> None:
+        """Wake the caller after `wait_s` at the latest. The message stays on its way."""
+        self._wake_at[ticket] = at = ticket.since + wait_s
+        self._engine.set_alarm(at)
+
+    def tick(self, now: float) -> None:
+        for ticket in [ticket for ticket, at in self._wake_at.items() if now >= at]:
+            del self._wake_at[ticket]
+            ticket.overdue = True
+            self._driver.wake(ticket)
+        self._engine.set_alarm(min(self._wake_at.values(), default=inf))
 
     def ask_client(self, ticket: Ticket, owner: NodeId) -> None:
         ticket.listed = {owner: 1}
@@ -158,7 +172,8 @@ class Confirmations:
             elif self._ask_again(question, question.group, outcome):
                 return
         ticket.settle(question.owner, outcome, clients, question.group)
-        if not (ticket.waiting or ticket.picks or ticket.routing):
+        if not (ticket.waiting or ticket.picks or ticket.routing or ticket.overdue):
+            self._wake_at.pop(ticket, None)
             self._driver.wake(ticket)
 
     def _flag_gap(self, question: _Confirmation, outcome: Outcome) -> None:

@@ -15,6 +15,8 @@ from crdtpubsub.names import NodeId
 _PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
 """If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
 
+_ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
+
 
 class Ticket(Waiter):
     """Collects the outcomes of one confirmed publication."""
@@ -23,6 +25,7 @@ class Ticket(Waiter):
         super().__init__()
         self.message = message
         self.since, self.deadline = now, now + confirm_s
+        self.overdue = False  # the caller was woken before all answers had arrived
         self.routing = True  # more nodes or queue groups may be asked
         self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
         self.picks: set[str] = set()  # the queue groups that have not answered
@@ -57,6 +60,11 @@ class Ticket(Waiter):
             self.owners[owner] = outcome
         if clients:
             self.clients[owner] = self.clients.get(owner, 0) + clients
+
+    def in_doubt(self) -> list[NodeId]:
+        """Return the owners of ungrouped members that have not answered. Needs no lock."""
+        outcomes = self.ungrouped.copy()
+        return [x for x in self.listed.copy() if outcomes.get(x) not in _ANSWERS]
 
     def receipt(self, names_of: Callable[[Iterable[NodeId]], Iterable[str]]) -> Receipt:
         """Build the receipt. `names_of` returns the names of nodes for error messages."""

@@ -28,7 +28,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.api.node import LOOPBACK
-from crdtpubsub.api.starting import check_node, has_receivers
+from crdtpubsub.api.starting import check_node, has_receivers, publish_and_flush
 from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning
 from crdtpubsub.concurrency.native import refuse_eventlet
 from crdtpubsub.errors import short_repr
@@ -208,9 +208,8 @@ class Base(BaseManager):
         Raises:
             DrainError: a server has not acknowledged the event yet.
         """
-        receipt = await scope.publish(EMITS, text)
-        await scope.node.flush(timeout=_FLUSH_S)
-        reached = receipt.members or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
+        receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S)
+        reached = receipt.owners or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
         if self._reach.update(reached=reached):
             (self.logger or log).warning(
                 "%s reached nobody: no server is running, or none answered in time. This is "

@@ -124,3 +124,32 @@ def test_invitations_through_loss_are_joins() -> None:
         assert invited(world, i) == expected
     assert there.engine.member_set(DEFAULT_SCOPE).size(there.node) == len(expected)
     assert world.counters()["invites_accepted"] == len(expected), "one was done twice"
+
+
+@pytest.mark.parametrize(("ending", "losses"), [("goodbye", 0), ("crash", 1)])
+def test_reply_to_a_caller_that_has_closed_is_no_loss(ending, losses) -> None:
+    world = World(seed=1, nodes=2)
+    world.join(1, "work", "ann")
+    world.run_until_quiet()
+    world.slots[0].request(Outgoing(DEFAULT_SCOPE, "work", b"1"), 4.0)
+    world.run_for(0.1)
+    answer_all(world, 1, Counter())
+    getattr(world, ending)(0)
+    world.run_for(1.0)
+    assert len(world.slots[1].losses) == losses
+
+
+def test_confirmed_message_outlasts_the_wait_of_its_caller() -> None:
+    world = World(seed=1, nodes=2)
+    world.join(1, "room", "ann")
+    world.run_until_quiet()
+    world.pause(1)
+    with world.slots[0].burst():
+        ticket = world.slots[0].dispatcher.confirm(Outgoing(DEFAULT_SCOPE, "room", b"1"), 30, 0.4)
+    world.run_for(0.39)
+    assert not ticket.ready
+    world.run_for(0.02)
+    assert (ticket.ready, ticket.overdue, ticket.in_doubt()) == (True, True, [world.slots[1].node])
+    world.resume(1)
+    world.run_for(0.1)
+    assert (ticket.in_doubt(), world.slots[1].delivered) == ([], [("ann", "room", b"1")])

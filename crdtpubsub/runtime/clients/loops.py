@@ -17,7 +17,7 @@ T = TypeVar("T")
 class ReadLoop:
     """One loop over a client. Only its reader writes `reader`, `waiting` and `request`."""
 
-    __slots__ = ("calls_drain", "mailbox", "reader", "request", "waiting")
+    __slots__ = ("calls_drain", "mailbox", "reader", "request", "suspends", "waiting")
 
     def __init__(self, mailbox: Inbox) -> None:
         self.mailbox = mailbox
@@ -25,6 +25,7 @@ class ReadLoop:
         self.waiting = False  # it has no current item; cleared before it takes the next one
         self.request: OpenRequest | None = None  # of the current item
         self.calls_drain = False
+        self.suspends = False  # it has waited in a task before
 
     def is_busy(self) -> bool:
         """Return whether the loop has a current item, or queued ones. Requires the node's lock."""

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from crdtpubsub.errors import ConfigError, PayloadError, short_repr
 from crdtpubsub.names import NodeId
@@ -16,6 +16,8 @@ from crdtpubsub.system import monotonic
 from crdtpubsub.wire.payload import ObjectHook, read_headers, unpack, unpack_many
 
 _NO_HEADERS: Final[Mapping[str, str]] = {}
+_PACKED: Final = object()
+"""Stands for the data of a message until its first read."""
 _NOT_A_REQUEST: Final = "only a request can be answered; this message came from publish() or send()"
 _SMALL_BYTES: Final = 8192
 """Up to this average payload size, unpacking in bulk saves more than the extra copy costs."""
@@ -55,29 +57,24 @@ class Message:
     Attributes:
         channel: the channel to which it was published; '' if it was sent to an `Address`.
         sender: the node id of the publisher.
-        headers: the headers that the publisher sent with it, a dict of str to str.
         payload: the packed data, as bytes.
-        data: the published data. Tuples arrive as lists. Do not change it, since other clients of
-            this node have the same object. Reading it raises `PayloadError` if the payload cannot
-            be unpacked; `payload` still has the bytes.
         size_bytes: the size of payload and headers, as `max_pending_bytes` counts it.
     """
 
     __slots__ = (
+        "_data",
         "_headers",
+        "_own_headers",
         "_since",
         "_until",
         "channel",
-        "data",
-        "headers",
         "payload",
         "sender",
         "size_bytes",
     )
 
-    data: Any
-    headers: Mapping[str, str]
-    _until: float
+    _object_hook: ObjectHook | None = None
+    _own_headers: Mapping[str, str]
 
     def __init__(
         self, channel: str, payload: bytes, sender: NodeId, headers: Mapping[str, str]
@@ -86,24 +83,38 @@ class Message:
         self.channel = channel
         self.payload = payload
         self.sender = sender
-        self._headers = headers  # may be shared; see `__getattr__`
+        self._headers = headers  # may be shared; see `headers`
         self.size_bytes = len(payload) + (_size_bytes(headers) if headers else 0)
         self._since = monotonic()  # publication time on the local clock, ignoring transit
+        self._until = inf
+        self._data: Any = _PACKED
 
-    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
+    # Properties, because a `__getattr__` would slow down the access to every attribute.
+    @property
+    def data(self) -> Any:
+        """The published data. Tuples arrive as lists.
 
-        def __getattr__(self, name: str) -> object:
-            """Compute a lazy attribute on first access, and cache it in its slot."""
-            if name == "data":
-                self.data = unpack(self.payload)
-                return self.data
-            if name == "headers":
-                self.headers = read_headers(self._headers)
-                return self.headers
-            if name == "_until":  # hardly any message expires
-                self._until = inf
-                return inf
-            raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
+        Do not change it, since other clients of this node have the same object. Reading it raises
+        `PayloadError` if the payload cannot be unpacked; `payload` still has the bytes.
+        """
+        if self._data is _PACKED:
+            self._data = unpack(self.payload, self._object_hook)
+        return self._data
+
+    @data.setter
+    def data(self, data: Any) -> None:
+        self._data = data
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the publisher sent with it, a dict of str to str."""
+        if not hasattr(self, "_own_headers"):
+            self._own_headers = read_headers(self._headers)
+        return self._own_headers
+
+    @headers.setter
+    def headers(self, headers: Mapping[str, str]) -> None:
+        self._own_headers = headers
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         return Message, (self.channel, self.payload, self.sender, dict(self.headers))
@@ -206,15 +217,6 @@ class CodedMessage(Message):
         super().__init__(channel, payload, sender, headers)
         self._object_hook = object_hook
 
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            """Unpack `data` with the object hook on first access."""
-            if name == "data":
-                self.data = unpack(self.payload, self._object_hook)
-                return self.data
-            return super().__getattr__(name)
-
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         _, arguments = super().__reduce__()
         return CodedMessage, (self._object_hook, *arguments)
@@ -225,7 +227,10 @@ MakeMessage = Callable[[str, bytes, NodeId, Mapping[str, str]], Message]
 
 
 def _size_bytes(headers: Mapping[str, str]) -> int:
-    return sum(map(len, headers)) + sum(map(len, headers.values()))
+    size_bytes = 0
+    for name, value in headers.items():
+        size_bytes += len(name) + len(value)
+    return size_bytes
 
 
 class Run:
@@ -343,7 +348,7 @@ def _build_messages(
         message.payload = payload
         message.sender = sender
         message._headers = _NO_HEADERS  # noqa: SLF001  (as `__init__` does)
-        message._since = since  # noqa: SLF001
+        message._since, message._until, message._data = since, inf, _PACKED  # noqa: SLF001
         message.size_bytes = len(payload)
     return built
 
@@ -352,7 +357,7 @@ def _unpack_all(messages: list[Message], payloads: Sequence[bytes]) -> None:
     """Unpack all payloads at once, at half the cost. On failure, leave `data` lazy."""
     if (unpacked := unpack_many(payloads)) is not None:
         for message, data in zip(messages, unpacked, strict=True):
-            message.data = data
+            message._data = data  # noqa: SLF001
 
 
 def is_fresh(item: Message | Exit, max_age_s: float) -> bool:
