@@ -60,3 +60,19 @@ async def test_node_that_returns_too_late_is_a_gap(earlier_ms, gaps, monkeypatch
             await worker.publish("answer", "rest")
             assert (await answer.get(timeout=WAIT_S)).data == "rest"
     assert len(reported) == gaps
+
+
+@async_test
+async def test_node_that_starts_after_the_seed_gets_no_earlier_message(monkeypatch) -> None:
+    for module in (discovery, seed_wait):
+        monkeypatch.setattr(module, "RETURN_S", 1.0)
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    async with Node(endpoint, seeds=[endpoint]) as seed:
+        await seed.publish("room", "earlier")
+        process = runtime.this_process()
+        process = replace(process, started_ms=process.started_ms + 1)
+        monkeypatch.setattr(runtime, "this_process", lambda: process)
+        async with Node(seeds=[endpoint]) as node, node.subscribe("room") as room:
+            await seed.wait_for("room", timeout=WAIT_S)
+            await seed.publish("room", "later")
+            assert (await room.get(timeout=WAIT_S)).data == "later"
