@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any, Final, Protocol
@@ -89,8 +89,9 @@ async def stop_all(service: Service | None = None) -> None:
 def _install_exit_hook() -> None:
     # Not `atexit`: by then thread pools refuse work, such as that of Django's `sync_to_async`.
     # These hooks run in reverse order, also in the workers of `multiprocessing`.
-    import_module("concurrent.futures.thread")
-    threading._register_atexit(_resume_stopped_loops)  # type: ignore[attr-defined]  # noqa: SLF001
+    with suppress(RuntimeError):  # the main thread has ended, and the server runs in another
+        import_module("concurrent.futures.thread")
+        threading._register_atexit(_resume_stopped_loops)  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def _resume_stopped_loops() -> None:

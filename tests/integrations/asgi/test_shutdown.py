@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import subprocess
+import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +15,7 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub.asgi import Leave, TestClient, shutdown
 from crdtpubsub.runtime.reports.throttle import Throttle
+from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, site
 from tests.integrations.asgi.workers import WAIT_S, workers
@@ -131,3 +134,31 @@ async def test_cancelled_connection_waits_only_briefly_for_on_leave(caplog) -> N
             assert client._task.cancelled()
         database.set()
     assert caplog.text.count("on_leave has not finished") == 1
+
+
+IN_A_THREAD: Final = """
+import asyncio, threading
+from crdtpubsub import Node
+from crdtpubsub.asgi import Channels, Presence, TestClient
+
+async def authorize(join):
+    return Presence("ann")
+
+async def serve():
+    async with Node() as node:
+        started.set()
+        threading.main_thread().join()
+        async with TestClient(Channels(authorize, node=node)) as ann:
+            await ann.join("room")
+            print("joined")
+
+started = threading.Event()
+threading.Thread(target=asyncio.run, args=[serve()]).start()
+started.wait()
+"""
+
+
+def test_server_in_a_thread_outlives_the_main_thread() -> None:
+    command = [sys.executable, "-c", IN_A_THREAD]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ran.stdout == "joined\n", ran.stderr
