@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 from weakref import ref
 
 from crdtpubsub.concurrency.signals import has_running_loop
@@ -24,7 +25,11 @@ class Caller:
         """Return whether `other` cannot continue while this caller waits."""
         if self._task is None or other._task is None:
             return self._thread == other._thread
-        return self._task() is other._task()
+        mine, theirs = self._task(), other._task()
+        return mine is theirs or _awaits(theirs, mine)
+
+    def is_in_this_thread(self) -> bool:
+        return self._thread == threading.get_ident()
 
     def is_running(self) -> bool:
         """Return False for a task that has ended, or whose event loop has stopped."""
@@ -32,3 +37,20 @@ class Caller:
             return True
         task = self._task()
         return task is not None and not task.done() and task.get_loop().is_running()
+
+
+def _awaits(outer: object, inner: object) -> bool:
+    """Return whether one task awaits another, also through `wait_for`, `gather` or `shield`.
+
+    These run a call in a new task, whose done callback holds the future that their caller awaits.
+    asyncio has no public record of that before Python 3.14. If in doubt, this returns False.
+    """
+    if (awaited := getattr(outer, "_fut_waiter", None)) is None:
+        return False
+    held = [inner]
+    for callback, _context in getattr(inner, "_callbacks", None) or ():
+        held += getattr(callback, "args", ())
+        for cell in getattr(callback, "__closure__", None) or ():
+            with suppress(ValueError):  # an empty cell
+                held.append(cell.cell_contents)
+    return any(x is awaited for x in held)

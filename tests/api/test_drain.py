@@ -252,6 +252,34 @@ async def test_drain_waits_for_other_loops_but_not_for_the_calling_one():
         assert isinstance((await outcomes)[0], UnreachableError)
 
 
+WRAPPERS = {
+    "create_task": asyncio.create_task,
+    "wait_for": lambda call: asyncio.wait_for(call, FOR_EVER_S),
+    "gather": asyncio.gather,
+    "shield": asyncio.shield,
+    "wait": lambda call: asyncio.wait([asyncio.create_task(call)]),
+}
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+@async_test
+async def test_drain_does_not_wait_for_a_loop_that_awaits_it_in_another_task(wrapper):
+    async with backlog(1) as (_, _, worker, jobs), asyncio.timeout(WAIT_S):
+        async for _ in jobs:
+            await WRAPPERS[wrapper](worker.drain(timeout=FOR_EVER_S))
+
+
+@async_test
+async def test_drain_waits_for_a_loop_that_starts_it_and_continues():
+    async with backlog(3) as (_, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        async for job in jobs:
+            if job.data == 0:
+                tasks.create_task(worker.drain(timeout=FOR_EVER_S))
+            await asyncio.sleep(0.05)
+            await worker.publish("results", job.data)
+        assert received(results) == 3
+
+
 @async_test
 async def test_loop_that_publishes_until_closed_leaves_time_for_the_flush(caplog):
     async def work():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import subprocess
 import sys
 from typing import Final
 
@@ -65,3 +66,34 @@ async def test_node_works_until_the_process_ends_and_then_leaves(case, expected,
         assert [(await news.get()).data for _ in expected] == expected
         await until(lambda: all(peer.state == "down" for peer in node.peers()))
         assert node.peers() == ()
+
+
+LEADER: Final = """
+import asyncio, signal, uvicorn
+from crdtpubsub import Node
+from crdtpubsub.coordination import Election
+
+async def job():
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.sleep(3600)
+
+async def lead():
+    async with Election(await Node.shared(), "cron", grace_s=600) as election:
+        await election.run(job)
+
+async def app(scope, receive, send):
+    global task
+    await receive()
+    task = asyncio.create_task(lead())
+    await send({"type": "lifespan.startup.complete"})
+    await receive()
+    await send({"type": "lifespan.shutdown.complete"})
+
+uvicorn.run(app, port=0, log_level="error")
+"""
+
+
+def test_exit_does_not_wait_for_a_job_on_the_event_loop_that_it_blocks() -> None:
+    command = [sys.executable, "-c", LEADER]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (ran.returncode, ran.stderr) == (-signal.SIGTERM, "")

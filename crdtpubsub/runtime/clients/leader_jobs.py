@@ -49,6 +49,12 @@ class LeaderJobs:
             if Caller().blocks(job.runner):
                 job.is_awaited = False
 
+    def exclude_thread(self) -> None:
+        """Do not wait for the jobs of the calling thread, or of the event loop that it blocks."""
+        for job in self._jobs.copy():
+            if job.runner.is_in_this_thread():
+                job.is_awaited = False
+
     def awaited(self) -> list[LeaderJob]:
         return [job for job in self._jobs.copy() if job.is_awaited and job.runner.is_running()]
 
