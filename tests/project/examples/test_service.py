@@ -67,12 +67,13 @@ def test_blocking_service_publishes_every_result_after_sigterm(tmp_path, monkeyp
         try:
             with node.subscribe("results") as results:
                 node.wait_for("jobs", timeout=WAIT_S)
-                node.publish("jobs", "first")
-                results.get(timeout=WAIT_S)  # so the handler is installed
+                node.publish("jobs", "malformed")
+                assert "error" in results.get(timeout=WAIT_S).data  # so the handler is installed
                 for job in range(5000):
                     node.publish("jobs", job)
+                node.flush(timeout=WAIT_S)
                 service.terminate()
                 assert service.wait(WAIT_S) == 0
-            assert [result.data for result in results] == [*range(5000)]
+            assert [result.data for result in results] == [job**2 for job in range(5000)]
         finally:
             service.kill()
