@@ -36,7 +36,7 @@ async def receive(node: Node, channel: str, queue: str | None, heard: set[str]) 
 async def main(ending: str) -> None:
     heard: set[str] = set()
     async with asyncio.TaskGroup() as tasks, Node.from_env() as node:
-        async with Election(node, "cron"):
+        async with Election(node, "cron", grace_s=600):  # a starved leader would warn
             tasks.create_task(receive(node, "news", None, heard))
             tasks.create_task(receive(node, "jobs", "workers", heard))
             tasks.create_task(send(node))

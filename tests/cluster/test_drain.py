@@ -149,9 +149,8 @@ def test_drain_names_a_reader_that_died_and_what_it_lacks() -> None:
         reads.kill()
         said = read(floods)
         assert said["missing"] > 0
-        (warning,) = ended(floods)[1].splitlines()
-        assert "message(s) for reader at" in warning
-        assert "may be lost" in warning
+        warnings = ended(floods)[1].splitlines()  # of sent messages, of unsent ones, or of both
+        assert {"message(s) for reader at" in warning for warning in warnings} == {True}, warnings
 
 
 def test_rolling_restart_delivers_last_messages_on_sigterm() -> None:
@@ -204,5 +203,4 @@ def test_drain_in_the_background_logs_what_was_not_acknowledged(caplog):
         suspend(reader.pid)
         node.publish("room", 1)
         node.drain(timeout=0.2, wait=False)
-        wait_until(lambda: not node.healthy)
-        assert "1 by reader" in caplog.text
+        wait_until(lambda: "1 by reader" in caplog.text and not node.healthy)

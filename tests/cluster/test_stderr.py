@@ -193,8 +193,8 @@ def test_warning_shows_once_under_django_in_a_server(
 
 def test_command_reports_in_its_own_words(start: Start, stderr: Path) -> None:
     seed = f"tcp://127.0.0.1:{free_port()}"
-    started(start("-m", "tests.cluster.service", "close", bind=seed, secret=OLD))
+    started(start("-m", "tests.cluster.service", "close", bind=seed, secret=OLD, name="web"))
     command = start("-m", "crdtpubsub.cli", "peers", "--timeout", "1", seeds=seed, secret=NEW)
     assert command.wait(6 * WAIT_S) == 1
-    [line] = stderr.read_text().splitlines()
+    [line] = [x for x in stderr.read_text().splitlines() if not x.startswith("crdtpubsub: web:")]
     assert "crdtpubsub doctor" in line

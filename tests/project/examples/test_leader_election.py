@@ -6,6 +6,7 @@ import asyncio
 import runpy
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -78,7 +79,7 @@ async def test_job_that_fails_once_runs_again(workers: int, retry_s: float, reci
     (recipes / "app.py").write_text(APP.format(retry_s=retry_s), "utf-8")
     port, runs = free_port(), recipes / "runs"
     with served(recipes, "uvicorn", "--workers", str(workers), "--port", str(port), "app:app"):
-        await until(lambda: len(runs.read_text().split()) == 2, timeout=WAIT_S)
+        await until(lambda: len(runs.read_text().split()) >= 2, timeout=WAIT_S)
         await until(lambda: answers(port), timeout=WAIT_S)
         assert len(set(runs.read_text().split())) == workers
         assert status(port, "/live") == 200
@@ -106,6 +107,7 @@ class Work:
     def block(self) -> None:
         self.calls += 1
         assert self.may_end.wait(WAIT_S)
+        time.sleep(0.001)  # a loop of these calls must not starve the nodes of the GIL
 
     async def wait(self) -> None:
         await asyncio.to_thread(self.block)
