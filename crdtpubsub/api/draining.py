@@ -32,7 +32,7 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
     began_at, drain = monotonic(), runtime.drain
     flush_at = began_at + timeout_s - min(FLUSH_SHARE * timeout_s, FLUSH_MAX_S)
     try:
-        await _leave_channels(runtime, flush_at)
+        all_answer = await _leave_channels(runtime, flush_at)
         try:
             left_s = flush_at - monotonic()
             await wait_until(runtime.bell, drain.seal_if_idle, timeout_s=left_s, again_s=POLL_S)
@@ -43,6 +43,8 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
             left_s = began_at + timeout_s - monotonic()
             await wait_until(runtime.bell, drain.is_flushed, timeout_s=left_s, again_s=POLL_S)
         drain.end()
+        if all_answer and not drain.missing:
+            await _deliver_acks(runtime, min(began_at + timeout_s, monotonic() + LEAVE_CONFIRM_S))
     except ClosedError:
         if drain.missing is None:
             raise
@@ -50,16 +52,38 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
         raise DrainError(publications=drain.missing, waited_s=monotonic() - began_at)
 
 
-async def _leave_channels(runtime: Runtime, until: float) -> None:
+async def _leave_channels(runtime: Runtime, until: float) -> bool:
+    """Leave all channels; return whether all linked peers have confirmed that in time."""
     for _ in runtime.drain.leave_channels():
         await yield_gil()
     await pause()  # a task that was just created enters its loop
     runtime.request_acks()
+    # A peer's answer arrives after all messages that the peer sent to these clients.
+    return await _round_trip(runtime, until)
+
+
+async def _deliver_acks(runtime: Runtime, until: float) -> None:
+    """Wait until the peers have the acknowledgements of their messages.
+
+    Those that `close` sends can arrive after the peer has seen its own connection break. It then
+    counts the messages as lost, and its `drain` or `flush` fails.
+    """
+    with suppress(TimeoutError):
+        left_s = until - monotonic()
+        await wait_until(runtime.bell, runtime.drain.acknowledge, timeout_s=left_s, again_s=POLL_S)
+        await _round_trip(runtime, until)
+
+
+async def _round_trip(runtime: Runtime, until: float) -> bool:
+    """Ask the linked peers to confirm this node's changes; return whether all did in time."""
+    confirmed = True
     for token in runtime.consistency.tokens():
-        # A peer's answer arrives after all messages that the peer sent to these clients.
         left_s = max(0.0, min(LEAVE_CONFIRM_S, until - monotonic()))
-        with suppress(NotSeenError, ClosedError):
+        try:
             await wait_until_seen(runtime, token, timeout_s=left_s, linked_only=True)
+        except (NotSeenError, ClosedError):
+            confirmed = False
+    return confirmed
 
 
 def drain_in_background(runtime: Runtime, timeout_s: float) -> None:

@@ -16,6 +16,7 @@ from crdtpubsub import (
     Node,
     UnreachableError,
 )
+from crdtpubsub.api import draining as steps
 from crdtpubsub.runtime.operations.flush import FinalFlush
 from tests.support.cancelling import Outcome, cancelled_everywhere
 from tests.support.coroutines import async_test
@@ -231,3 +232,16 @@ async def test_work_that_is_due_at_once_is_not_overdue(monkeypatch: pytest.Monke
             patch.setattr(type(core_of(node).engine), "next_deadline", at_once)
             await until(lambda: len(seen) > 2)
         assert all(seen)
+
+
+@async_test
+async def test_peers_have_their_acknowledgements_before_a_drained_node_closes(monkeypatch) -> None:
+    """Later ones race with the disconnect, which fails the drain of a peer that stops too."""
+    monkeypatch.setattr(steps, "LEAVE_CONFIRM_S", WAIT_S)
+    async with nodes(2, config=PATIENT) as (peer, node), node.subscribe("room") as room:
+        await peer.wait_for("room", timeout=WAIT_S)
+        await peer.publish("room", 1)
+        await room.get(timeout=WAIT_S)
+        await steps.wait_until_drained(runtime_of(node), 3 * WAIT_S)
+        with core_of(peer).lock:
+            assert not core_of(peer).sender.has_publications

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from itertools import filterfalse, islice
+from math import inf
 
 from crdtpubsub.concurrency.callers import Caller
 from crdtpubsub.crdt.delta import MemberRow
@@ -112,6 +113,19 @@ class Drain:
                 or core.dispatcher.questions.unanswered()
                 or undiscovered(core)
             )
+
+    def acknowledge(self) -> bool:
+        """Queue the acknowledgements of all received messages; False if that must be retried."""
+        core = self._core
+
+        def operation() -> bool:
+            core.engine.acknowledge(inf)
+            core.perform()
+            if not core.mid_frame:
+                core.performer.send_acks()
+            return not core.performer.unsent_acks
+
+        return core.submit(operation, while_sealed=True)
 
     def end(self) -> None:
         """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
