@@ -328,6 +328,7 @@ async def test_leader_keeps_its_job_through_c_calls(count: int) -> None:
         old = await fleet.elected()
         for _ in range(3):
             assert await fleet.ask(old, [6.0]) is True
+            await asyncio.sleep(2)  # the break between the calls, without which they add up
             assert await fleet.elected() is old
         fleet.assert_one_after_the_other(old)
         assert "no longer leads" not in fleet.log(old)

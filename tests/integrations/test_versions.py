@@ -65,6 +65,7 @@ def run_daily_tests(prefix: Path, packages: list[str], tests: list[str], **envir
 
 @pytest.mark.nightly
 @pytest.mark.outside
+@pytest.mark.timeout(900)
 @pytest.mark.net
 def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
     venv.create(tmp_path, symlinks=True)
@@ -75,6 +76,7 @@ def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.outside
+@pytest.mark.timeout(900)
 @pytest.mark.net
 def test_integrations_pass_with_eager_tasks(tmp_path: Path) -> None:
     if sys.version_info >= (3, 12):
