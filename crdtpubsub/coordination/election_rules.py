@@ -93,7 +93,7 @@ class View(NamedTuple):
     incomplete: bool = False
     """Whether a node runs that has not sent its members."""
     stalled: bool = False
-    """Whether this node's I/O thread hangs, or has yet to resume after a pause."""
+    """Whether this node's I/O thread hangs or has yet to resume, or it has lost its broker."""
 
 
 class Lease:

@@ -21,7 +21,10 @@ MISSING: Final = ("is not installed", "could not import")  # ours, and that of `
 PACKAGES: Final = {
     "faketime": "apt-get install faketime",
     "ip": "apt-get install iproute2",
+    "nats-server": "apt-get install nats-server",
     "nft": "apt-get install nftables",
+    "openssl": "apt-get install openssl",
+    "redis-server": "apt-get install redis-server",
     "promtool": "apt-get download prometheus, dpkg -x it, and put its usr/bin on PATH",
     "ss": "apt-get install iproute2",
     "unshare": "apt-get install util-linux",

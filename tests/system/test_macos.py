@@ -148,7 +148,7 @@ def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected(
 def test_forked_child_closes_the_selector_before_its_descriptor_is_reused() -> None:
     assert on_macos("""
         with SyncNode() as node:
-            selector = core_of(node).transport._selector
+            selector = core_of(node).transport.selector
             in_child(lambda: selector.get_map() is None)
     """) == ["True"]
 

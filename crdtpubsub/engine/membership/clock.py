@@ -35,6 +35,7 @@ class LocalClock:
     def __init__(self, monotonic: float) -> None:
         self.monotonic = monotonic  # of the current event; the engine sets it
         self.slowdown = 1
+        self.halted = False  # see `brokered.py`
         self.pulse_at = monotonic  # a tick is due then
         self._ticked_at = monotonic
         self._behind_s = 0.0  # monotonic minus local time, at the last tick
@@ -49,6 +50,8 @@ class LocalClock:
     @property
     def now(self) -> float:
         """The local time."""
+        if self.halted:
+            return self._ticked_at - self._behind_s
         until = min(self.monotonic, self.stops_at)
         return until - self._behind_s - (until - self._ticked_at) * (1 - 1 / self.slowdown)
 
@@ -79,8 +82,15 @@ class LocalClock:
 
     def to_monotonic(self, local: float) -> float:
         """Return when the clock will show `local`, if no tick is late."""
+        if self.halted:
+            return inf
         at = local + self._behind_s
         return at if at <= self._ticked_at else at + (at - self._ticked_at) * (self.slowdown - 1)
+
+    def set_halted(self, *, halted: bool) -> None:
+        if halted != self.halted:
+            self.tick()
+            self.halted = halted
 
     def record_overload(self) -> None:
         """Record a sign of overload. The clock slows down from the next tick on."""

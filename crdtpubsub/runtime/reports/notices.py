@@ -155,6 +155,24 @@ class PeerLeft:
 
 
 @dataclass(frozen=True, slots=True)
+class BrokerChanged:
+    """This node has lost its connection to the broker, or has connected.
+
+    The node reconnects by itself, and holds its messages meanwhile. If the outage lasts, check the
+    broker; `crdtpubsub doctor` tests it. `Node.connected` has the current state.
+
+    Attributes:
+        broker: its URL, without credentials and options.
+        connected: whether the connection works now.
+        reason: why it does not; '' if it does.
+    """
+
+    broker: str
+    connected: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class NameShared:
     """Two running nodes have the same name. They work as two separate nodes.
 
@@ -331,6 +349,7 @@ Notice = (
     PeerUp
     | PeerDown
     | PeerLeft
+    | BrokerChanged
     | NameShared
     | Unanswered
     | Claimed

@@ -18,6 +18,7 @@ from crdtpubsub.runtime.reports.process import describe
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.runtime.status import Status
 from crdtpubsub.system import monotonic
+from crdtpubsub.transport.base import BrokerState
 
 REPORT_INTERVAL_S = 0.1
 
@@ -75,6 +76,7 @@ class Reporter:
         self._flaps = Throttle(FLAPS_LOGGED_MAX)
         self._losses = Losses(subjects)
         self._logs_losses = True
+        self._broker_state: BrokerState | None = None
 
     def count(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
         """Count a frequent report, for its notice and its warning. Requires the lock."""
@@ -137,6 +139,19 @@ class Reporter:
             level = logging.INFO if note.kind in HARMLESS else logging.WARNING
             remedy = f"; {REMEDIES[note.kind]}" if note.kind in REMEDIES else ""
             log.log(level, "%s: %s: %.500s%s", self._status.name, note.kind, note.text, remedy)
+
+    def report_broker(self, broker: str, state: BrokerState) -> None:
+        """Post a change of the connection. While it is down, repeat the warning now and then."""
+        before, self._broker_state = self._broker_state, state
+        if before is None or before.connected != state.connected:
+            self.board.post(notices.BrokerChanged(broker, state.connected, state.why))
+        if state.connected:
+            self.causes.pop(broker, None)
+            log.info("%s: connected to %s", self._status.name, broker)
+            return
+        self.causes[broker] = state.why
+        if self.throttle.allows("broker", state.why):
+            self.warn(f"{state.why}; this node keeps trying, and holds its messages meanwhile")
 
     def _log_limit(self, notice: notices.LimitReached) -> None:
         if notice.limit in LOSSY_LIMITS and self.throttle.allows(notice.limit):

@@ -14,6 +14,7 @@ from crdtpubsub import (
     LIMITS,
     Address,
     BindError,
+    BrokerChanged,
     Cause,
     Change,
     Claimed,
@@ -125,6 +126,8 @@ def notices(notice: Notice) -> tuple[str | NodeId, str | int]:
     match notice:
         case PeerUp() | PeerDown() | PeerLeft():
             found = notice.node, notice.name or notice.endpoint
+        case BrokerChanged():
+            assert_type((notice.broker, notice.connected, notice.reason), tuple[str, bool, str])
         case NameShared():
             found = notice.node, notice.about
         case Claimed():
