@@ -17,6 +17,7 @@ Compares  `nats`, `redis`, `redis-pipe` (pipelines of 100: Redis at its best in 
           `emit` wait for the other processes, and those of Redis for the broker at most.
 Run       python -m benchmarks.workloads --cases 'rpc*' queue --only nats
           python -m benchmarks.workloads --cases rooms --only ours --tree old=../clone
+          python -m benchmarks.workloads --cases plain rpc --only nats-ours,redis-ours
 Prints    A line of medians for each case and system, and a table to stderr.
 """
 
@@ -33,7 +34,7 @@ from typing import Any, Final
 from benchmarks.harness.output import ROOT, parser, print_line
 from benchmarks.harness.question import Numbers, Question, available, names_of, run_case
 from benchmarks.systems.registry import OURS
-from benchmarks.workload.cases import CASES, PLAIN, SYSTEMS
+from benchmarks.workload.cases import CARRIERS, CASES, PLAIN, SYSTEMS
 from benchmarks.workload.run import measure
 
 COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps calls"
@@ -85,7 +86,7 @@ def main() -> int:
     cli.add_argument("--calls", action="store_true", help="count Python calls; distorts all times")
     args = cli.parse_args()
     others = dict(args.tree)
-    trees = {OURS: ROOT, PLAIN: ROOT, **others}
+    trees = dict.fromkeys((OURS, PLAIN, *CARRIERS), ROOT) | others
     known = SYSTEMS | {name: replace(SYSTEMS[OURS], name=name) for name in others}
     installed = available(args.only or SYSTEMS, SYSTEMS)
 
@@ -96,6 +97,7 @@ def main() -> int:
     lines = []
     for name in dict.fromkeys(name for names in args.cases or [CASES] for name in names):
         rivals = [*others, *(rival for rival in CASES[name].rivals if rival in installed)]
+        rivals += [carrier for carrier in CARRIERS if args.only and carrier in installed]
         question = Question("workloads", run, {}, rivals)
         for line in run_case(question, name, [name], [OURS, *rivals], args.repeat, known):
             if line["system"] in others:  # `facts` has the commit of the benchmark

@@ -31,6 +31,8 @@ REDIS: Final = ("redis",)
 BOTH: Final = (*NATS, *REDIS)
 BATCHED: Final = (*NATS, "redis-pipe")
 FLOOD: Final = (*BOTH, "redis-pipe")
+CARRIERS: Final = ("nats-ours", "redis-ours")
+"""This library over that broker. These run in any case, if `--only` names them."""
 PUBSUB: Final = ("redis-pubsub",)
 LAYERS: Final = (*PUBSUB, "redis-core")
 
@@ -48,7 +50,7 @@ def _system(name: str) -> System:
     )
 
 
-SYSTEMS: Final = {name: _system(name) for name in (OURS, PLAIN, *FLOOD, *LAYERS)}
+SYSTEMS: Final = {name: _system(name) for name in (OURS, PLAIN, *FLOOD, *LAYERS, *CARRIERS)}
 
 _option = partial(Case, workers=2, operations=100_000, rivals=[PLAIN])
 _connect = partial(django, connect=True)

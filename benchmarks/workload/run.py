@@ -15,6 +15,7 @@ from benchmarks.harness.question import Numbers
 from benchmarks.harness.stats import spread_us
 from benchmarks.systems.registry import OURS
 from benchmarks.workload.board import Board
+from benchmarks.workload.cases import CARRIERS
 from benchmarks.workload.worker import Case, Setting, Worker, work
 
 QUIET_S: Final = 10.0
@@ -30,7 +31,8 @@ def measure(
     warm_up, numbers = _message_numbers(case, system, scale)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory()))
-        arena = stack.enter_context(Arena(OURS if tree else system.partition("-")[0]))
+        is_mesh = tree and system not in CARRIERS
+        arena = stack.enter_context(Arena(OURS if is_mesh else system.partition("-")[0]))
         children, board = stack.enter_context(Children()), Board(directory, case.workers)
         setting = Setting(case, system, arena.server, tree, directory, count_calls)
         workers = [children.start(work, rank, setting) for rank in range(case.workers)]

@@ -143,7 +143,7 @@ async def blocking(worker: Worker, *, request: bool = False) -> Operation:
 
 
 def _sync_node(worker: Worker, *, request: bool) -> tuple[Operation, Iterator[object]]:
-    node = worker.scope = import_module("crdtpubsub").SyncNode().__enter__()
+    node = worker.scope = import_module("crdtpubsub").SyncNode.from_env().__enter__()
     messages = node.subscribe("to1").__enter__() if worker.rank else ()
 
     def call(n: int) -> None:

@@ -52,7 +52,7 @@ class Case:
 class Worker:
     def __init__(self, case: Case, system: str, server: str, rank: int, board: Board) -> None:
         self.case, self.system, self.rank, self.board = case, system, rank, board
-        self.is_ours = not server
+        self.is_ours = not server or system.endswith("-ours")
         self.url = f"{system.partition('-')[0]}://{server}"
         self.scope: Any = None
         """Our node or scope, blocking or not; by default the shared node."""
@@ -72,7 +72,7 @@ class Worker:
         return self._bus
 
     async def start_node(self, **options: Any) -> Any:
-        self.scope = import_module("crdtpubsub").Node(**options)
+        self.scope = import_module("crdtpubsub").Node.from_env(**options)
         await self.scope.start()
         return self.scope
 
@@ -172,6 +172,8 @@ async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
     gc.freeze()  # or the first full collection would copy every inherited page
     board = Board(setting.directory, setting.case.workers, rank)
     worker = Worker(setting.case, setting.system, setting.server, rank, board)
+    if worker.is_ours and setting.server:
+        os.environ["CRDTPUBSUB_BROKER"] = worker.url
     if setting.count_calls:
         for module in (sys, threading):
             module.setprofile(lambda _, event, __: event == "call" and next(worker.calls))

@@ -387,6 +387,7 @@ class Suspicions:
 
     def __init__(self, world: Medium) -> None:
         self._world = world
+        self.disconnected: set[NodeId] = set()  # the nodes that have lost their broker
         self._since: dict[tuple[NodeId, NodeId], float] = {}  # (observer, suspect)
         self._refused: dict[NodeId, set[NodeId]] = {}  # target -> the nodes that were refused
 
@@ -411,7 +412,7 @@ class Suspicions:
 
     def _excused(self, process: Process, node_id: NodeId) -> bool:
         accused = next((p for p in self._world.processes if p.node == node_id), None)
-        if accused is None or not accused.running:
+        if accused is None or not accused.running or self.disconnected & {node_id, process.node}:
             return True
         if any(p is not accused and p.endpoint == accused.endpoint for p in self._world.processes):
             return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
@@ -89,8 +89,7 @@ class World(Medium):
 
     def _start(self, index: int, name: str | None = None) -> Process:
         node = NodeId(f"{self.rng.getrandbits(128):032x}")
-        process = Process(
-            self,
+        process = self._create(
             index,
             node,
             endpoint=self._endpoint(index),
@@ -107,6 +106,9 @@ class World(Medium):
         self.checks.started(process)
         process.perform()
         return process
+
+    def _create(self, index: int, node: NodeId, **options: Any) -> Process:
+        return Process(self, index, node, **options)
 
     def _capabilities(self, node: NodeId) -> int:
         earlier = int(node[:4], 16) < self._earlier_share * 0x10000

@@ -7,13 +7,25 @@ import inspect
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from itertools import product
 from typing import Any, Final, Self
+
+import pytest
 
 import crdtpubsub
 from crdtpubsub import Node, SyncNode
+from tests.support import brokers
 from tests.support.nodes import WAIT_S, until
 
 KINDS: Final = ("node", "scope", "sharded", "blocking node", "blocking sharded")
+_DAILY: Final = ("node over redis", "blocking sharded over nats")
+KINDS_AND_BROKERS: Final = (
+    *KINDS,
+    *[
+        pytest.param(kind, marks=() if kind in _DAILY else pytest.mark.nightly)
+        for kind in map(" over ".join, product(KINDS, brokers.KINDS))
+    ],
+)
 
 _TWINS: Final = {
     getattr(crdtpubsub, f"Sync{name}"): getattr(crdtpubsub, name)
@@ -72,7 +84,7 @@ def _unwrap(value: Any) -> Any:
     return value.blocking if isinstance(value, Awaited) else value
 
 
-def create_node(kind: str, bind: str = "tcp://127.0.0.1:*", **options: Any) -> Any:
+def create_node(kind: str, bind: str | None = "tcp://127.0.0.1:*", **options: Any) -> Any:
     """Return a node of that kind, for `async with`."""
     create = SyncNode if "blocking" in kind else Node
     return _wrap(create(bind, **options))
@@ -87,8 +99,11 @@ async def scopes(kind: str, count: int, **options: Any) -> AsyncIterator[list[An
     """Start a full mesh of nodes, and yield a scope of that kind on each."""
     async with AsyncExitStack() as stack:
         nodes: list[Any] = []
+        if broker := kind.partition(" over ")[2]:
+            options |= {"bind": None, "broker": stack.enter_context(brokers.Broker(broker)).url}
         for n in range(count):
-            node = create_node(kind, name=f"n{n}", seeds=[x.endpoint for x in nodes[:1]], **options)
+            seeds = [] if broker else [x.endpoint for x in nodes[:1]]
+            node = create_node(kind, name=f"n{n}", seeds=seeds, **options)
             nodes.append(await stack.enter_async_context(node))
         opened = [scope_of(kind, node) for node in nodes]
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in nodes))

@@ -28,11 +28,11 @@ from crdtpubsub import (
     Replied,
     Snapshot,
 )
-from tests.api.adapters import KINDS, scopes
+from tests.api.adapters import KINDS_AND_BROKERS, scopes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, nothing_before, until, until_raises
 
-pytestmark = [pytest.mark.net, pytest.mark.parametrize("kind", KINDS)]
+pytestmark = [pytest.mark.net, pytest.mark.parametrize("kind", KINDS_AND_BROKERS)]
 
 REMOVED = Exit("room", "removed")
 

@@ -12,6 +12,7 @@ from itertools import dropwhile
 
 import pytest
 
+from tests.chaos.brokered import Brokered
 from tests.chaos.mesh import Mesh
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
@@ -29,6 +30,12 @@ OUTAGES = pytest.mark.parametrize(
     ("hidden_s", "config"),
     [pytest.param(0, QUICK, id="short"), pytest.param(15, {}, marks=pytest.mark.nightly, id="15s")],
 )
+BROKERS = {kind: partial(Brokered, kind=kind) for kind in ("redis", "nats")}
+NIGHTLY_BROKERS = [
+    pytest.param(x, id=kind, marks=pytest.mark.nightly) for kind, x in BROKERS.items()
+]
+EACH_BROKER = pytest.mark.parametrize("network", BROKERS.values(), ids=BROKERS)
+TRANSPORTS = pytest.mark.parametrize("network", [pytest.param(Mesh, id="mesh"), *NIGHTLY_BROKERS])
 NETWORKS = pytest.mark.parametrize(
     "network",
     [
@@ -38,6 +45,7 @@ NETWORKS = pytest.mark.parametrize(
             marks=pytest.mark.skipif(bool(missing()), reason=str(missing())),
             id="namespaces",
         ),
+        *NIGHTLY_BROKERS,
     ],
 )
 """A proxy accepts connections during a partition, as the host of a paused process does."""
@@ -146,9 +154,10 @@ def test_checker_finds_each_violation(verdict, log, violation):
 
 
 @OUTAGES
+@TRANSPORTS
 @async_test
-async def test_paused_receiver(hidden_s, config):
-    async with streaming(**config) as (arena, sender, receiver):
+async def test_paused_receiver(network, hidden_s, config):
+    async with streaming(network, **config) as (arena, sender, receiver):
         suspend(receiver.pid)
         await until_down(sender, receiver.id)
         await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
@@ -157,9 +166,10 @@ async def test_paused_receiver(hidden_s, config):
 
 
 @OUTAGES
+@TRANSPORTS
 @async_test
-async def test_paused_sender(hidden_s, config):
-    async with streaming(**config) as (arena, sender, receiver):
+async def test_paused_sender(network, hidden_s, config):
+    async with streaming(network, **config) as (arena, sender, receiver):
         suspend(receiver.pid)  # so that calls of each kind are open
         await more_rounds(sender)
         suspend(sender.pid)
@@ -181,7 +191,8 @@ async def test_resets(network):
             await arena.calm()
             await more_rounds(sender)
             await arena.meshed(sender, receiver)
-        await check(await recover(arena, sender, receiver), receiver, gaps=False)
+        calls = await recover(arena, sender, receiver)
+        await check(calls, receiver, gaps=isinstance(arena, Brokered))
         assert (await sender.ask("stats"))["publications_resent"]
 
 
@@ -196,7 +207,7 @@ async def test_partition(network, hidden_s, config):
         await arena.calm()
         calls = await recover(arena, sender, receiver)
         await check(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
-        if network is not Mesh:  # a request does not wait for a lost host
+        if isinstance(arena, Namespaces):  # a request does not wait for a lost host
             assert ["request", "unknown"] in calls["full stream"]
 
 
@@ -221,11 +232,12 @@ async def test_partition_beyond_resume_s(network):
             assert not [(lane, call) for number, call in last if [lane, number] not in log]
 
 
+@TRANSPORTS
 @async_test
-async def test_fresh_process():
+async def test_fresh_process(network):
     """Each kind is the first message of one process, and the last of another."""
     kinds, calls = [*KINDS], {}
-    async with receiving() as (arena, receiver):
+    async with receiving(network) as (arena, receiver):
         for first in range(len(kinds)):
             sender = await start(arena, "sender", {})
             await sender.ask("send_in_turn", to=receiver.id, kinds=kinds[first:] + kinds[:first])
@@ -234,14 +246,15 @@ async def test_fresh_process():
         await check(calls, receiver, gaps=False)
 
 
+@TRANSPORTS
 @async_test
-async def test_concurrent_senders():
+async def test_concurrent_senders(network):
     small = {
         "outbox_bytes_max": 2**17,
         "outbox_high_water_bytes": 2**16,
         "link_credit_bytes": 2**18,
     }
-    async with receiving() as (arena, receiver):
+    async with receiving(network) as (arena, receiver):
         sender = await start(arena, "sender", {**small, "publish_stall_s": 10})
         await arena.meshed(sender, receiver)
         await arena.impose(PARTITION)  # until the buffer is full
@@ -251,9 +264,10 @@ async def test_concurrent_senders():
 
 
 @pytest.mark.parametrize("who", ["sender", "receiver"])
+@TRANSPORTS
 @async_test
-async def test_drain(who):
-    async with streaming() as (arena, sender, receiver):
+async def test_drain(network, who):
+    async with streaming(network) as (arena, sender, receiver):
         await arena.impose(PARTITION)  # so that messages of each kind are in flight
         await more_rounds(sender)
         before = len(KINDS) * await sender.ask("count_rounds")
@@ -273,3 +287,28 @@ async def test_drain(who):
                 told for n, (_, told) in enumerate(calls[lane][:before]) if [lane, n] not in log
             }
             assert absent <= ({"refused"} if who == "receiver" else set())
+
+
+@EACH_BROKER
+@pytest.mark.parametrize("outage_s", [0, pytest.param(20, marks=pytest.mark.nightly)])
+@async_test
+async def test_restart_of_the_broker(network, outage_s):
+    async with streaming(network) as (arena, sender, receiver):
+        arena.broker.kill()
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(outage_s))
+        arena.broker.start()
+        await check(await recover(arena, sender, receiver), receiver)
+
+
+@pytest.mark.parametrize("network", NIGHTLY_BROKERS)
+@pytest.mark.parametrize("who", ["sender", "receiver"])
+@async_test
+async def test_half_open_connection_to_the_broker(network, who):
+    async with streaming(network) as (arena, sender, receiver):
+
+        async def reconnected():
+            return (await arena.processes[who].ask("stats"))["transport_broker_connects"] > 1
+
+        arena.processes[who].proxy.forget_connections()
+        await until(reconnected, poll_s=0.1)
+        await check(await recover(arena, sender, receiver), receiver, gaps=who == "receiver")

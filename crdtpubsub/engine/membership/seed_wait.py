@@ -69,7 +69,10 @@ class SeedWait:
 
     def answered(self, endpoint: str, now: float, *, first_dial: bool) -> bool:
         """Handle a WELCOME; return whether it is the one that publications were kept for."""
-        if endpoint not in self._seeds or self._rejoined_at < inf:
+        return endpoint in self._seeds and self.found_cluster(now, first_dial=first_dial)
+
+    def found_cluster(self, now: float, *, first_dial: bool) -> bool:
+        if self._rejoined_at < inf:
             return False
         self._rejoined_at = now if first_dial else now + REJOIN_S
         if self.keeping:

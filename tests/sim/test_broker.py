@@ -1,0 +1,136 @@
+"""Simulated clusters behind a broker, with the real roster."""
+
+from random import Random
+
+import pytest
+
+from crdtpubsub import Config
+from crdtpubsub.engine.membership.brokered import Brokered
+from crdtpubsub.sim.broker import BrokerWorld
+from crdtpubsub.sim.checks import Violation
+from crdtpubsub.sim.faults import Weather
+from crdtpubsub.sim.jobs import Work
+from crdtpubsub.sim.listeners import Listeners
+from tests.conftest import NIGHTLY, scaled
+
+
+class Roomy(BrokerWorld):
+    outbox_bytes_max = 2**20
+
+
+def formed(seed=1, nodes=4, **options):
+    world = Roomy(seed, nodes, **options)
+    for i in range(nodes):
+        world.join(i, "room")
+    world.run_until_quiet(1.0)
+    world.run_for(1 + world.rng.random())
+    return world
+
+
+def stream(world, seconds):
+    """Publish on all nodes for a while, and check that everything arrives once and in order."""
+    rounds = range(int(5 * seconds))
+    for n in rounds:
+        for process in world.slots:
+            world.publish(process.index, "room", bytes([process.index, n]))
+        world.run_for(0.2)
+    world.run_for(2.0)
+    for process in world.slots:
+        for sender in range(len(world.slots)):
+            assert [x[1] for _, _, x in process.delivered if x[0] == sender] == [*rounds]
+
+
+@pytest.mark.parametrize("outage_s", [0.0, 20.0])
+def test_outage_loses_nothing_hides_nobody_and_renews_no_link(outage_s):
+    world = formed()
+    greetings = [process.sent["Hello"] for process in world.slots]
+    world.later(0.2003, world.outage, outage_s)
+    stream(world, outage_s + 3)
+    assert [process.sent["Hello"] for process in world.slots] == greetings
+    assert not world.counters().get("returned")
+
+
+def test_node_hides_its_peers_after_an_outage_of_resume_s():
+    world = formed(config=Config(resume_s=10))
+    world.outage(40)
+    world.run_for(9)
+    assert len(world.members(0, "room")) == 4
+    world.run_for(2)
+    assert world.members(0, "room") == {"client-0@0"}
+    world.run_for(29)
+    world.run_until_quiet(3.0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("fault", [("evict", 0), ("evict", 0, 10), ("half_open", 0)], ids=str)
+def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault):
+    world = formed(seed)
+    world.later(0.2003, getattr(world, fault[0]), *fault[1:])
+    stream(world, 14)
+    assert [bool(process.gaps_at) for process in world.slots] == [True, False, False, False]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_killed_processes_are_gone_within_a_second(seed):
+    world = formed(seed, 12)
+    for i in range(1 + seed):
+        world.crash(i)
+    world.run_for(0.8)
+    assert [*map(len, world.views("room"))] == [11 - seed]
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 1.5, 10.0])
+def test_first_message_reaches_all_even_if_they_are_paused(pause_s):
+    world = formed()
+    for i in range(4):
+        world.pause(i)
+        world.later(pause_s, world.resume, i)
+    world.publish(world.add_node(), "room", b"first")
+    world.run_for(pause_s + 1)
+    assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
+
+
+def run_random(seed):
+    rng = Random(seed)
+    config = Config(resume_s=rng.choice((4.0, 60.0)))
+    world = BrokerWorld(seed, rng.randint(3, 5), weather=Weather.draw(rng), config=config)
+    workloads = [listeners := Listeners(world, seed), Work(world, seed)]
+    for _ in range(150):
+        i, seconds = rng.randrange(len(world.slots)), rng.choice((0.0, 0.2, 1.0, 6.0, 12.0))
+        match -1 if world.slots[i].paused else rng.randrange(90):
+            case 0:
+                world.outage(seconds)
+            case 1 | 2:
+                world.evict(i, seconds)
+            case 3:
+                world.half_open(i)
+            case 4:
+                world.pause(i)
+                world.later(seconds, world.resume, i)
+            case 5:
+                rng.choice((world.crash, world.vanish, world.goodbye))(i)
+                world.restart(i)
+                listeners.subscribe(world.slots[i], promised=True)
+                listeners.publish(world.slots[i])
+            case roll if roll > 60:
+                rng.choice((world.join, world.leave))(i, f"room-{roll % 3}")
+        for workload in workloads:
+            workload.operate()
+        world.run_for(rng.choice((0.0, 0.001, 0.05, 0.8)))
+    world.run_for(20.0)
+    world.run_until_quiet()
+    for workload in workloads:
+        workload.last_round()
+    world.checks.final()
+
+
+@pytest.mark.parametrize("seed", range(scaled(100) if NIGHTLY else 6))
+def test_random_faults_break_no_promise(seed):
+    run_random(seed)
+
+
+@pytest.mark.parametrize("method", ["_expect", "_end_standstill"])
+def test_random_faults_notice_a_planted_bug(method, monkeypatch):
+    monkeypatch.setattr(Brokered, method, lambda *_, **__: None)
+    with pytest.raises(Violation):
+        [*map(run_random, range(20))]
