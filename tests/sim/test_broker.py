@@ -6,6 +6,7 @@ import pytest
 
 from crdtpubsub import Config
 from crdtpubsub.engine.membership.brokered import Brokered
+from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.faults import Weather
@@ -129,8 +130,8 @@ def test_random_faults_break_no_promise(seed):
     run_random(seed)
 
 
-@pytest.mark.parametrize("method", ["_expect", "_end_standstill"])
-def test_random_faults_notice_a_planted_bug(method, monkeypatch):
-    monkeypatch.setattr(Brokered, method, lambda *_, **__: None)
+@pytest.mark.parametrize(("owner", "method"), [(Holds, "missed"), (Brokered, "_end_standstill")])
+def test_random_faults_notice_a_planted_bug(owner, method, monkeypatch):
+    monkeypatch.setattr(owner, method, lambda *_: None)
     with pytest.raises(Violation):
         [*map(run_random, range(20))]
