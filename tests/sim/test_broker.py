@@ -7,6 +7,7 @@ import pytest
 from crdtpubsub import Config
 from crdtpubsub.engine.membership.brokered import Brokered
 from crdtpubsub.engine.membership.holds import Holds
+from crdtpubsub.engine.replication import replication
 from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.faults import Weather
@@ -135,3 +136,35 @@ def test_random_faults_notice_a_planted_bug(owner, method, monkeypatch):
     monkeypatch.setattr(owner, method, lambda *_: None)
     with pytest.raises(Violation):
         [*map(run_random, range(20))]
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """A cluster that counts as large."""
+    monkeypatch.setattr(replication, "WHOLE_DIGEST_PEERS_MAX", 2)
+    monkeypatch.setattr(replication, "ROWS_PER_ROUND", 4)
+    return formed(nodes=21)
+
+
+def test_large_cluster_waits_longer_for_stragglers_after_a_restart(large):
+    large.outage(0.0)
+    large.evict(0, 3.1)
+    large.run_for(6.0)
+    assert not large.counters().get("returned")
+
+
+def test_renewed_links_of_a_large_cluster_compare_only_their_ends(large, monkeypatch):
+    large.evict(0, 3.0)
+    large.run_for(2.0)
+    large.join(0, "lobby")
+    large.join(1, "lobby")
+    monkeypatch.setattr(replication.Replication, "hashed_owners", None)  # of a whole digest
+    for process in large.slots:
+        process.engine.replication._gossip_at = float("inf")
+    large.run_until_quiet(3.0)
+
+
+def test_gossip_of_a_large_cluster_is_rarer(large):
+    before = sum(process.sent["Digest"] for process in large.slots)
+    large.run_for(10.0)
+    assert 21 <= sum(process.sent["Digest"] for process in large.slots) - before <= 3 * 21
