@@ -30,6 +30,9 @@ TYPE: Final = "$type"
 _TUPLES: Final = "$tuples"
 """The key for the paths to the lists in a dataclass that were tuples."""
 
+_ROOT: Final = "$root"
+"""The key for the dump of a pydantic model that is not a plain table of fields."""
+
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _CONTAINERS: Final = (dict, list, tuple)
 
@@ -80,7 +83,7 @@ class Codec:
 
     @staticmethod
     def standard(*types: type) -> Codec:
-        """Return a codec for datetime, Decimal, UUID, Enum, dataclasses and numpy.
+        """Return a codec for datetime, Decimal, UUID, Enum, dataclasses, pydantic models and numpy.
 
         It also converts date, time and timedelta. A value is sent as a dict whose first key is
         `$type`, such as `{"$type": "UUID", "value": "6ba7..."}`, and a dataclass with its fields as
@@ -88,25 +91,32 @@ class Codec:
         the publisher raises `PayloadError`. To check that, the publisher calls the constructor of a
         dataclass in `types` that has a `__post_init__` or a field with `init=False`.
 
+        A model of pydantic 2.11 or later is sent as its `model_dump`, and validated by its reader.
+        The publisher checks that this gives an equal model. Only the outermost model must be in
+        `types`.
+
         A subclass of these types arrives as its base class, an `IntEnum` or `StrEnum` as its value,
         a numpy number as a Python number, and a numpy array read-only. A time zone other than a
         `ZoneInfo` arrives as its UTC offset.
 
         Args:
-            types: the dataclasses and enums that this node creates from received data. All others
-                arrive as dicts, so that peers cannot choose the objects that a node creates. The
-                types of the fields are not checked.
+            types: the dataclasses, enums and models that this node creates from received data. All
+                others arrive as dicts, so that peers cannot choose the objects that a node creates.
+                The types of a dataclass's fields are not checked.
 
         Raises:
-            ConfigError: an item of `types` is not a dataclass or an enum, or two have the same
-                name.
+            ConfigError: an item of `types` is not a dataclass, an enum or a pydantic model, or two
+                have the same name.
         """
         for cls in types:
             unchecked: object = cls
             if not isinstance(unchecked, type) or not (
-                is_dataclass(unchecked) or issubclass(unchecked, Enum)
+                is_dataclass(unchecked) or issubclass(unchecked, Enum) or _is_model(unchecked)
             ):
-                raise ConfigError(f"types must be dataclasses and enums, got {short_repr(cls)}")
+                raise ConfigError(
+                    "types must be dataclasses and enums, or pydantic models, "
+                    f"got {short_repr(cls)}"
+                )
         return _standard(types)
 
 
@@ -160,11 +170,14 @@ class _Standard:
         """Convert `value` to plain data."""
         if isinstance(value, _FORM_TYPES):
             return self._write_form(value)
-        if not isinstance(value, Enum) and not _is_dataclass_value(value):
+        is_model = _is_model(type(value))
+        if not (is_model or isinstance(value, Enum) or _is_dataclass_value(value)):
             return _write_numpy(value)
         name = _name(type(value))
         if self._types.get(name, type(value)) is not type(value):
             raise TypeError(f"the codec has another class named {name}")
+        if is_model:
+            return {TYPE: name, **_write_model(value)}
         if isinstance(value, Enum):
             by_name = {} if _is_literal(value.value) else {"name": value.name}
             return {TYPE: name, "value": value.value, **by_name}
@@ -192,7 +205,7 @@ class _Standard:
                 return _BY_NAME[table[TYPE]].read(table)
             return table  # plain data from a node without a codec
         if not issubclass(cls, Enum):
-            return _read_dataclass(cls, table)
+            return (_read_model if _is_model(cls) else _read_dataclass)(cls, table)
         if "name" in table:
             return cls[table["name"]]
         return cls(_as_tuple(table["value"]))
@@ -354,6 +367,48 @@ def _read_dataclass(cls: Any, table: Table) -> Any:
         if not field.init and not _is_equal(getattr(value, field.name, MISSING), item):
             object.__setattr__(value, field.name, item)  # also if frozen
     return value
+
+
+# ---------------------------------------------------------------- pydantic
+
+
+def _is_model(cls: type) -> bool:
+    return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_dump")
+
+
+def _write_model(value: Any) -> Table:
+    """Validate the dump as a reader will; raise `TypeError` unless that restores `value`."""
+    dump = _simplify(value.model_dump(round_trip=True, by_alias=False, warnings=False))
+    is_table = isinstance(dump, dict) and TYPE not in dump and _ROOT not in dump
+    table: Table = dump if is_table else {_ROOT: dump}
+    rebuilt = _read_model(type(value), _copy(table))
+    if not _is_equal(rebuilt, value):
+        changed = [x for x, item in value if not _is_equal(getattr(rebuilt, x, MISSING), item)]
+        what = f"its field {changed[0]!r}" if changed else "its private attributes"
+        raise TypeError(f"a dump of {type(value).__name__} would not restore {what}")
+    return table
+
+
+def _simplify(value: Any) -> Any:
+    """Return `value` as data that arrives unchanged on any node with the standard codec."""
+    if type(value) in _SCALARS or type(value) in _FORMS:
+        return value
+    if isinstance(value, dict):
+        return {_simplify_key(key): _simplify(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [*map(_simplify, value)]
+    return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=str)
+
+
+def _simplify_key(key: Any) -> Any:
+    if isinstance(key, tuple):
+        return tuple(map(_simplify_key, key))
+    return key if type(key) in _SCALARS else sys.modules["pydantic_core"].to_jsonable_python(key)
+
+
+def _read_model(cls: Any, table: Table) -> Any:
+    dump = table[_ROOT] if _ROOT in table else {x: item for x, item in table.items() if x != TYPE}
+    return cls.model_validate(dump, strict=False, by_alias=False, by_name=True)
 
 
 # ---------------------------------------------------------------- times

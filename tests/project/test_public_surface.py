@@ -105,6 +105,7 @@ def test_package_has_the_marker_for_type_checkers() -> None:
 
 
 EXTRAS = {"rich", "hypothesis", "pytest", "django", "channels", "socketio", "prometheus_client"}
+EXTRAS |= {"pydantic"}
 SLOW_TO_IMPORT = {"crdtpubsub.sim", "crdtpubsub.cli.demo.story", "importlib.abc", "sysconfig"}
 
 
