@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import Node
+from crdtpubsub import Codec, ConfigError, Node, SyncNode
 from crdtpubsub.api.node import shared_nodes
 from crdtpubsub.asgi import Channels, Join, node_lifespan
 from tests.support.coroutines import async_test
@@ -69,3 +69,20 @@ async def test_node_lifespan_closes_every_shared_node() -> None:
         assert started is await Node.shared()
         other = await Node.shared(name="other options")
     assert (started.healthy, other.healthy) == (False, False)
+
+
+@async_test
+async def test_lifespan_and_views_share_the_node_with_the_shared_codec() -> None:
+    codec = Codec.standard()
+    Node.set_shared_codec(codec)
+    try:
+        async with node_lifespan(None):
+            node = await Node.shared()
+            assert node is await Node.shared(codec=codec)
+            assert node.codec is SyncNode.shared().codec is codec
+            assert shared_nodes() == [node]
+            SyncNode.set_shared_codec(codec)
+            with pytest.raises(ConfigError, match="before the first call"):
+                Node.set_shared_codec(Codec())
+    finally:
+        Node.set_shared_codec(None)
