@@ -23,6 +23,7 @@ from crdtpubsub import (
     SyncWatch,
     Watch,
 )
+from crdtpubsub.streams import Streams, SyncStreams, SyncWriter, Writer
 
 TWINS: Final[dict[type, type]] = {
     Node: SyncNode,
@@ -31,6 +32,8 @@ TWINS: Final[dict[type, type]] = {
     Subscription: SyncSubscription,
     Events: SyncEvents,
     Watch: SyncWatch,
+    Streams: SyncStreams,
+    Writer: SyncWriter,
 }
 BY_NAME: Final = {
     "__aenter__": "__enter__",
@@ -79,8 +82,8 @@ def test_blocking_api_has_the_signatures_of_the_asyncio_api(one: type, name: str
 
 @pytest.mark.parametrize("one", TWINS, ids=lambda one: one.__name__)
 def test_each_is_made_alike(one: type) -> None:
-    if one is Node:
-        assert plain(inspect.signature(SyncNode)) == plain(inspect.signature(Node))
+    if one in (Node, Streams):
+        assert plain(inspect.signature(TWINS[one])) == plain(inspect.signature(one))
     extra = {
         name
         for cls in TWINS[one].__mro__[:-1]

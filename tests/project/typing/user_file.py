@@ -72,6 +72,7 @@ from crdtpubsub import (
     WouldBlockError,
 )
 from crdtpubsub.coordination import Election, SyncElection, owner, request_all, request_each
+from crdtpubsub.streams import Entry, StreamError, Streams, SyncStreams, SyncWriter, Writer
 
 
 def heard(messages: list[Message]) -> None:
@@ -250,6 +251,7 @@ def watched(item: Snapshot | Change) -> tuple[Member, ...]:
 async def with_asyncio() -> None:  # noqa: PLR0915 - every name once
     """`Node` and what it makes."""
     assert_type(Node.from_env(name="n"), Node)
+    assert_type(Node.set_shared_codec(Codec.standard()), None)
     assert_type(await Node.shared(name="n"), Node)
     async with Node(
         "tcp://127.0.0.1:*",
@@ -366,6 +368,7 @@ async def with_asyncio() -> None:  # noqa: PLR0915 - every name once
         await scope.close()
         assert_type(node.healthy, bool)
         assert_type(node.config, Config)
+        assert_type(node.codec, Codec | None)
         assert_type(node.draining, bool)
         await node.flush(timeout=5)
         node.stop()
@@ -377,6 +380,7 @@ async def with_asyncio() -> None:  # noqa: PLR0915 - every name once
 def with_threads() -> None:  # noqa: PLR0915 - every name once
     """`SyncNode` and what it makes."""
     assert_type(SyncNode.from_env(name="n"), SyncNode)
+    assert_type(SyncNode.set_shared_codec(None), None)
     assert_type(SyncNode.shared(name="n"), SyncNode)
     with SyncNode("tcp://127.0.0.1:*", seeds=(), secret="one secret, long enough") as node:
         assert_type(node, SyncNode)
@@ -466,6 +470,7 @@ def with_threads() -> None:  # noqa: PLR0915 - every name once
         scope.close()
         assert_type(node.healthy, bool)
         assert_type(node.config, Config)
+        assert_type(node.codec, Codec | None)
         assert_type(node.draining, bool)
         node.flush(timeout=5)
         node.stop()
@@ -487,3 +492,14 @@ async def elections(node: Node, blocking: SyncNode) -> None:
         assert_type(twin.leader, Member | None)
         assert_type(twin.lost(timeout=5), bool)
         assert_type(twin.run(blocking.flush), None)
+
+
+async def resumable_streams(node: Node, blocking: SyncNode, error: StreamError) -> None:
+    async with Streams(node, keep_s=60) as streams, streams.writer("answer") as writer:
+        assert_type(writer, Writer)
+        async for entry in streams.read("answer", after=await writer.append(1), timeout=None):
+            assert_type(entry.id, str)
+    with SyncStreams(blocking, keep_copies=False) as twin, twin.writer("answer") as other:
+        assert_type(other, SyncWriter)
+        assert_type([*twin.read("answer", after=other.append(1))], list[Entry])
+    assert_type(error.cursor, str | None)

@@ -1,0 +1,202 @@
+"""Keeps each stream on the two keepers that rank highest for it, by rendezvous hashing.
+
+The origin sends them its new entries. When a keeper or a holder comes or goes, every holder sends
+them what they lack. A holder drops its copy only after two keepers of higher rank have acknowledged
+all of it, so the holders cannot all drop theirs. This runs in the thread of the service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, UnreachableError
+from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.streams.directory import KEEPERS, newest
+from crdtpubsub.streams.store import HEADER_BYTES, Log, Store, size_of
+from crdtpubsub.system import monotonic
+
+logger: Final = child_log("streams")
+
+COPIES: Final = 2
+SHARE: Final = 0.75
+"""A node accepts copies up to this share of `max_bytes`. The rest is for its own writers."""
+ANSWER_S: Final = 2.0
+ANSWER_MAX_S: Final = 30.0
+RETRY_S: Final = 0.2
+NO_ANSWER: Final = (TimeoutError, UnreachableError, QueueFullError, RemoteError)
+
+
+class Offer(NamedTuple):
+    """The state of a log at its sender, and its entries from `start`."""
+
+    channel: str
+    epoch: str
+    origin: str
+    keep_s: float
+    left_s: float
+    size_bytes: int
+    first: int
+    total: int
+    end: str | None
+    start: int
+    payloads: list[bytes]
+
+
+class Copies:
+    def __init__(self, store: Store, tasks: asyncio.TaskGroup) -> None:
+        self._store, self._tasks = store, tasks
+        self._due: dict[Address, dict[Log, None]] = {}  # each keeper here has a task
+        self._silent: set[Address] = set()
+        self._throttle = Throttle()
+
+    # ---------------------------------------------------------------- sending
+
+    async def review(self) -> None:
+        """Choose the keepers of all logs again, and check what they hold."""
+        for number, log in enumerate(self._store.snapshot(), 1):
+            log.targets, log.acked, log.refused, log.copied = None, {}, (), -1
+            await self.plan(log)
+            if number % 256 == 0:
+                await asyncio.sleep(0)
+
+    async def plan(self, log: Log) -> None:
+        """Queue `log` for the keepers that lack some of it, or drop it if it is a third copy."""
+        store = self._store
+        if log.dropped:
+            return
+        with store.lock:
+            progress, has_ended = log.progress, log.end is not None
+        if log.targets is None or has_ended:
+            log.targets = self._ranking(log)[:COPIES]
+        lacking = [x for x in log.targets if log.acked.get(x, -1) < progress and x != store.address]
+        for keeper in lacking:
+            if (due := self._due.get(keeper)) is None:
+                due = self._due[keeper] = {}
+                self._tasks.create_task(self._send(keeper, due))
+            due[log] = None
+        if not lacking or (len(lacking) < len(log.targets) and self._silent.issuperset(lacking)):
+            log.copied = progress
+            log.bell.ring()
+        if not lacking and store.address not in (log.origin, *log.targets):
+            ranking = self._ranking(log)
+            if ranking[:COPIES] == log.targets and store.address in ranking:
+                await store.drop(log)
+
+    def _keepers(self) -> list[Address]:
+        by_node = {x.node: Address(x.node, x.id) for x in self._store.scope.members(KEEPERS)}
+        return [*by_node.values()]
+
+    def _ranking(self, log: Log) -> list[Address]:
+        def rank(keeper: Address) -> tuple[bool, bool, bytes]:
+            score = blake2b(f"{log.epoch}{keeper.node}".encode(), digest_size=8).digest()
+            return keeper in self._silent, keeper.node == log.origin.node, score
+
+        return sorted({*self._keepers()} - {log.origin, *log.refused}, key=rank)
+
+    async def _send(self, keeper: Address, due: dict[Log, None]) -> None:
+        """Send one batch at a time, so that nothing piles up for a slow keeper."""
+        scope, answer_s = self._store.scope, ANSWER_S
+        while (due or keeper in self._silent) and keeper in self._keepers():
+            batch = self._take_batch(keeper, due)
+            acks = [log.acked for log in batch]  # a review replaces them, and so voids the answers
+            request = ["copy", [*batch.values()]]
+            try:
+                reply = await scope.request(keeper, request, timeout=answer_s, max_age_s=answer_s)
+            except NO_ANSWER:
+                answer_s = min(2 * answer_s, ANSWER_MAX_S)
+                due.update(dict.fromkeys(batch))
+                if keeper not in self._silent:
+                    self._silent.add(keeper)
+                    await self.review()
+                await asyncio.sleep(RETRY_S)
+                continue
+            for (log, offer), acked, progress in zip(batch.items(), acks, reply.data, strict=True):
+                if progress is None:
+                    log.targets, log.refused = None, (*log.refused, keeper)
+                else:
+                    acked[keeper] = progress
+                if progress != offer.total or log.origin != self._store.address:
+                    await self.plan(log)  # otherwise newer entries wait for the next round
+            if keeper in self._silent:
+                self._silent.remove(keeper)
+                await self.review()
+        self._silent.discard(keeper)
+        del self._due[keeper]
+
+    def _take_batch(self, keeper: Address, due: dict[Log, None]) -> dict[Log, Offer]:
+        store, now = self._store, monotonic()
+        batch: dict[Log, Offer] = {}
+        room_bytes = store.page_bytes
+        with store.lock:
+            while due:
+                log = next(iter(due))
+                if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
+                    count = log.count
+                    start = max(log.acked.get(keeper, count), log.first)  # unknown: only ask
+                    page = log.page(start, store.page_bytes)
+                    room_bytes -= HEADER_BYTES + size_of(page)
+                    if batch and room_bytes < 0:
+                        break
+                    left_s = min(log.keep_s, log.expires_at - now)
+                    batch[log] = Offer(
+                        log.channel, log.epoch, str(log.origin), log.keep_s, left_s,
+                        log.size_bytes, log.first, count, log.end, start, page,
+                    )  # fmt: skip
+                del due[log]
+        return batch
+
+    # ---------------------------------------------------------------- receiving
+
+    async def accept(self, row: list[Any], sent_at: float) -> int | None:
+        """Merge an offer. Return the `progress` of this node's copy, or None to refuse it."""
+        store, offer = self._store, Offer(*row[: len(Offer._fields)])
+        if store.closing:
+            return None
+        log = store.logs.get(offer.channel)
+        if log is not None and log.epoch != offer.epoch:
+            log = None
+        try:
+            if log is None and (log := await self._create(offer, sent_at)) is None:
+                return None
+            with store.lock:
+                return None if log.dropped else self._merge(log, offer, sent_at)
+        except ClosedError:
+            return None
+        except QueueFullError as error:
+            if self._throttle.allows("full"):
+                logger.warning("no room for a copy of %r: %s", offer.channel, error)
+            if log is not None:
+                await store.drop(log)
+            return None
+
+    async def _create(self, offer: Offer, sent_at: float) -> Log | None:
+        store = self._store
+        latest = newest(store.scope, offer.channel)
+        if store.scope.node.draining or (latest and latest.epoch > offer.epoch):
+            return None
+        self._check_room(offer.size_bytes)
+        log = Log(offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s)
+        log.expires_at = sent_at + offer.left_s
+        return log if await store.add(log) else None
+
+    def _merge(self, log: Log, offer: Offer, sent_at: float) -> int:
+        store = self._store
+        if log.end is not None:
+            return log.progress
+        if offer.first > log.first:
+            store.used_bytes += log.update(offer.first, ())
+        if (known := log.count - offer.start) >= 0 and (new := offer.payloads[known:]):
+            if max(map(len, new)) > store.entry_bytes_max:
+                raise QueueFullError("an entry exceeds Config.payload_bytes_max of this node")
+            self._check_room(size_of(new))
+            store.used_bytes += log.update(0, new)
+        log.expires_at = max(log.expires_at, sent_at + offer.left_s)
+        if offer.end is not None and log.count == offer.total:
+            log.end, log.expires_at = offer.end, sent_at + offer.left_s
+        return log.progress
+
+    def _check_room(self, size_bytes: int) -> None:
+        self._store.check_room(size_bytes + int(self._store.max_bytes * (1 - SHARE)))

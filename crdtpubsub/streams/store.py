@@ -1,0 +1,153 @@
+"""The entries that one node holds, within its memory limit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from crdtpubsub import Address, Client, ClosedError, QueueFullError, Scope
+from crdtpubsub.concurrency.bell import Bell
+from crdtpubsub.concurrency.native import RLock
+from crdtpubsub.streams.directory import listing_id
+
+ENTRY_BYTES: Final = 64
+LOG_BYTES: Final = 4096
+"""The memory of an entry besides its payload, and of a stream besides its entries."""
+HEADER_BYTES: Final = 2048
+"""The most that a message needs for one stream, besides its entries."""
+PAGE_BYTES: Final = 256 * 1024
+
+
+def size_of(payloads: Sequence[bytes]) -> int:
+    return sum(map(len, payloads)) + ENTRY_BYTES * len(payloads)
+
+
+@dataclass(slots=True, eq=False)
+class Log:
+    """The entries `first` to `count - 1` of a stream. A position has one value on all nodes."""
+
+    channel: str
+    epoch: str
+    origin: Address
+    keep_s: float
+    first: int = 0
+    end: str | None = None  # None while open, '' if finished, or else the writer's error
+    size_bytes: int = LOG_BYTES
+    expires_at: float = inf
+    listing: Client | None = None
+    dropped: bool = False
+    live_bytes: int = 0  # appended since the last round of copying
+
+    targets: list[Address] | None = None  # the keepers that should hold it
+    acked: dict[Address, int] = field(default_factory=dict)  # the `progress` of each
+    refused: tuple[Address, ...] = ()
+    copied: int = -1  # the `progress` that is safe without this node
+    bell: Bell = field(default_factory=Bell)  # rings for `copied` and `dropped`
+
+    _payloads: list[bytes] = field(default_factory=list)
+    _offset: int = 0  # the position of `_payloads[0]`
+
+    @property
+    def count(self) -> int:
+        return self._offset + len(self._payloads)
+
+    @property
+    def progress(self) -> int:
+        """The number of entries, plus one for the end."""
+        return self._offset + len(self._payloads) + (self.end is not None)
+
+    def page(self, start: int, limit_bytes: int) -> list[bytes]:
+        """Return the entries from `start` that fit, or one that does not."""
+        at = start - self._offset
+        page = self._payloads[at : at + limit_bytes // ENTRY_BYTES]
+        while len(page) > 1 and size_of(page) > limit_bytes:
+            del page[len(page) // 2 :]
+        return page
+
+    def excess(self, limit_bytes: int) -> tuple[int, int]:
+        """Return the `first` at which the entries would fit, and the bytes that this would free."""
+        first, freed_bytes = self.first, 0
+        while self.size_bytes - LOG_BYTES - freed_bytes > limit_bytes and first < self.count:
+            freed_bytes += len(self._payloads[first - self._offset]) + ENTRY_BYTES
+            first += 1
+        return first, freed_bytes
+
+    def update(self, first: int, payloads: Sequence[bytes]) -> int:
+        """Drop the entries before `first`, append `payloads`, and return the growth in bytes."""
+        growth_bytes = size_of(payloads)
+        if first > self.first:
+            span = slice(self.first - self._offset, first - self._offset)
+            self.first, trimmed = first, self._payloads[span]
+            growth_bytes -= size_of(trimmed)
+            self._payloads[span] = [b""] * len(trimmed)
+            if span.stop * 8 > len(self._payloads):  # not each time: it moves the whole list
+                self._payloads, self._offset = self._payloads[span.stop :], first
+        self._payloads += payloads
+        self.size_bytes += growth_bytes
+        return growth_bytes
+
+
+class Store:
+    """The latest log of each name. `lock` guards them, and is never held in a call of the node."""
+
+    def __init__(self, scope: Scope, address: Address, max_bytes: int) -> None:
+        self.scope, self.address, self.max_bytes = scope, address, max_bytes
+        self.lock = RLock()
+        self.logs: dict[str, Log] = {}  # by channel
+        self.used_bytes = 0
+        self.closing = False
+        self.entry_bytes_max = scope.node.config.payload_bytes_max - HEADER_BYTES
+        self.page_bytes = min(PAGE_BYTES, self.entry_bytes_max)
+
+    def snapshot(self) -> list[Log]:
+        with self.lock:
+            return [*self.logs.values()]
+
+    def check_room(self, size_bytes: int) -> None:
+        if self.used_bytes + size_bytes > self.max_bytes:
+            raise QueueFullError(
+                f"the streams of node {self.scope.node.name!r} have reached "
+                f"max_bytes={self.max_bytes}; raise it, or lower keep_s"
+            )
+
+    async def add(self, log: Log) -> bool:
+        """Hold and list `log` in place of an earlier one. Return False if a rival has its name."""
+        with self.lock:
+            if self.closing:
+                raise ClosedError("this Streams is closed")
+            old = self.logs.get(log.channel)
+            if old and (old.epoch > log.epoch or self._is_written_here(old, log)):
+                return False
+            self.check_room(LOG_BYTES - (old.size_bytes if old else 0))
+            if old:
+                self._remove(old)
+            self.logs[log.channel] = log
+            self.used_bytes += LOG_BYTES
+        with suppress(ClosedError):  # a draining node still writes, and the copies are listed
+            client_id = listing_id(log.epoch, self.address, log.origin)
+            log.listing = self.scope.client(client_id, max_pending=0)
+            await log.listing.join(log.channel)
+        for each in (old, log):  # another thread may have dropped `log` before it had a listing
+            if each and each.dropped:
+                await self.drop(each)
+        return True
+
+    def _is_written_here(self, *logs: Log) -> bool:
+        return all(log.origin == self.address and log.end is None for log in logs)
+
+    async def drop(self, log: Log) -> None:
+        with self.lock:
+            self._remove(log)
+        log.bell.ring()
+        if log.listing is not None:
+            await log.listing.close()
+
+    def _remove(self, log: Log) -> None:
+        log.dropped = True
+        if self.logs.get(log.channel) is log:
+            del self.logs[log.channel]
+            self.used_bytes -= log.size_bytes
+            log.update(log.count, ())  # a `Writer` may refer to it for long

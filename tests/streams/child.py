@@ -1,0 +1,127 @@
+"""A process with `Streams`, which runs one JSON command for each line, and its handle."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from crdtpubsub.streams import StreamError, Streams, Writer, directory, reader, service, store
+from crdtpubsub.streams.service import Service
+from tests.streams.helpers import WAIT_S, held, new_node
+from tests.streams.planted import plant
+
+
+class Child:
+    def __init__(self, seed: int = 0, *, keeps: bool = True, bug: str = "") -> None:
+        self.keeps = keeps
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "tests.streams.child", json.dumps([seed, keeps, bug])],
+            cwd=Path(__file__).parents[2],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+    def __call__(self, *command: object) -> Any:
+        print(json.dumps(command), file=self.process.stdin, flush=True)
+        return json.loads(self.process.stdout.readline())
+
+    def stop(self) -> None:
+        self.process.communicate()
+        assert self.process.returncode == 0
+
+    def kill(self) -> None:
+        with self.process:
+            self.process.kill()
+
+
+class Commands:
+    def __init__(self, streams: Streams) -> None:
+        self.streams, self.scope = streams, streams._service.scope
+        self.writers: dict[str, Writer] = {}
+        self.readers: list[dict[str, Any]] = []
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def node(self) -> str:
+        return self.scope.node.id
+
+    async def keepers(self) -> list[str]:
+        return [member.node for member in self.scope.members(directory.KEEPERS)]
+
+    async def sees_writer(self, name: str) -> bool:
+        found = directory.listings(self.scope, directory.channel_of(name))
+        return any(x.holder == x.origin for x in found)
+
+    async def held(self) -> dict[str, int]:
+        return held(self.streams)
+
+    async def open(self, name: str) -> str:
+        try:
+            self.writers[name] = await self.streams.writer(name).__aenter__()
+        except StreamError as error:
+            return error.reason
+        return "open"
+
+    async def append(self, name: str, start: int, stop: int) -> list[str]:
+        return [await self.writers[name].append([name, n]) for n in range(start, stop)]
+
+    async def flood(self, name: str, start: int) -> None:
+        """Append until this process is killed."""
+
+        async def append() -> None:
+            for number in range(start, start + 2000):
+                await self.writers[name].append([name, number])
+                await asyncio.sleep(0)
+
+        self.tasks.append(asyncio.create_task(append()))
+
+    async def end(self, name: str, how: str) -> None:
+        error = ValueError() if how == "failed" else None
+        await self.writers.pop(name).__aexit__(None, error, None)
+
+    async def read(self, name: str, after: str | None, timeout: float | None = None) -> int:
+        state = {"data": [], "cursor": after, "end": None}
+
+        async def read() -> None:
+            try:
+                async for entry in self.streams.read(
+                    name, after=after, timeout=timeout or WAIT_S / 3
+                ):
+                    state["data"].append(entry.data)
+                    state["cursor"] = entry.id
+                state["end"] = "finished"
+            except StreamError as error:
+                state["end"] = error.reason
+
+        self.readers.append(state)
+        self.tasks.append(asyncio.create_task(read()))
+        return len(self.readers) - 1
+
+    async def state(self, number: int) -> dict[str, Any]:
+        return self.readers[number]
+
+
+async def main(seed: int, keeps: bool, bug: str) -> None:
+    if bug:
+        plant(bug)
+    rng, publish = random.Random(seed), Service._publish
+    # Small pages and lost live messages make the rare paths common.
+    store.PAGE_BYTES, reader.QUIET_S = 4096, 0.5
+    service.HANDOVER_S = 5 if bug else WAIT_S  # for a busy machine
+    Service._publish = lambda *arguments: rng.random() < 0.1 or publish(*arguments)
+    async with new_node() as node, Streams(node, keep_copies=keeps, keep_s=3600) as streams:
+        commands = Commands(streams)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            name, *arguments = json.loads(line)
+            print(json.dumps(await getattr(commands, name)(*arguments)), flush=True)
+        for task in commands.tasks:
+            task.cancel()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*json.loads(sys.argv[1])))

@@ -1,0 +1,57 @@
+"""The nodes of the tests of streams, and a look into what they hold."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, Final
+
+from crdtpubsub import Node
+from crdtpubsub.streams import Entry, StreamError, Streams
+from crdtpubsub.streams.directory import KEEPERS, PREFIX
+
+WAIT_S: Final = 60.0
+
+
+def new_node(kind: type = Node, **options: Any) -> Any:
+    """Create each node of these tests, also in child processes."""
+    return kind.from_env(**options)
+
+
+async def meet(streams: Streams, keepers: int) -> None:
+    await streams._service.scope.wait_for(KEEPERS, keepers, timeout=WAIT_S)
+
+
+@asynccontextmanager
+async def cluster(
+    count: int, node_options: dict[str, Any] | None = None, **options: Any
+) -> AsyncIterator[list[Streams]]:
+    async with AsyncExitStack() as stack:
+        made = []
+        for _ in range(count):
+            node = await stack.enter_async_context(new_node(**node_options or {}))
+            made.append(await stack.enter_async_context(Streams(node, **options)))
+        for streams in made:
+            await meet(streams, count if options.get("keep_copies", True) else 0)
+        yield made
+
+
+def held(streams: Streams) -> dict[str, int]:
+    """The progress of each stream there: its entries, plus one if it has ended."""
+    return {x.channel.removeprefix(PREFIX): x.progress for x in streams._service.store.snapshot()}
+
+
+async def write(streams: Streams, name: str, items: Any) -> list[str]:
+    async with streams.writer(name) as writer:
+        return [await writer.append(item) for item in items]
+
+
+async def outcome(entries: AsyncIterator[Entry]) -> tuple[list[Any], str]:
+    """Read to the end; return the data, and `finished` or the reason of the error."""
+    data = []
+    try:
+        async for entry in entries:
+            data.append(entry.data)  # noqa: PERF401  (a comprehension would lose them at an error)
+    except StreamError as error:
+        return data, error.reason
+    return data, "finished"

@@ -1,0 +1,33 @@
+"""Bugs that the stateful test must find: a method, a part of its source, and its replacement."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+
+from crdtpubsub.streams import Writer
+from crdtpubsub.streams.copies import Copies
+from crdtpubsub.streams.reader import Reader
+
+BUGS = {
+    "reader skips a gap": (Reader, "_accept", ">= 0:", ">= -99:"),
+    "kill looks like the end": (
+        Reader,
+        "_fetch",
+        'StreamError(self._name, "lost",',
+        "StopAsyncIteration(",
+    ),
+    "copy ends early": (Copies, "_merge", " and log.count == offer.total", ""),
+    "copy forgets the failure": (Copies, "_merge", "= offer.end,", '= "",'),
+    "only the writer copies": (Copies, "plan", "log.dropped:", "log.origin != store.address:"),
+    "second writer is admitted": (Writer, "_has_rival", "page[3] is None", "False"),
+}
+
+
+def plant(bug: str) -> None:
+    cls, name, old, new = BUGS[bug]
+    method, made = getattr(cls, name), {}
+    source = textwrap.dedent(inspect.getsource(method))
+    assert source.count(old) == 1, bug
+    exec(source.replace(old, new), method.__globals__, made)
+    setattr(cls, name, made[name])

@@ -1,0 +1,304 @@
+"""`Streams` on real nodes in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from crdtpubsub import (
+    ClosedError,
+    Codec,
+    Config,
+    ConfigError,
+    InvalidNameError,
+    PayloadError,
+    PayloadTooLargeError,
+    QueueFullError,
+    SyncNode,
+)
+from crdtpubsub.streams import StreamError, Streams, SyncStreams, Writer, directory
+from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
+from tests.support import nodes
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("crdtpubsub.streams.service.HANDOVER_S", WAIT_S)
+
+
+async def until(holds: Any) -> None:
+    await nodes.until(holds, timeout=WAIT_S)
+
+
+async def settled(*all_streams: Streams) -> None:
+    for streams in all_streams:
+        await streams._node.converged(timeout=WAIT_S)
+
+
+@async_test
+async def test_readers_before_during_and_after_the_writer() -> None:
+    async with cluster(2, {"codec": Codec.standard()}) as (a, b):
+        name, items = "*" * 255, [Decimal(1), None, {"$type": "Decimal", "value": "1"}, b"x"]
+        early = asyncio.create_task(outcome(b.read(name)))
+        await asyncio.sleep(0)
+        ids, readers = [], [a.read(name), b.read(name)]
+        async with a.writer(name) as writer:
+            for item in items:
+                ids.append(await writer.append(item))
+                for reader in readers:
+                    entry = await anext(reader)
+                    assert (entry.id, entry.data) == (ids[-1], item)
+        assert await early == (items, "finished")
+        for at, cursor in enumerate([None, *ids]):
+            assert await outcome(b.read(name, after=cursor)) == (items[at:], "finished")
+        await write(a, "empty", [])
+        assert await outcome(b.read("empty")) == ([], "finished")
+        assert b._node.channels() == ()
+
+
+@pytest.mark.parametrize("error", [ValueError("\ud800" * 9999), asyncio.CancelledError()])
+@async_test
+async def test_failed_writer_is_reported_after_its_entries(error: BaseException) -> None:
+    async with cluster(2) as (a, b):
+        with pytest.raises(type(error)):  # noqa: PT012
+            async with a.writer("s") as writer:
+                await writer.append(1)
+                raise error
+        reader = b.read("s")
+        assert await outcome(reader) == ([1], "failed")
+        with pytest.raises(StreamError, match=type(error).__name__) as raised:
+            await anext(reader)
+        assert pickle.loads(pickle.dumps(raised.value)).reason == "failed"
+
+
+@async_test
+async def test_wrong_cursors(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cluster(2) as (a, b):
+        (old,) = await write(a, "s", [1])
+        for cursor in ("", "1", old + "\n", old[:-1] + "0", old + "9" * 5000, old[:-1] + "١"):
+            with pytest.raises(StreamError, match="after must be"):
+                b.read("s", after=cursor)
+        assert await outcome(b.read("s", after=old + "0")) == ([], "bad_cursor")
+        assert await outcome(b.read("s", after="f" + old[1:], timeout=0)) == ([], "not_found")
+        assert await outcome(b.read("other", timeout=0.01)) == ([], "not_found")
+        with monkeypatch.context() as patch:
+            patch.setattr(directory.time, "time_ns", lambda: 0)  # a host whose clock is behind
+            await write(b, "s", [2, 3])
+        await settled(a)
+        assert await outcome(a.read("s", after=old)) == ([], "replaced")
+        assert await outcome(a.read("s")) == ([2, 3], "finished")
+
+
+@async_test
+async def test_second_writer_is_refused() -> None:
+    async with cluster(2) as (a, b), a.writer("s") as writer:
+        await b._service.scope.client("a bystander").join("stream:s")
+        await settled(b)
+        for streams in (a, b):
+            with pytest.raises(StreamError, match="has a writer"):
+                await write(streams, "s", [0])
+        await writer.append(1)
+        assert (await anext(b.read("s"))).data == 1
+
+
+@async_test
+async def test_writers_that_miss_each_other_are_not_interleaved(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Writer, "_has_rival", lambda _: asyncio.sleep(0))
+    async with cluster(3) as (a, b, c):
+        first, reader = await a.writer("s").__aenter__(), c.read("s")
+        await first.append("a")
+        await anext(reader)
+        await settled(b)
+        await write(b, "s", "bbb")
+        await until(lambda: first._log.dropped)
+        for call in (first.append("a"), first.__aexit__(None, None, None)):
+            with pytest.raises(StreamError, match="another writer"):
+                await call
+        assert await outcome(reader) == ([], "replaced")
+        assert await outcome(c.read("s")) == ([*"bbb"], "finished")
+
+
+@async_test
+async def test_two_copies_outlive_the_writer_and_then_every_node() -> None:
+    small = {"config": Config(payload_bytes_max=4096)}
+    items = [*range(200), b"x" * 2040]
+    async with cluster(4, small) as keepers, cluster(1, small, keep_copies=False) as (guest,):
+        async with cluster(1, small, keep_copies=False) as (job,):
+            await meet(job, 4)
+            await write(job, "s", items)
+        await until(lambda: [x for x in map(held, keepers) if x] == [{"s": 202}] * 2)
+        async with cluster(1, small) as (successor,):
+            await settled(successor, *keepers)
+            for keeper in keepers:
+                await meet(keeper, 5)
+            await asyncio.gather(*[keeper.__aexit__() for keeper in keepers])
+            await settled(guest)
+            assert await outcome(guest.read("s")) == (items, "finished")
+        assert held(guest) == {}
+
+
+@async_test
+async def test_expiry_frees_everything_but_open_streams() -> None:
+    async with cluster(2, keep_s=0.1) as (a, b):
+        async with a.writer("open") as writer:
+            await writer.append(1)
+            (cursor,) = await write(a, "s", [1])
+            await until(lambda: held(a) == held(b) == {"open": 1})
+            await settled(b)
+            assert await outcome(b.read("s", after=cursor, timeout=0)) == ([], "not_found")
+            assert (await anext(b.read("open"))).data == 1  # and abandoned
+        for service in (a._service, b._service):
+            await until(lambda x=service: x.scope.channels() == (directory.KEEPERS,))
+            await until(lambda x=service: (x.store.used_bytes, x.scope.stats().clients) == (0, 1))
+
+
+@async_test
+async def test_slow_reader_holds_up_nobody_and_is_told_of_trimming() -> None:
+    async with cluster(2, max_stream_bytes=67 * 3000) as (a, b):
+        slow, too_slow = b.read("s"), b.read("s")
+        async with a.writer("s") as writer:
+            await writer.append(0)
+            await anext(slow), await anext(too_slow)
+            for number in range(1, 3000):
+                await writer.append(number)
+            assert [(await anext(slow)).data for _ in range(2999)] == [*range(1, 3000)]
+            await writer.append(b"x" * 100_000)  # too large to be published
+            for number in range(3000, 9000):
+                await writer.append(number)
+        data, reason = await outcome(too_slow)
+        assert (data, reason) == ([*range(1, len(data) + 1)], "trimmed")
+        await until(lambda: held(a) == held(b))
+        with pytest.raises(StreamError) as raised:
+            await anext(b.read("s"))
+        rest = b.read("s", after=raised.value.cursor)
+        assert await outcome(rest) == ([*range(6000, 9000)], "finished")
+        assert a._service.store.used_bytes == b._service.store.used_bytes == 67 * 3000 + 4096
+
+
+@async_test
+async def test_limits_refuse_at_once(caplog: pytest.LogCaptureFixture) -> None:
+    async with cluster(2, max_bytes=30_000) as (a, b):
+        await write(a, "large", [b"x" * 20_000])
+        async with a.writer("s") as writer:
+            for data, error in (
+                (b"x" * 30_000, PayloadTooLargeError),
+                (b"x" * 5000, QueueFullError),
+                (object(), PayloadError),
+            ):
+                with pytest.raises(error):
+                    await writer.append(data)
+            await writer.append(1)
+        with pytest.raises(QueueFullError, match="max_bytes=30000"):
+            await write(a, "third", [])
+        assert await outcome(b.read("s")) == ([1], "finished")
+        await until(lambda: held(b) == {"s": 2} and "no room for a copy" in caplog.text)
+        assert await outcome(b.read("large")) == ([b"x" * 20_000], "finished")
+
+
+@async_test
+async def test_job_without_keepers_warns(caplog: pytest.LogCaptureFixture) -> None:
+    async with cluster(1, keep_copies=False) as (job,):
+        await write(job, "s", [1])
+    assert "may end with this process" in caplog.text
+
+
+@async_test
+async def test_cancelled_steps_lose_nothing() -> None:
+    async with cluster(2) as (a, b), a.writer("s") as writer:
+        cursor = None
+        for number in range(12):
+            reader = b.read("s", after=cursor)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(reader), 1.6**number / 10_000)
+            cursor = await writer.append(number)
+            assert (await anext(reader)).id == cursor
+
+
+@async_test
+async def test_closing_ends_readers_writers_and_the_thread() -> None:
+    before = nodes.Resources()
+    async with cluster(2) as (a, b):
+        writer = await a.writer("s").__aenter__()
+        await writer.append(1)
+        waiting = a.read("other")
+        await a.__aexit__()
+        for call in (writer.append(2), anext(waiting), writer.__aexit__(None, None, None)):
+            with pytest.raises(ClosedError):
+                await call
+        assert await outcome(b.read("s")) == ([1], "failed")
+        reading = asyncio.create_task(outcome(b.read("other", timeout=None)))
+        await b._node.close()
+        with pytest.raises(ClosedError):
+            await reading
+    await until(before.no_new_threads)
+
+
+@async_test
+async def test_draining_worker_writes_the_streams_of_its_last_jobs() -> None:
+    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
+        node, began = a._node, asyncio.Event()
+
+        async def work() -> None:
+            async for job in jobs:
+                async with a.writer(job.data) as writer:
+                    began.set()
+                    await until(lambda: node.draining)
+                    await writer.append(1)
+                    assert (await anext(b.read(job.data))).data == 1
+
+        for name in "xy":
+            await node.publish("jobs", name)
+        working = asyncio.create_task(work())
+        await began.wait()
+        await node.drain(timeout=WAIT_S)
+        await working
+        for name in "xy":
+            assert await outcome(b.read(name)) == ([1], "finished")
+
+
+def test_blocking_api_with_threads_and_a_fork() -> None:
+    with new_node(SyncNode) as node, SyncStreams(node) as streams, ThreadPoolExecutor(4) as pool:
+        reading = pool.submit(list, streams.read("s"))
+        with SyncStreams(node, keep_copies=False) as job, job.writer("s") as writer:
+            ids = [*pool.map(writer.append, range(300))]
+            calls = [lambda: writer.append(0), lambda: job.read("s"), job.__exit__]
+            assert nodes.in_a_child(calls) == ["ForkedError", "ForkedError", "None"]
+        entries = reading.result(WAIT_S)
+        assert sorted((entry.data, entry.id) for entry in entries) == [*enumerate(ids)]
+        assert [*streams.read("s")] == entries
+
+
+@async_test
+async def test_bad_arguments() -> None:
+    async with cluster(1) as (streams,):
+        node = streams._node
+        for name in ("keep_s", "keep_copies", "max_stream_bytes", "max_bytes"):
+            for value in (None, "1", 0, -1, float("nan"), float("inf"), 10**5000):
+                with pytest.raises(ConfigError, match=name):
+                    Streams(node, **{name: value})
+        for call in (lambda: Streams(None), lambda: SyncStreams(node)):
+            with pytest.raises(ConfigError, match="node must be"):
+                call()
+        for value in (None, "", "a\n", "x" * 256):
+            for method in (streams.read, streams.writer):
+                with pytest.raises(InvalidNameError):
+                    method(value)
+        for name in ("after", "timeout"):
+            with pytest.raises(ConfigError, match=name):
+                streams.read("s", **{name: b"1"})
+        with pytest.raises(ClosedError, match="not open"):
+            Streams(node).read("s")
+        with pytest.raises(ClosedError, match="outside"):
+            await streams.writer("s").append(1)
+        with pytest.raises(ConfigError, match="opened before"):
+            await streams.__aenter__()

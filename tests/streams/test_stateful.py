@@ -1,0 +1,239 @@
+"""Random writers, readers, pauses, kills and restarts on real processes, compared with a model.
+
+A seed gives one sequence of operations; how they interleave is up to the machine.
+"""
+
+from __future__ import annotations
+
+import random
+import signal
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import cycle
+
+import pytest
+
+from tests.conftest import NIGHTLY, scaled
+from tests.streams.child import Child
+from tests.streams.helpers import WAIT_S
+from tests.streams.planted import BUGS
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(600)]
+
+RULES = {"open": 5, "append": 14, "end": 3, "read": 8, "rival": 2, "pause": 2, "resume": 2}
+RULES |= {"kill": 2, "restart": 2}
+"""How often each occurs in a round."""
+
+
+def until(holds: Callable[[], object], what: str, timeout_s: float = WAIT_S) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not holds():
+        assert time.monotonic() < deadline, f"not in time: {what}"
+        time.sleep(0.02)
+
+
+@dataclass
+class Stream:
+    name: str
+    writer: Child
+    ids: list[str] = field(default_factory=list)
+    end: str | None = None
+
+    @property
+    def progress(self) -> int:
+        return len(self.ids) + (self.end in ("finished", "failed"))
+
+
+@dataclass
+class Reading:
+    stream: Stream
+    child: Child
+    number: int
+    start: int
+
+
+class Machine:
+    def __init__(self, stack: ExitStack, seed: int, bug: str = "") -> None:
+        self.stack, self.rng, self.bug = stack, random.Random(seed), bug
+        self.children = [self.start(keeps=n < 3) for n in range(4)]
+        self.endings = cycle(["finished", "failed"])
+        self.paused: Child | None = None
+        self.streams: list[Stream] = []
+        self.readings: list[Reading] = []
+        self.meet()
+
+    def start(self, *, keeps: bool) -> Child:
+        child = Child(self.rng.getrandbits(32), keeps=keeps, bug=self.bug)
+        self.stack.callback(child.kill)
+        return child
+
+    def meet(self) -> None:
+        keepers = {child("node") for child in self.children if child.keeps}
+        until(lambda: all(keepers <= {*x("keepers")} for x in self.children), "discovery")
+
+    def run(self, rounds: int) -> None:
+        rules = [name for name, times in RULES.items() for _ in range(times * rounds)]
+        self.rng.shuffle(rules)
+        for rule in ("open", *rules):
+            print(rule, end=" ")
+            getattr(self, rule)()
+        self.resume()
+        while any(stream.end is None for stream in self.streams):
+            self.end()
+        self.check_copies()
+        for stream in self.streams:
+            for child in self.children:
+                self.begin_reading(stream, child, 0, None)
+        for reading in self.readings:
+            self.check_to_the_end(reading)
+
+    def running(self) -> Child:
+        return self.rng.choice([x for x in self.children if x is not self.paused])
+
+    def writable(self) -> Stream:
+        found = [x for x in self.streams if x.end is None and x.writer is not self.paused]
+        return self.rng.choice(found) if found else self.open()
+
+    # ---------------------------------------------------------------- rules
+
+    def open(self) -> Stream:
+        stream = Stream(f"s{len(self.streams)}", self.running())
+        self.begin_reading(stream, self.running(), 0, None)
+        assert stream.writer("open", stream.name) == "open"
+        self.streams.append(stream)
+        return stream
+
+    def append(self) -> None:
+        stream = self.writable()
+        stop = len(stream.ids) + self.rng.choice([1, 3, 30, 600])
+        stream.ids += stream.writer("append", stream.name, len(stream.ids), stop)
+
+    def end(self) -> None:
+        stream = self.writable()
+        stream.end = next(self.endings)
+        stream.writer("end", stream.name, stream.end)
+
+    def read(self) -> None:
+        stream = self.rng.choice(self.streams)
+        start = self.rng.choice([0, len(stream.ids), self.rng.randint(0, len(stream.ids))])
+        self.begin_reading(stream, self.running(), start, [None, *stream.ids][start])
+
+    def rival(self) -> None:
+        stream, child = self.writable(), self.running()
+        until(lambda: child("sees_writer", stream.name), "the listing")
+        assert child("open", stream.name) == "busy"
+
+    def pause(self) -> None:
+        self.resume()
+        self.paused = self.running()
+        self.paused.process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        if self.paused is not None:
+            self.paused.process.send_signal(signal.SIGCONT)
+            self.paused = None
+
+    def kill(self) -> None:
+        """Kill a process while it appends. All earlier entries must survive."""
+        self.resume()
+        child = self.rng.choice([self.running(), self.writable().writer])
+        self.check_copies()
+        self.replace(child, "lost")
+
+    def restart(self) -> None:
+        self.resume()
+        self.replace(self.running(), "failed")
+
+    def replace(self, child: Child, end: str) -> None:
+        moved = [(x, self.check(x)) for x in self.readings if x.child is child]
+        self.readings = [x for x in self.readings if x.child is not child]
+        for stream in self.streams:
+            if stream.writer is child and stream.end is None:
+                stream.end = end
+                if end == "lost":
+                    child("flood", stream.name, len(stream.ids))
+        (child.kill if end == "lost" else child.stop)()
+        self.children[self.children.index(child)] = self.start(keeps=child.keeps)
+        for reading, state in moved:  # as a browser reconnects
+            start = reading.start + len(state["data"])
+            self.begin_reading(reading.stream, self.running(), start, state["cursor"])
+        self.meet()
+
+    # ---------------------------------------------------------------- checks
+
+    def begin_reading(self, stream: Stream, child: Child, start: int, after: str | None) -> None:
+        self.readings.append(Reading(stream, child, child("read", stream.name, after), start))
+
+    def check_copies(self) -> None:
+        until(self.is_copied, "two copies of each stream", WAIT_S / 4 if self.bug else WAIT_S)
+
+    def is_copied(self) -> bool:
+        held = {child: child("held") for child in self.children}
+        return all(
+            sum(held[c].get(x.name, -1) >= x.progress for c in held if c is not x.writer) >= 2
+            for x in self.streams
+        )
+
+    def check(self, reading: Reading) -> dict:
+        state = reading.child("state", reading.number)
+        for number, data in enumerate(state["data"], reading.start):
+            assert data == [reading.stream.name, number]
+        return state
+
+    def check_to_the_end(self, reading: Reading, *, may_resume: bool = True) -> None:
+        stream, child = reading.stream, reading.child
+        until(lambda: child("state", reading.number)["end"], f"the end of {stream.name}")
+        state = self.check(reading)
+        total = reading.start + len(state["data"])
+        is_right = state["end"] == stream.end and total >= len(stream.ids)
+        if not is_right and may_resume and state["end"] in ("lost", "not_found"):
+            # A pause may outlast the timeout. Now that all run, the rest must be there.
+            again = Reading(stream, child, child("read", stream.name, state["cursor"]), total)
+            self.check_to_the_end(again, may_resume=False)
+        else:
+            assert is_right, (stream.name, stream.end, len(stream.ids), state["end"], total)
+            assert total == len(stream.ids) or stream.end == "lost"
+
+
+@pytest.mark.parametrize("seed", range(scaled(8) if NIGHTLY else 1))
+def test_streams_keep_their_promise(seed: int) -> None:
+    with ExitStack() as stack:
+        Machine(stack, seed).run(rounds=2 if NIGHTLY else 1)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("bug", BUGS)
+def test_planted_bug_is_found(bug: str) -> None:
+    with pytest.raises(AssertionError) as raised:  # noqa: PT012
+        for seed in range(5):
+            with ExitStack() as stack:
+                Machine(stack, seed, bug).run(rounds=1)
+    print("\nfound:", seed, str(raised.value)[:100])
+
+
+@pytest.mark.nightly
+def test_reader_waits_for_a_hung_writer_until_its_timeout() -> None:
+    with ExitStack() as stack:
+        machine = Machine(stack, 0)
+        writer, reader, rival, _ = machine.children
+        for name in ("s", "taken"):
+            writer("open", name)
+            writer("append", name, 0, 5)
+        patient = reader("read", "s", None, 600)
+        until(lambda: len(reader("state", patient)["data"]) == 5, "the first entries")
+        until(lambda: reader("held") == rival("held") == {"s": 5, "taken": 5}, "the copies")
+        writer.process.send_signal(signal.SIGSTOP)
+        until(lambda: not reader("sees_writer", "s"), "failure detection")
+        hasty = reader("read", "s", None, 5)
+        until(lambda: reader("state", hasty)["end"] == "lost", "the timeout")
+        assert len(reader("state", hasty)["data"]) == 5
+        assert rival("open", "taken") == "open"
+        writer.process.send_signal(signal.SIGCONT)
+        writer("append", "s", 5, 9)
+        writer("end", "s", "finished")
+        until(lambda: reader("state", patient)["end"], "the end")
+        state = reader("state", patient)
+        assert (len(state["data"]), state["end"]) == (9, "finished")
+        until(lambda: writer("held").get("taken") == 0, "the later stream replaces the earlier")
