@@ -81,6 +81,7 @@ nav:
       - guide/consistency.md
       - guide/requests.md
       - guide/work-queues.md
+      - guide/streams.md
       - guide/routing-by-key.md
       - guide/leader-election.md
       - guide/cache-invalidation.md
@@ -95,8 +96,13 @@ nav:
           - guide/browsers/django.md
           - guide/browsers/quart.md
           - guide/browsers/moving.md
+      - Server-Sent Events:
+          - FastAPI: guide/streams/fastapi.md
+          - Django and Celery: guide/streams/django.md
       - Socket.IO: guide/socketio.md
       - broadcaster: guide/broadcaster.md
+      - Litestar: guide/litestar.md
+      - MCP: guide/mcp.md
   - Examples: examples/index.md
   - Deployment:
       - Hosts and settings: deployment.md

@@ -1,0 +1,87 @@
+import { $, avatar, element, showConnected, showDisconnected } from "/static/page.js"
+
+const ENDINGS = {
+  finished: "Finished.",
+  failed: "The job failed, so this answer is incomplete.",
+  lost: "The job was killed, so this answer is incomplete.",
+  not_found: "This answer has expired, or never began.",
+}
+const make = (tag, properties, ...children) => Object.assign(element(tag, "", ...children), properties)
+const note = (text) => $("messages").append(element("p", "note", text))
+const showProcess = (name, pid) => $("people").append(
+  element("li", name, avatar(name), element("div", "", element("b", "", name), element("small", "", `process ${pid}`))))
+const showGone = (name) => document.querySelectorAll(`.${name}:not(.away)`).forEach((item) => {
+  item.classList.add("away")
+  item.querySelector("small").append(", earlier")
+})
+
+document.title = document.querySelector("main h1").textContent = "Resumable answers"
+document.querySelector("main").hidden = false
+$("count").textContent = "Served by"
+$("stage").append(
+  make("div", { id: "messages", role: "log", tabIndex: 0 }),
+  make("form", { id: "compose", className: "row" },
+    make("input", {
+      id: "question", placeholder: "Ask anything", ariaLabel: "Question",
+      maxLength: 500, required: true, autocomplete: "off",
+    }),
+    make("button", {}, "Ask"),
+    make("button", { id: "stop", type: "button", hidden: true }, "Stop")))
+$("question").focus()
+
+async function post(path, body) {
+  const headers = { "Content-Type": "application/json" }
+  const response = await fetch(path, { method: "POST", headers, body: JSON.stringify(body) }).catch(() => null)
+  if (response?.ok) return response.json()
+  note(`The request failed: ${response?.statusText ?? "no connection"}. Try again.`)
+}
+
+function showIdle(text) {
+  note(text)
+  $("stop").hidden = true
+  Object.assign($("state"), { textContent: "ready", className: "connected" })
+}
+
+// A reload reads from the start. After a broken connection, EventSource sends Last-Event-ID.
+function follow(path) {
+  const source = new EventSource(path)
+  const answer = make("p", { id: "answer" })
+  let stopped = false
+  const on = (event, handle) => source.addEventListener(event, ({ data }) => {
+    handle(data)
+    $("messages").scrollTop = $("messages").scrollHeight
+  })
+  on("worker", (pid) => {
+    showConnected(pid)
+    showGone("Worker")
+    showProcess("Worker", pid)
+  })
+  on("started", (data) => {
+    const { question, pid } = JSON.parse(data)
+    $("messages").append(
+      element("div", "message me", element("p", "", question)),
+      element("div", "message", avatar("Job"), answer))
+    showProcess("Job", pid)
+    $("stop").hidden = false
+  })
+  on("token", (data) => answer.append(JSON.parse(data).text))
+  on("stopped", () => { stopped = true })
+  on("end", (reason) => {
+    source.close() // or it would reconnect
+    showGone("Job")
+    showIdle(stopped ? "Stopped." : ENDINGS[reason] ?? `This answer cannot be read: ${reason}.`)
+  })
+  on("error", () => source.readyState === EventSource.CLOSED
+    ? showIdle("The server refused the request for this answer.") : showDisconnected())
+  $("stop").onclick = () => post(`${path}/stop`)
+}
+
+$("compose").onsubmit = async (event) => {
+  event.preventDefault()
+  const job = await post("/answers", { question: $("question").value })
+  if (job) location.search = new URLSearchParams({ job })
+}
+
+const job = new URLSearchParams(location.search).get("job")
+if (job) follow(`/answers/${encodeURIComponent(job)}`)
+else showIdle("Ask a question, and reload the page while the answer arrives.")

@@ -1,0 +1,86 @@
+"""The recipes for Server-Sent Events, on real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from pathlib import Path
+from uuid import uuid4
+
+import aiohttp
+import pytest
+
+from tests.integrations.asgi.workers import workers
+from tests.project.test_docs import save_programs
+from tests.streams.helpers import cluster, meet
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+PROJECT = """
+from celery import Celery
+import tasks
+SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]
+app = Celery(broker="filesystem://")
+app.conf.worker_enable_remote_control = False
+app.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue"}
+"""
+
+
+def values(text: str, field: str) -> list[str]:
+    return [line.partition(": ")[2] for line in text.splitlines() if line.startswith(field)]
+
+
+async def get(port: int, path: str, after: str | None = None) -> str:
+    headers = {"Last-Event-ID": after} if after else {}
+    async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}", headers=headers) as reply:
+        assert reply.status == 200
+        return await reply.text()
+
+
+@async_test
+async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path: Path) -> None:
+    save_programs("docs/guide/streams/fastapi.md", tmp_path)
+    async with workers(2, ("uvicorn", "events:app", "--port", "{port}"), tmp_path) as (one, two):
+        assert await get(one.port, "/live") == await get(one.port, "/ready") == ""
+        async with cluster(1, keep_copies=False) as (job,), job.writer("job.7") as writer:
+            await meet(job, 2)
+            cursor = await writer.append({"$type": "Progress", "percent": 1})
+            async with aiohttp.request("GET", f"http://127.0.0.1:{one.port}/jobs/7") as reply:
+                assert values((await reply.content.readline()).decode(), "id") == [cursor]
+                await one.end(signal.SIGTERM)
+            await writer.append({"$type": "Progress", "percent": 2})
+        rest = await get(two.port, "/jobs/7", cursor)
+        assert values(rest, "data") == ['{"percent":2}', "finished"]
+        assert values(await get(two.port, "/jobs/7", "nonsense"), "data") == ["bad_cursor"]
+
+
+@pytest.mark.nightly
+@async_test
+async def test_django_with_celery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("celery")
+    save_programs("docs/guide/streams/django.md", tmp_path)
+    (tmp_path / "project.py").write_text(PROJECT)
+    (tmp_path / "queue").mkdir()
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "project")
+    assert (tmp_path / "urls.py").exists()
+
+    def python(*arguments: str):
+        return asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=tmp_path)
+
+    command = ("uvicorn", "asgi:application", "--lifespan", "on", "--port", "{port}")
+    async with workers(2, command, tmp_path) as (one, two):
+        job = uuid4()
+        send = f"import project; project.tasks.answer.apply_async(['a b c'], task_id='{job}')"
+        assert await (await python("-c", send)).wait() == 0
+        celery = await python("-m", "celery", "-A", "project", "worker", "-c", "1")
+        try:
+            text = await get(one.port, f"/answers/{job}")
+        finally:
+            celery.terminate()
+            await celery.wait()
+        assert values(text, "data") == ['"a"', '"b"', '"c"', "finished"]
+        await one.end(signal.SIGTERM)
+        rest = await get(two.port, f"/answers/{job}", values(text, "id")[0])
+        assert values(rest, "data") == ['"b"', '"c"', "finished"]
