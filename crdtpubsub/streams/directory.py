@@ -59,7 +59,9 @@ def read_listings(members: Iterable[Member]) -> list[Listing]:
 
 
 def listings(scope: Scope, channel: str, *, include_down: bool = False) -> list[Listing]:
-    return read_listings(scope.members(channel, include_down=include_down))
+    # The node would cache the other form of `members`, long after the stream has expired.
+    found = read_listings(scope.members(channel, include_down=True))
+    return [listing for listing in found if include_down or not listing.down]
 
 
 def newest(scope: Scope, channel: str, *, include_down: bool = False) -> Listing | None:
@@ -68,4 +70,5 @@ def newest(scope: Scope, channel: str, *, include_down: bool = False) -> Listing
 
 
 def is_origin_listed(scope: Scope, channel: str, epoch: str, origin: Address) -> bool:
-    return listing_id(epoch, origin, origin) in [member.id for member in scope.members(channel)]
+    wanted = listing_id(epoch, origin, origin)
+    return any(x.id == wanted and not x.down for x in scope.members(channel, include_down=True))

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from crdtpubsub import (
     Address,
@@ -22,7 +24,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
-from crdtpubsub.concurrency.waits import wait_until
+from crdtpubsub.concurrency.waits import next_signal, wait_until
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -40,6 +42,10 @@ DISCOVERY_S: Final = 5.0
 HANDOVER_S: Final = 5.0
 
 
+class _WeakBell(Bell):
+    __slots__ = ("__weakref__",)
+
+
 class Service:
     """Any thread may use the public names."""
 
@@ -50,6 +56,7 @@ class Service:
         self._keep_copies = keep_copies
         self._pid = os.getpid()
         self._changed: dict[Log, None] = {}
+        self._awaited = WeakValueDictionary[str, Bell]()
         self._urgent = self._ended = False
         self._bell = Bell()
         self._throttle = Throttle()
@@ -91,6 +98,12 @@ class Service:
             return self._page(channel, epoch, start)
         ask = ["fetch", channel, epoch, start]
         return (await self.scope.request(holder, ask, timeout=timeout_s, max_age_s=timeout_s)).data
+
+    async def next_listing(self, channel: str, ready: Callable[[], bool], timeout_s: float) -> None:
+        """Wait for a new holder. `wait_for` would leave the channel in the node's cache."""
+        with self.store.lock:
+            bell = self._awaited.setdefault(channel, _WeakBell())
+        await next_signal(bell, ready, timeout_s)
 
     def append(self, log: Log, payload: bytes, limit_bytes: int) -> int:
         """Return the number of entries so far, or 0 if the log is no longer open."""
@@ -251,11 +264,13 @@ class Service:
             await self._copies.review()
 
     async def _holders(self) -> None:
-        """Drop the streams that were replaced, and repair those that have lost a holder."""
+        """Wake early readers, drop replaced streams, and repair those that have lost a holder."""
         logs = self.store.logs
         async for item in self.scope.watch(prefix=directory.PREFIX, interval=ROUND_S):
             joined = item.members if isinstance(item, Snapshot) else item.joined
             for listing in directory.read_listings(joined):
+                if (bell := self._awaited.get(listing.channel)) is not None:
+                    bell.ring()
                 if (log := logs.get(listing.channel)) and log.epoch < listing.epoch:
                     await self.store.drop(log)
             if isinstance(item, Snapshot):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from math import inf
 from typing import Final
 
@@ -15,7 +17,7 @@ from crdtpubsub.streams.directory import listing_id
 
 ENTRY_BYTES: Final = 64
 LOG_BYTES: Final = 4096
-"""The memory of an entry besides its payload, and of a stream besides its entries."""
+"""What an entry counts besides its payload, and a stream besides its entries."""
 HEADER_BYTES: Final = 2048
 """The most that a message needs for one stream, besides its entries."""
 PAGE_BYTES: Final = 256 * 1024
@@ -47,47 +49,58 @@ class Log:
     copied: int = -1  # the `progress` that is safe without this node
     bell: Bell = field(default_factory=Bell)  # rings for `copied` and `dropped`
 
-    _payloads: list[bytes] = field(default_factory=list)
-    _offset: int = 0  # the position of `_payloads[0]`
+    # One buffer: an object for each token would triple the memory, and fragment the heap.
+    _data: bytearray = field(default_factory=bytearray)
+    _bounds: array[int] = field(default_factory=lambda: array("Q", [0]))  # in the whole stream
+    _offset: int = 0  # the position of the entry at which both begin
 
     @property
     def count(self) -> int:
-        return self._offset + len(self._payloads)
+        return self._offset + len(self._bounds) - 1
 
     @property
     def progress(self) -> int:
         """The number of entries, plus one for the end."""
-        return self._offset + len(self._payloads) + (self.end is not None)
+        return self.count + (self.end is not None)
+
+    def _size(self, start: int, stop: int) -> int:
+        data_bytes = self._bounds[stop - self._offset] - self._bounds[start - self._offset]
+        return data_bytes + ENTRY_BYTES * (stop - start)
 
     def page(self, start: int, limit_bytes: int) -> list[bytes]:
         """Return the entries from `start` that fit, or one that does not."""
-        at = start - self._offset
-        page = self._payloads[at : at + limit_bytes // ENTRY_BYTES]
-        while len(page) > 1 and size_of(page) > limit_bytes:
-            del page[len(page) // 2 :]
-        return page
+        if start >= (stop := self.count):
+            return []
+        while stop > start + 1 and self._size(start, stop) > limit_bytes:
+            stop = (start + stop) // 2
+        bounds, base = self._bounds[start - self._offset : stop - self._offset + 1], self._bounds[0]
+        data, at = bytes(self._data[bounds[0] - base : bounds[-1] - base]), bounds[0]
+        return [data[left - at : right - at] for left, right in pairwise(bounds)]
 
     def excess(self, limit_bytes: int) -> tuple[int, int]:
         """Return the `first` at which the entries would fit, and the bytes that this would free."""
         first, freed_bytes = self.first, 0
         while self.size_bytes - LOG_BYTES - freed_bytes > limit_bytes and first < self.count:
-            freed_bytes += len(self._payloads[first - self._offset]) + ENTRY_BYTES
             first += 1
+            freed_bytes = self._size(self.first, first)
         return first, freed_bytes
 
     def update(self, first: int, payloads: Sequence[bytes]) -> int:
         """Drop the entries before `first`, append `payloads`, and return the growth in bytes."""
-        growth_bytes = size_of(payloads)
         if first > self.first:
-            span = slice(self.first - self._offset, first - self._offset)
-            self.first, trimmed = first, self._payloads[span]
-            growth_bytes -= size_of(trimmed)
-            self._payloads[span] = [b""] * len(trimmed)
-            if span.stop * 8 > len(self._payloads):  # not each time: it moves the whole list
-                self._payloads, self._offset = self._payloads[span.stop :], first
-        self._payloads += payloads
-        self.size_bytes += growth_bytes
-        return growth_bytes
+            self.first, kept = first, min(first, self.count)
+            # Not at each trim, since it copies the rest.
+            if self._size(self._offset, kept) * 8 >= self._size(kept, self.count):
+                rest = self._bounds[kept - self._offset :]
+                data = self._data[rest[0] - self._bounds[0] :]
+                self._data, self._bounds, self._offset = data, rest, first
+        bounds = self._bounds
+        for payload in payloads:
+            self._data[bounds[-1] - bounds[0] :] = payload  # also over an interrupted append
+            bounds.append(bounds[-1] + len(payload))
+        before_bytes = self.size_bytes
+        self.size_bytes = LOG_BYTES + self._size(self.first, self.count)
+        return self.size_bytes - before_bytes
 
 
 class Store:
