@@ -115,6 +115,7 @@ RIGHT: Final[Mapping[str, Callable[[World], object]]] = {
     "channels": lambda _: "room",
     "client": lambda w: w.mate,
     "cluster": lambda _: "nonsense",
+    "codec": lambda _: None,
     "confirm": lambda w: w.patience_s,
     "data": lambda _: 1,
     "exclude": lambda w: w.mate,
