@@ -47,6 +47,7 @@ PARTS: Final = {
     ),
     "browsers": "browsers --repeat 5",
     "election": "election --samples 10",
+    "streams": "streams",
     "keys": "micro --keys",
     "calls": "calls",
     "detection": "detection --kills 20 --silences 8",

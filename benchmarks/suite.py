@@ -60,6 +60,9 @@ BENCHMARKS: Final = {
     ),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
+    "streams": Benchmark(
+        "--only ours --streams 2 --entries 20 --replay 10 --cycles 1", standard=False
+    ),
     "failure_traffic": Benchmark("--nodes 8", standard=False),
     "growth": Benchmark(
         "--nodes 2 --simulated 4 --channels 50 --members 1000 --churn 100 --heal 0 --cut 0"
