@@ -15,7 +15,7 @@ from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, Unreac
 from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams.directory import KEEPERS, newest
-from crdtpubsub.streams.store import HEADER_BYTES, Log, Store, size_of
+from crdtpubsub.streams.store import Log, Store, size_of
 from crdtpubsub.system import monotonic
 
 logger: Final = child_log("streams")
@@ -137,7 +137,7 @@ class Copies:
                     count = log.count
                     start = max(log.acked.get(keeper, count), log.first)  # unknown: only ask
                     page = log.page(start, store.page_bytes)
-                    room_bytes -= HEADER_BYTES + size_of(page)
+                    room_bytes -= 256 + 4 * len(log.channel + (log.end or "")) + size_of(page)
                     if batch and room_bytes < 0:
                         break
                     left_s = min(log.keep_s, log.expires_at - now)

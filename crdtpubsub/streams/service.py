@@ -247,7 +247,7 @@ class Service:
             await asyncio.sleep(SWEEP_S)
             now = monotonic()
             for log in self.store.snapshot():
-                if log.end is None and log.origin != self.store.address and self._has_writer(log):
+                if log.end is None and self._is_idle(log, now) and self._has_writer(log):
                     log.expires_at = now + log.keep_s + SWEEP_S
                 elif log.expires_at <= now:
                     await self.store.drop(log)
@@ -255,6 +255,10 @@ class Service:
                     log.targets, log.refused = None, ()
                 if log.targets is None:  # also a new copy: its sender may have died, or chosen anew
                     await self._copies.plan(log)
+
+    def _is_idle(self, log: Log, now: float) -> bool:
+        """Each offer renews an open copy. At its origin, an open log has no expiry."""
+        return log.expires_at - now <= max(log.keep_s - 2 * SWEEP_S, 0)
 
     def _has_writer(self, log: Log) -> bool:
         return directory.is_origin_listed(self.scope, log.channel, log.epoch, log.origin)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from array import array
+from bisect import bisect
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from math import inf
 from typing import Final
@@ -71,9 +73,11 @@ class Log:
         """Return the entries from `start` that fit, or one that does not."""
         if start >= (stop := self.count):
             return []
-        while stop > start + 1 and self._size(start, stop) > limit_bytes:
-            stop = (start + stop) // 2
-        bounds, base = self._bounds[start - self._offset : stop - self._offset + 1], self._bounds[0]
+        base = self._bounds[0]
+        if stop == start + 1:  # as for most tokens
+            return [bytes(self._data[self._bounds[-2] - base : self._bounds[-1] - base])]
+        stop = bisect(range(stop + 1), limit_bytes, start + 2, key=partial(self._size, start)) - 1
+        bounds = self._bounds[start - self._offset : stop - self._offset + 1]
         data, at = bytes(self._data[bounds[0] - base : bounds[-1] - base]), bounds[0]
         return [data[left - at : right - at] for left, right in pairwise(bounds)]
 

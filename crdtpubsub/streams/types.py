@@ -10,7 +10,7 @@ from crdtpubsub import CrdtPubSubError
 Reason = Literal["bad_cursor", "busy", "failed", "lost", "not_found", "replaced", "trimmed"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # each reader gets its own, and a frozen one is slow to create
 class Entry:
     """One item of a stream.
 
