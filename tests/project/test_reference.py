@@ -28,6 +28,7 @@ def test_the_reference_lists_exactly_the_public_names() -> None:
         "metrics",
         "sim",
         "socketio",
+        "streams",
         "testing",
     ]
     public = {"crdtpubsub.names.quote", "crdtpubsub.names.unquote"}
