@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from crdtpubsub.broker.client import Client
-from crdtpubsub.broker.urls import read_broker
+from crdtpubsub.broker.urls import TLS_FILES, read_broker
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.support.spelling import spelled
 from crdtpubsub.transport import CurveSecurity
 
 if TYPE_CHECKING:
     from crdtpubsub.broker.seal import Seal
-
-_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
 class BrokerSettings:
@@ -28,9 +27,10 @@ class BrokerSettings:
         self.label = ",".join([url.label for url in self.urls])
         for url in self.urls:
             for name, path in (url.tls or {}).items():
-                if name in _FILES and not os.access(path, os.R_OK):
+                if name in TLS_FILES and not (os.access(path, os.R_OK) and Path(path).is_file()):
                     raise ConfigError(f"{self.argument}: cannot read {name}={path!r}")
         self.adapter: type[Client] = self._import(self.urls[0].kind).Adapter
+        import_module("encodings.idna")  # for lookups and TLS
         self._keys = [] if security is None else security.broker_keys()
         self._seal: type[Seal] | None = self._import("seal").Seal if self._keys else None
 
