@@ -143,6 +143,8 @@ class Thread(Protocol):
 def thread(target: Callable[[], object], name: str) -> Thread:
     """Return a native daemon thread that is not started yet."""
     if has_greenlets():
+        # gevent imports this for its first hub, and two threads that do so at once can deadlock.
+        _ = sys.modules["gevent"].config.loop
         return _RawThread(target)
     return threading.Thread(target=target, name=name, daemon=True)
 

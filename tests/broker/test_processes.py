@@ -1,0 +1,83 @@
+"""A broker in processes that fork, or that gevent has patched."""
+
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from crdtpubsub import SyncNode
+from tests.broker.helpers import daily, with_mutual_tls
+from tests.cluster.cluster import ROOT
+from tests.robustness.test_gevent import PATCHED_FIRST, PATCHED_LATE
+from tests.support.internals import engine_of
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.systems import needs_unix
+
+pytestmark = [pytest.mark.net, needs_unix("fork")]
+
+PATCHES = {"never": "", "first": PATCHED_FIRST, "late": PATCHED_LATE}
+FORKS = """
+import gc, os, sys, warnings
+from crdtpubsub import SyncNode
+from crdtpubsub.concurrency.native import get_ident
+
+class Finder:  # an import in another thread can deadlock with gevent, or with a fork
+    def find_spec(self, name, *_, main=get_ident()):
+        if get_ident() != main:
+            print("Warning: another thread imports", name, file=sys.stderr)
+
+sys.meta_path.insert(0, Finder())
+warnings.filterwarnings("ignore", ".*fork")
+SyncNode.shared().publish("room", ["parent", SyncNode.shared().id])
+if (pid := os.fork()) == 0:
+    gc.collect()
+    sys.exit()  # with all finalizers
+os.waitpid(pid, 0)
+role = "after" if os.fork() else "child"
+node = SyncNode.shared()
+node.publish("room", [role, node.id])
+sys.stdin.read()
+node.publish("room", "last")
+"""
+
+
+@contextmanager
+def program(text):
+    command = [sys.executable, "-Walways::ResourceWarning", "-Wignore:Monkey-patching", "-c", text]
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT, text=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+            errors = process.communicate(timeout=3 * WAIT_S)[1]  # also waits for the child
+            sys.stderr.write(errors)
+    assert not [word for word in ("Traceback", "Warning") if word in errors]
+
+
+def check_forks(url, patch, monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_BROKER", url)
+    with SyncNode.from_env() as node, node.subscribe("room") as messages:
+        with program(PATCHES[patch] + FORKS) as parent:
+            ids = dict([messages.get(timeout=3 * WAIT_S).data for _ in range(3)])
+            assert ids["parent"] == ids["after"] != ids["child"]
+            parent.kill()
+            # Only the broker can report that, once no process has the connection open.
+            wait_until(lambda: engine_of(node._node).cluster.peers[ids["parent"]].absent)
+        assert messages.get(timeout=WAIT_S).data == "last"
+
+
+@daily("nats")
+def test_child_starts_its_own_node_and_releases_that_of_its_parent(broker, monkeypatch):
+    check_forks(broker.url, "never", monkeypatch)
+
+
+@pytest.mark.parametrize("kind", ["redis", pytest.param("nats", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "patch", ["first", *[pytest.param(x, marks=pytest.mark.nightly) for x in ("late", "never")]]
+)
+def test_forks_under_gevent_with_a_host_name_and_tls(kind, patch, tmp_path, monkeypatch):
+    pytest.importorskip("gevent")
+    with with_mutual_tls(kind, tmp_path) as broker:
+        check_forks(broker.url, patch, monkeypatch)
