@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -26,13 +27,19 @@ __all__ = [
 ]
 
 
+def hide_broker_urls(text: str) -> str:
+    """Cut the URL of a broker down to its scheme. Given in the wrong place, it has its password."""
+    url = r"""(?i)\b(rediss?|valkeys?|nats|tls)://(.*@)?\S*?(?=['"]?(\s|$))"""
+    return re.sub(url, r"\1://...", text)
+
+
 def short_repr(value: object, max_chars: int = 80) -> str:
     """Return the beginning of the `repr` of `value`, for a message, or else its type.
 
     A `repr` may be the user's own, and raise; Python itself refuses to write down long integers.
     """
     try:
-        return f"{value!r:.{max_chars}}"
+        return hide_broker_urls(f"{value!r:.{max_chars}}")
     except Exception:  # noqa: BLE001  (whatever it is)
         return f"<{type(value).__name__} object>"
 

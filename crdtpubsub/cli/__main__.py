@@ -27,7 +27,7 @@ from crdtpubsub.cli import (
     top,
     watch,
 )
-from crdtpubsub.cli.options import EXITS, Help
+from crdtpubsub.cli.options import EXITS, Help, Parser
 from crdtpubsub.cli.output import notify, prepare_streams
 from crdtpubsub.support.version import VERSION
 
@@ -84,7 +84,7 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser: argparse.ArgumentParser = Parser(
         prog="crdtpubsub",
         description="Publish/subscribe and presence for processes, without a broker. Without "
         "options, the commands join the nodes of this user on this host: try them in two "

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final, NoReturn, TypeAlias
 
-from crdtpubsub.errors import InvalidNameError, short_repr
+from crdtpubsub.errors import InvalidNameError, hide_broker_urls, short_repr
 from crdtpubsub.names import check_label
 
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  # noqa: SLF001
@@ -23,6 +23,13 @@ class Help(argparse.HelpFormatter):
         if "\n" in text:
             return "\n".join(indent + line for line in text.splitlines())
         return super()._fill_text(text, width, indent)
+
+
+class Parser(argparse.ArgumentParser):
+    """Keeps passwords out of the errors that quote an argument."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(hide_broker_urls(message))
 
 
 def verb_parser(
