@@ -41,7 +41,7 @@ __all__ = ["NodeCollector"]
 STATES: Final = ("alive", "suspect", "down")
 
 SIZES: Final = {
-    "linked": ("peers_linked", "Other nodes to which this node has a direct connection."),
+    "linked": ("peers_linked", "Other nodes that this node reaches directly or through a broker."),
     "channels": ("channels", "Channels that this node knows, in the default scope."),
     "members": ("members", "Members that this node lists, in the default scope."),
     "clients": ("clients", "Clients of this node, in all scopes."),
@@ -53,6 +53,7 @@ GAUGES: Final = {
     "outboxes_bytes": "Bytes of memory that the send queues use; each message counts once.",
     "publications_held": "Messages held for peers without a connection, counted once for each.",
     "mailbox_bytes": "Bytes of messages that clients of this node have not read yet.",
+    "broker_disconnected": "Whether this node has a broker, and no connection to it: 1 or 0.",
 }
 """The counters of `Stats` that rise and fall."""
 
@@ -126,9 +127,9 @@ COUNTERS: Final = {
         "watch_resyncs",
         "Readers of watch() that were too slow and got a fresh snapshot.",
     ),
-    "transport_frames_out": ("frames_sent", "Frames handed to ZeroMQ."),
-    "transport_bytes_out": ("sent_bytes", "Bytes handed to ZeroMQ."),
-    "transport_bytes_in": ("received_bytes", "Bytes received from ZeroMQ."),
+    "transport_frames_out": ("frames_sent", "Frames handed to ZeroMQ or the broker."),
+    "transport_bytes_out": ("sent_bytes", "Bytes handed to ZeroMQ or the broker."),
+    "transport_bytes_in": ("received_bytes", "Bytes received from ZeroMQ or the broker."),
     "transport_strangers_refused": (
         "strangers_refused",
         "Incoming connections refused, because their secret is wrong or missing.",

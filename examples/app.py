@@ -20,8 +20,9 @@ DRAIN_S = 25  # the manifests allow 30 s between SIGTERM and SIGKILL
 async def probe(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer):
         request = await reader.read(4096)
-        # A draining node is not ready, but a restart would lose the work that it is finishing.
-        ok = node.healthy and (request.startswith(b"GET /live ") or not node.draining)
+        # A node that drains or has lost its broker is not ready, but a restart would lose its work.
+        is_ready = node.connected and not node.draining
+        ok = node.healthy and (request.startswith(b"GET /live ") or is_ready)
         status = "200 OK" if ok else "503 Service Unavailable"
         writer.write(f"HTTP/1.0 {status}\r\n\r\n".encode())
 

@@ -63,7 +63,15 @@ def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
     `setting` names what separates the users of an integration within one cluster.
     """
     same = f"the same {setting}{', ' if setting else ''}cluster name and secret"
-    if (local := scope._runtime.addresses.seeds.local) is None:
+    runtime = scope._runtime
+    if problem := runtime.queries.broker_problem():
+        return f"This process is not connected to its broker: {problem}."
+    if runtime.broker is not None and not runtime.addresses.listens:
+        return (
+            f"Processes reach each other only with {same}, and if all use the broker "
+            f"{runtime.broker.label}; `crdtpubsub doctor` tests that."
+        )
+    if (local := runtime.addresses.seeds.local) is None:
         return (
             f"Processes reach each other only with {same}, and if their seeds and advertised "
             "addresses are reachable in both directions; `crdtpubsub doctor` tests that."
@@ -71,7 +79,7 @@ def causes_of_isolation(scope: ScopeBase, setting: str = "") -> str:
     text = (
         f"Processes without seeds reach each other only with {same}, and through the directory "
         f"{local.base}. A process of another user, in another container or with PrivateTmp does "
-        "not share it: set CRDTPUBSUB_BIND and CRDTPUBSUB_SEEDS for all."
+        "not share it: set CRDTPUBSUB_BIND and CRDTPUBSUB_SEEDS for all, or CRDTPUBSUB_BROKER."
     )
     if others := ", ".join(map(repr, local.other_clusters())):
         return f"This process is in cluster {local.cluster!r}, and others run in {others}. {text}"

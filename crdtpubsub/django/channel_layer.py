@@ -28,10 +28,11 @@ from crdtpubsub.wire.payload import pack, unpack
 
 require_version("crdtpubsub.django.ChannelLayer", "channels", "4.0")
 
-_NODE_OPTIONS: Final = ("advertise", "bind", "cluster", "insecure", "secret", "seeds")
+_NODE_OPTIONS: Final = ("advertise", "bind", "broker", "cluster", "insecure", "secret", "seeds")
 _KNOWN: Final = ", ".join(["node", "secret_key", *_NODE_OPTIONS])
 _HINTS: Final = {
-    "hosts": "there is no server to connect to; for several hosts, set seeds and secret",
+    "hosts": "one host needs no server; for several hosts, set seeds and secret, or set broker to "
+    "the URL of your Redis",
     "symmetric_encryption_keys": "set secret, which encrypts all connections",
 }
 """Advice for settings of `channels_redis` that have no meaning here."""
@@ -48,7 +49,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
 
     `CHANNEL_LAYERS = {"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}` is all that the
     processes of one user on one host need. For several hosts, set `bind`, `seeds` and `secret` in
-    `CONFIG`, or the corresponding environment variables.
+    `CONFIG`, or `broker`, or the corresponding environment variables.
 
     Each process runs a node, which starts with the first call. Layers with another `SECRET_KEY` or
     `prefix` are separate. All methods can be called in any thread and event loop.
@@ -85,8 +86,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
                 one scope are not separated by `prefix` or `SECRET_KEY`. None: `Node.shared`.
             secret_key: replaces `SECRET_KEY` in separating projects. A program without Django
                 settings passes the key of the project that it wants to reach.
-            node_options: `seeds`, `bind`, `advertise`, `secret`, `insecure` and `cluster`, as for
-                `crdtpubsub.Node`. Environment variables `CRDTPUBSUB_*` do the same.
+            node_options: `seeds`, `bind`, `advertise`, `broker`, `secret`, `insecure` and
+                `cluster`, as for `crdtpubsub.Node`. The variables `CRDTPUBSUB_*` do the same.
 
         Raises:
             ConfigError: `node` is not valid, or is combined with `node_options`.

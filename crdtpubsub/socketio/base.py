@@ -60,9 +60,9 @@ def _check_channel(channel: object) -> None:
     scheme, is_url, _ = channel.partition("://")  # the rest may contain a password
     if is_url:
         raise ConfigError(
-            f"channel must be a name, got a URL ({scheme}://...): there is no server to connect "
-            "to. Processes of one user on one host discover each other; for several hosts, pass "
-            "seeds="
+            f"channel must be a name, got a URL ({scheme}://...): processes of one user on one "
+            "host need no server. For several hosts, pass seeds=, or the URL of a Redis or NATS as "
+            "broker="
         )
 
 

@@ -119,6 +119,7 @@ def promtool(*arguments: str | Path, stdin: str = "") -> None:
 FAULTS: Final = {
     "crdtpubsub_worker_up": ("0x10", "CrdtPubSubWorkerDown"),
     "crdtpubsub_running": ("0x10", "CrdtPubSubWorkerDown"),
+    "crdtpubsub_broker_disconnected": ("1x10", "CrdtPubSubBrokerDisconnected"),
     "crdtpubsub_peers_linked": ("0x10", "CrdtPubSubPeerUnreachable"),
     'state="down"': ("0x5 1x5", "CrdtPubSubPeerDown"),
     "crdtpubsub_messages_dropped_total": ("0+1x10", "CrdtPubSubSlowConsumer"),

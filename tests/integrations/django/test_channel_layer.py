@@ -305,7 +305,7 @@ async def test_a_group_can_contain_a_normal_channel() -> None:
 
 
 def test_unknown_settings_are_refused_by_name() -> None:
-    with pytest.raises(InvalidChannelLayerError, match="'hosts': there is no server"):
+    with pytest.raises(InvalidChannelLayerError, match="'hosts': one host needs no server"):
         ChannelLayer(hosts=[("localhost", 6379)])
     with pytest.raises(InvalidChannelLayerError, match="'capacty': valid keys are prefix, expiry"):
         ChannelLayer(capacty=3)

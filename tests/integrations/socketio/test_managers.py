@@ -71,9 +71,7 @@ async def servers(*names: str, **options: Any) -> AsyncIterator[list[Server]]:
 @pytest.mark.parametrize("manager", [AsyncManager, Manager])
 def test_settings_are_checked_at_once(manager: type) -> None:
     for refused in ({"channel": "redis://:sesame@host/0"}, {"url": "redis://:sesame@host/0"}):
-        with pytest.raises(
-            ConfigError, match=r"a name, got a URL \(redis://.*there is no server"
-        ) as said:
+        with pytest.raises(ConfigError, match=r"a name, got a URL \(redis://.*as broker=") as said:
             manager(**refused)
         assert "sesame" not in str(said.value)
     with pytest.raises(ConfigError, match="channel must be a str, got 7"):
