@@ -9,6 +9,7 @@ The command uses the address of the service, with its own port and name:
 
 from __future__ import annotations
 
+from crdtpubsub.names import is_via
 from crdtpubsub.system import address_of_interface
 from crdtpubsub.transport.endpoints import each_port, is_everywhere, is_for_this_host, is_here
 from crdtpubsub.transport.options import is_interface
@@ -49,7 +50,7 @@ def is_of_service(endpoint: str, bind: str | None, own: str) -> bool:
         bind: where the service listens. On loopback, the other nodes are on this host too.
         own: what this command advertises.
     """
-    if bind is None:
+    if bind is None or is_via(endpoint):
         return False
     if is_for_this_host(bind):
         return endpoint == service_endpoint(bind)

@@ -6,9 +6,21 @@ import argparse
 import asyncio
 from collections import Counter
 from collections.abc import Collection
+from contextlib import AsyncExitStack
 from typing import Final
 
-from crdtpubsub import Address, Events, Node, NodeId, Outcome, Peer, Unanswered, system
+from crdtpubsub import (
+    Address,
+    ConfigError,
+    Events,
+    Node,
+    NodeId,
+    Outcome,
+    Peer,
+    Rejected,
+    Unanswered,
+    system,
+)
 from crdtpubsub.api.validation import read_seeds
 from crdtpubsub.cli.container import is_of_service
 from crdtpubsub.cli.options import Subparsers
@@ -25,6 +37,7 @@ from crdtpubsub.cli.session import (
     service_bind,
 )
 from crdtpubsub.discovery import default_secret, rendezvous
+from crdtpubsub.names import is_via
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
 from crdtpubsub.transport.endpoints import is_for_this_host
@@ -48,8 +61,10 @@ def add_parser(subparsers: Subparsers) -> None:
         "and report every problem. Seeds that lead only to the service in this container are a "
         "problem too. Use the same options as the node that finds no others. With --bind on the "
         "address that other nodes have as a seed, it also reports what is wrong with the nodes "
-        "that connect to it. Exit 0: no problem was found.",
+        "that connect to it. With a broker, it checks the connection and the login, and that all "
+        "nodes use that broker. Exit 0: no problem was found.",
         examples="doctor\n"
+        "doctor --broker redis://cache:6379\n"
         "doctor tcp://10.0.0.5:7400 dns://fleet:7400\n"
         "doctor tcp://10.0.0.5:7400 --bind 'tcp://*:*' --secret-file key",
     )  # fmt: skip
@@ -89,13 +104,24 @@ async def _run(args: argparse.Namespace) -> int:
     candidates = await _check_seeds(findings, endpoints, secret=secret)
     args.seed = [*dict.fromkeys([*endpoints, *candidates])]  # the next lookup may omit some
     node = make_node(args, "doctor")
-    notices = node.events()
-    async with node:
-        await _check_own_endpoint(findings, node, candidates)
+    notices, broker = node.events(), node._runtime.broker  # noqa: SLF001
+    async with AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(node)
+        except ConfigError as error:
+            if broker is None or not str(error).startswith(prefix := f"{broker.argument}: "):
+                raise
+            findings.report(broker.label, "broker_rejected", str(error).removeprefix(prefix))
+            return 1
+        if not is_via(node.endpoint):
+            await _check_own_endpoint(findings, node, candidates)
+        rejections: set[str] = set()
         unanswered: dict[str, str] = {}
-        reader = asyncio.create_task(_read(notices, unanswered))
+        reader = asyncio.create_task(_read(notices, unanswered, rejections))
         answered = await _wait_for_peers(node, candidates, patience_s(args))
         reader.cancel()
+        if broker is not None:
+            _check_broker(findings, node, broker.label, cluster_of(args), rejections)
         linked = [peer for peer in node.peers() if peer.linked]
         own = [x for x in linked if is_of_service(x.endpoint, service_bind(), node.endpoint)]
         await _check_peers(findings, node, answered, own)
@@ -105,7 +131,7 @@ async def _run(args: argparse.Namespace) -> int:
         causes = [_diagnose_silent(args, node, x, unanswered.get(x, "")) for x in silent]
         for address, cause in zip(silent, await asyncio.gather(*causes), strict=True):
             findings.report(candidates[address], *cause)
-        if not linked and not endpoints and args.bind is None:
+        if not linked and not endpoints and args.bind is None and broker is None:
             _check_directory(findings, cluster_of(args))
     if has_seeds and own and own == linked:
         findings.report(
@@ -179,10 +205,40 @@ async def _check_own_endpoint(findings: _Findings, node: Node, seeds: Collection
         )  # fmt: skip
 
 
-async def _read(notices: Events, unanswered: dict[str, str]) -> None:
+def _check_broker(
+    findings: _Findings, node: Node, label: str, cluster: str, rejections: Collection[str]
+) -> None:
+    """Report the connection, other secrets on it, and why no node answers through it."""
+    runtime = node._runtime  # noqa: SLF001
+    if problem := runtime.queries.broker_problem():
+        words = f"{problem}. Check the URL, the firewall, and that the server runs"
+        findings.report(label, "broker_unreachable", words)
+        return
+    findings.report(label, "broker", "connected", ok=True)
+    if reasons := sorted([reason for reason in rejections if label in reason]):
+        findings.report(label, "secret", f"{reasons[0]}: give all nodes the same secret, or none")
+    elif any(peer.linked for peer in node.peers()):
+        return
+    elif runtime.core.engine.brokered.has_roll:
+        findings.report(
+            "cluster", "nobody",
+            f"no other node of cluster {cluster!r} answers through {label}. Give all nodes the "
+            "same broker and cluster name, and on Redis the same database number",
+        )  # fmt: skip
+    else:
+        findings.report(
+            label, "broker_silent",
+            f"other clients subscribe to the subjects of cluster {cluster!r}, but none answers: "
+            "their secret differs, they hang, or they are other programs that use a wildcard",
+        )  # fmt: skip
+
+
+async def _read(notices: Events, unanswered: dict[str, str], rejections: set[str]) -> None:
     async for notice in notices:
         if isinstance(notice, Unanswered):
             unanswered[notice.endpoint] = notice.about
+        elif isinstance(notice, Rejected):
+            rejections.add(notice.reason)
 
 
 async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: float) -> _Answers:
@@ -225,6 +281,9 @@ async def _check_peers(
                 words += ", in this container or host"
             findings.report(_label(peer), "met", words, ok=True)
             continue
+        if is_via(peer.endpoint) or is_via(node.endpoint):
+            findings.report(_label(peer), *_diagnose_brokered(node, peer))
+            continue
         seen = await probe(peer.endpoint, PROBE_S)
         findings.report(
             _label(peer), "peer_advertised",
@@ -242,6 +301,19 @@ async def _check_peers(
             )  # fmt: skip
 
 
+def _diagnose_brokered(node: Node, peer: Peer) -> tuple[str, str]:
+    """Return the finding and its words for a peer without a link, if one side listens nowhere."""
+    if peer.state == "down" or is_via(peer.endpoint) == is_via(node.endpoint):
+        return "silent", "this node does not answer: it hangs, has ended, or has lost the broker"
+    uses = "only a broker, to which this command is not connected"
+    if is_via(node.endpoint):
+        uses = f"only direct connections, at {peer.endpoint}"
+    return "no_path", (
+        f"this node is running, but uses {uses}. Messages to it are refused. Give all nodes the "
+        "same CRDTPUBSUB_BROKER"
+    )
+
+
 async def _check_path(findings: _Findings, node: Node, peer: Peer, within_s: float) -> None:
     """Report a node that answers a small message, but not a large one. No client receives them."""
 
@@ -251,10 +323,11 @@ async def _check_path(findings: _Findings, node: Node, peer: Peer, within_s: flo
         return receipt.owners[peer.node] is not Outcome.UNKNOWN
 
     if await answers(1) and not await answers(LARGE_BYTES):
+        target = "the broker" if is_via(peer.endpoint) or is_via(node.endpoint) else peer.endpoint
         findings.report(
             _label(peer), "large_packets",
             f"this node answers a small message, but not one of {LARGE_BYTES:,} bytes: the network "
-            f"to {peer.endpoint} drops large packets. Lower the MTU of the interfaces to that of "
+            f"to {target} drops large packets. Lower the MTU of the interfaces to that of "
             "the path, and let ICMP through the firewalls",
         )  # fmt: skip
 
@@ -314,7 +387,7 @@ async def _is_in_default(args: argparse.Namespace, endpoint: str) -> bool:
     """Return whether the node at `endpoint` is in the cluster `default`."""
     options = {"cluster": "default", "seeds": [endpoint], "bind": None, "advertise": None}
     until = monotonic() + SETTLE_S
-    async with make_node(args, "doctor", **options) as node:
+    async with make_node(args, "doctor", broker=None, **options) as node:
         while monotonic() < until:
             if any(peer.linked for peer in node.peers()):
                 return True

@@ -10,7 +10,16 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from crdtpubsub import BindError, ConfigError, CrdtPubSubError, InvalidNameError, Node, system
+from crdtpubsub import (
+    BindError,
+    BrokerChanged,
+    ConfigError,
+    CrdtPubSubError,
+    Events,
+    InvalidNameError,
+    Node,
+    system,
+)
 from crdtpubsub.api.environment import make_from_environment, read_environment
 from crdtpubsub.api.secret_reader import Secrets, read_secret_file
 from crdtpubsub.api.validation import read_bind, read_seeds
@@ -33,7 +42,7 @@ NAME_MAX: Final = 60
 RUN_DOCTOR: Final = "run `crdtpubsub doctor` with the same options to find out why"
 OPTIONS: Final = {
     "bind": "bind", "seeds": "seed", "advertise": "advertise", "name": "name", "cluster": "cluster",
-    "secret": "secret-file",
+    "secret": "secret-file", "broker": "broker",
 }  # fmt: skip
 """The option for each argument of `Node`."""
 
@@ -64,11 +73,17 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
         "joining",
         "Without these options, the command joins the nodes of this user on this host. An option "
-        "that is not given is read from the environment variable CRDTPUBSUB_SEEDS, _CLUSTER, "
-        "_SECRET or _SECRET_FILE, as in `Node.from_env`. If _BIND, _ADVERTISE and _NAME are set, "
-        "as in the container of a service, the command uses their address, with a port and a name "
-        "of its own. Only `node` is the service itself, and uses them unchanged.",
+        "that is not given is read from the environment variable CRDTPUBSUB_SEEDS, _BROKER, "
+        "_CLUSTER, _SECRET or _SECRET_FILE, as in `Node.from_env`. If _BIND, _ADVERTISE and _NAME "
+        "are set, as in the container of a service, the command uses their address, with a port "
+        "and a name of its own. Only `node` is the service itself, and uses them unchanged.",
     )
+    group.add_argument(
+        "--broker", metavar="URL",
+        help="the Redis or NATS of the cluster, as redis://host:port or nats://host:port. Put a "
+        "URL with a password into CRDTPUBSUB_BROKER, since other users can read the arguments of a "
+        "process",
+    )  # fmt: skip
     group.add_argument(
         "--seed", action="append", metavar="ENDPOINT",
         help="a node to join, as tcp://host:port or dns://name:port; can be repeated",
@@ -127,6 +142,7 @@ def make_node(args: argparse.Namespace, verb: str, **overrides: Any) -> Node:
         "name": args.name,
         "cluster": args.cluster,
         "secret": _secret_file(args),
+        "broker": args.broker,
     }
     given = {name: value for name, value in options.items() if value is not None} | overrides
     if "bind" in given:
@@ -161,6 +177,11 @@ def _name(verb: str) -> str:
 
 def cluster_of(args: argparse.Namespace) -> str:
     return str(args.cluster or _from_env("cluster") or "default")
+
+
+def expects_peers(args: argparse.Namespace) -> bool:
+    """Return whether the user has named a cluster, by seeds or by a broker."""
+    return bool(args.seed or args.broker or _from_env("broker"))
 
 
 def given_seeds(args: argparse.Namespace) -> tuple[str, ...]:
@@ -222,9 +243,26 @@ def patience_s(args: argparse.Namespace) -> float:
 @asynccontextmanager
 async def joined(args: argparse.Namespace, verb: str) -> AsyncIterator[Node]:
     """Run a node with these options, and close it at the end, also after an error."""
-    async with make_node(args, verb) as node:
-        warn_of_address(node)
-        yield node
+    node = make_node(args, verb)
+    has_broker = node._runtime.broker is not None  # noqa: SLF001
+    reporter = asyncio.create_task(_report_outages(node.events())) if has_broker else None
+    try:
+        async with node:
+            warn_of_address(node)
+            yield node
+    finally:
+        if reporter is not None:
+            reporter.cancel()
+
+
+async def _report_outages(notices: Events) -> None:
+    was_lost = False
+    async for notice in notices:
+        if isinstance(notice, BrokerChanged) and not notice.connected:
+            was_lost = True
+            notify(f"{notice.reason}; trying again")
+        elif isinstance(notice, BrokerChanged) and was_lost:
+            notify(f"connected to {notice.broker}")
 
 
 def warn_of_address(node: Node) -> None:
@@ -284,7 +322,7 @@ def warn_if_alone(node: Node, args: argparse.Namespace, waited_s: float) -> None
     peers = node.peers()
     has_left = node._runtime.core.engine.cluster.met > len(peers)  # noqa: SLF001
     if not has_left and not any(peer.linked for peer in peers):
-        advice = RUN_DOCTOR if args.seed else f"if you expect one, {RUN_DOCTOR}"
+        advice = RUN_DOCTOR if expects_peers(args) else f"if you expect one, {RUN_DOCTOR}"
         _warn(args, f"no other node has answered in the first {waited_s:g} s; {advice}")
 
 

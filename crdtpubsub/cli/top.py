@@ -14,7 +14,7 @@ from crdtpubsub.api.survey import survey_nodes
 from crdtpubsub.api.types import process_fields
 from crdtpubsub.cli.options import Subparsers, number, whole
 from crdtpubsub.cli.output import print_json
-from crdtpubsub.cli.session import add_verb, joined, wait_for_peers
+from crdtpubsub.cli.session import add_verb, expects_peers, joined, wait_for_peers
 from crdtpubsub.cli.top_screen import Sample, screen
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.operations.surveys import NodeReport
@@ -47,7 +47,7 @@ def add_parser(subparsers: Subparsers) -> None:
         "drops, queued bytes and I/O delay; the busiest and the largest channels; the frames per "
         "second that this node receives; and the lag: the time until every live peer has confirmed "
         "that it has the same memberships as this node. The manual's page on monitoring explains "
-        "the columns. Exit 1: with --count and seeds, no other node answered.",
+        "the columns. Exit 1: with --count, and seeds or a broker, no other node answered.",
         examples="top\ntop --every 0.5\ntop --json --count 1",
     )  # fmt: skip
     parser.add_argument(
@@ -68,7 +68,7 @@ async def _run(args: argparse.Namespace) -> int:
                 node, ANSWER_S, same_host=False, census=False, count_s=count_s
             )
 
-        await wait_for_peers(node, args, needed=bool(args.seed and args.count))
+        await wait_for_peers(node, args, needed=bool(args.count and expects_peers(args)))
         before, updates = await ask(), 0
         while args.count is None or updates < args.count:
             await asyncio.sleep(every_s)
