@@ -100,6 +100,7 @@ nav:
   - Examples: examples/index.md
   - Deployment:
       - Hosts and settings: deployment.md
+      - deployment/broker.md
       - deployment/systemd.md
       - deployment/compose.md
       - deployment/kubernetes.md
