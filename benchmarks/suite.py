@@ -59,6 +59,7 @@ BENCHMARKS: Final = {
         "--repeat 1 --scale 0.002 --cases plain rpc", "--repeat 1", standard=False
     ),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
+    "fleet": Benchmark("--nodes 3 --over mesh", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
     "streams": Benchmark(
         "--only ours --streams 2 --entries 20 --replay 10 --cycles 1", standard=False

@@ -204,6 +204,14 @@ def test_streams_keep_their_promise(seed: int) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(scaled(2)))
+def test_streams_keep_their_promise_over_a_broker(seed, broker, monkeypatch) -> None:
+    monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
+    with ExitStack() as stack:
+        Machine(stack, seed).run(rounds=1)
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_found(bug: str) -> None:
     with pytest.raises(AssertionError) as raised:  # noqa: PT012
