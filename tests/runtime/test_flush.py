@@ -1,9 +1,12 @@
-"""What `flush` and `drain` wait for."""
+"""What `flush`, `drain` and `close` wait for."""
 
 from __future__ import annotations
 
 import asyncio
 
+from crdtpubsub import Config, Node
+from crdtpubsub.engine.messaging import accounting
+from crdtpubsub.links import sender
 from tests.support.coroutines import async_test
 from tests.support.internals import (
     open_questions,
@@ -26,3 +29,21 @@ async def test_flush_and_drain_do_not_wait_for_an_unanswered_request() -> None:
             assert backlog.close() == {}
             assert runtime_of(here).drain.is_flushed()
             asking.cancel()
+
+
+@async_test
+async def test_close_asks_newly_discovered_peers_to_acknowledge(monkeypatch, caplog) -> None:
+    # No timer produces the acknowledgement, so `close` has to ask for it.
+    monkeypatch.setattr(accounting, "ACK_LATEST_S", 3600)
+    monkeypatch.setattr(sender, "OVERDUE_S", 3600)
+    config = Config(probe_interval_s=60, forget_after_s=10_000)
+    async with Node(config=config) as there, there.subscribe("room") as messages:
+        async with stalled(there):
+            script = Node(config=config)
+            await script.start()
+            script.publish_nowait("room", 1)
+            closing = asyncio.create_task(script.close())
+            await until(lambda: runtime_of(script).status.closing)
+        await closing
+        assert (await messages.get(timeout=WAIT_S)).data == 1
+    assert "dropped messages" not in caplog.text
