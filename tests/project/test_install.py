@@ -82,7 +82,7 @@ def test_readme_command_installs_the_package(source: str, tmp_path: Path) -> Non
     if source == "clone":  # the README's example of an extra
         (with_extra,) = re.findall(r"`('\S+\[django\]')`", SECTION)
         command, module = f"{command} && pip install {with_extra}", "django"
-    project.run(command, URL=f"file://localhost{clone}")  # old pips need a host
+    project.run(command, URL=clone.as_uri())
     shutil.rmtree(clone)
 
     assert len(project.run("venv/bin/crdtpubsub keygen").split()) == 1
