@@ -1,6 +1,6 @@
 # `mkdocs serve` shows the manual; `mkdocs build` writes it to build/site.
 site_name: crdtpubsub
-site_description: Publish/subscribe and presence for Python processes, without a broker
+site_description: Presence and messaging between Python processes, directly or over Redis or NATS
 site_dir: build/site
 watch: [README.md, crdtpubsub]
 hooks: [docs/site/pages.py]
@@ -27,16 +27,17 @@ theme:
   features:
     - content.code.copy
     - navigation.footer
-    - navigation.indexes
     - search.highlight
     - toc.follow
+    - toc.integrate # one sidebar, so that 100 columns of code fit at 1,280 pixels
 extra:
   generator: false
 extra_css: [site/style.css]
 
 markdown_extensions:
   - admonition
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true
   - pymdownx.superfences
   - toc:
       permalink: true
@@ -58,7 +59,7 @@ plugins:
               warn_missing_types: false
             filters: ["!^_"]
             group_by_category: false
-            heading_level: 3
+            heading_level: 2
             inherited_members: true
             line_length: 80
             members_order: source
@@ -75,7 +76,7 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Guide:
-      - guide/README.md
+      - Overview: guide/README.md
       - guide/messages.md
       - guide/membership.md
       - guide/consistency.md
@@ -128,9 +129,24 @@ nav:
   - Glossary: glossary.md
   - Reference:
       - reference/summary.md
-      - reference/api.md
+      - API:
+          - Overview: reference/api.md
+          - reference/api/node.md
+          - reference/api/messaging.md
+          - reference/api/presence.md
+          - reference/api/clients.md
+          - reference/api/messages.md
+          - reference/api/members.md
+          - reference/api/monitoring.md
+          - reference/api/errors.md
+          - reference/api/blocking.md
+          - reference/api/coordination.md
+          - reference/api/streams.md
+          - reference/api/asgi.md
+          - reference/api/backends.md
+          - reference/api/testing.md
       - reference/events.md
-      - Settings: reference/config.md
+      - reference/config.md
       - reference/cli.md
       - reference/limits.md
   - Changelog: CHANGELOG.md

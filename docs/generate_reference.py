@@ -29,9 +29,12 @@ from crdtpubsub.wire import limits
 
 PAGES: Final = Path(__file__).resolve().parent / "reference"
 TOO_LARGE: Final = "`PayloadTooLargeError`"
+EXCESS: Final = ", plus one message"
+BUFFER_FULL: Final = "callers wait; messages for a stalled node are refused (`Refused`)"
 SECTION: Final = re.compile(r"^([A-Z][\w ]*):\n((?:    .*\n)+)", re.MULTILINE)
 ENTRY: Final = re.compile(r"^    (\w+(?:, \w+)*):(.*(?:\n     .*)*)", re.MULTILINE)
-HEADING_OR_DIRECTIVE: Final = re.compile(r"^## (.+)|^::: (.+)\n((?:    .*\n)*)", re.MULTILINE)
+LISTED_PAGE: Final = re.compile(r"^\| \[.+?\]\((.+?)\)", re.MULTILINE)
+HEADING_OR_DIRECTIVE: Final = re.compile(r"^# (.+)|^::: (.+)\n((?:    .*\n)*)", re.MULTILINE)
 
 
 def main() -> int:
@@ -52,19 +55,20 @@ def main() -> int:
 
 
 def summary() -> Iterator[str]:
-    """The names of api.md and events.md, for readers without the site."""
+    """The names on the pages that api.md lists, for readers without the site."""
     yield from heading(
         "API summary",
         "Each public name, with the first line of its docstring. The site's [API](api.md) pages\n"
         "and `help(crdtpubsub.Node.publish)` also explain arguments, fields and errors.",
     )[:-1]
-    api, events = [(PAGES / name).read_text("utf-8") for name in ("api.md", "events.md")]
-    for title, path, block in HEADING_OR_DIRECTIVE.findall(f"{api}## Events\n{events}"):
+    names = LISTED_PAGE.findall((PAGES / "api.md").read_text("utf-8"))
+    pages = "".join((PAGES / name).read_text("utf-8") for name in names)
+    for title, path, block in HEADING_OR_DIRECTIVE.findall(pages):
         if title:
             yield from ["", f"## {title}", ""]
             continue
         value = resolve_name(path)
-        yield f"- {summary_line(path.rpartition('.')[2], value)}"
+        yield f"- {summary_line(path.removeprefix('crdtpubsub.'), value)}"
         options = yaml.safe_load(block)["options"] if block else {}
         for name in method_names(value, options):
             yield f"    - {summary_line(name, getattr(value, name))}"
@@ -107,7 +111,7 @@ def config() -> Iterator[str]:
     """The settings, with defaults, in the groups of the docstring."""
     defaults = {field.name: field.default for field in fields(Config)}
     docstring = f"{inspect.getdoc(Config)}\n"
-    yield from heading("Config", SECTION.split(docstring)[0].rstrip())
+    yield from heading("Settings", SECTION.split(docstring)[0].rstrip())
     for title, entries in SECTION.findall(docstring):
         if title == "Raises":
             continue
@@ -154,12 +158,12 @@ def cli() -> Iterator[str]:
         if joining is not None:
             shared = {action.dest: action for action in joining._group_actions}
         yield from ["", f"## {verb}", "", " ".join((sub.description or "").split()), ""]
-        if own or joining:
-            yield from ["| option | meaning |", "|---|---|", *map(option, own)]
-            if joining:
-                yield "| [how to join](#how-to-join-a-cluster) | which cluster, from where |"
+        if own:
+            yield from ["| option | meaning |", "|---|---|", *map(option, own), ""]
+        if joining:
+            yield from ["Accepts the [cluster options](#how-to-join-a-cluster).", ""]
         examples = re.findall(r"^  (crdtpubsub .*)$", sub.epilog or "", re.MULTILINE)
-        yield from ["", "```sh", *examples, "```"]
+        yield from ["```sh", *examples, "```"]
     yield from ["", "## How to join a cluster", ""]
     yield "Without these options, a command joins the nodes of this user on this host. Omitted"
     yield "options are read from [environment variables](../deployment.md#environment-variables)."
@@ -194,7 +198,12 @@ def limits_page() -> Iterator[str]:
                 "1 to 255 bytes of UTF-8, no control characters",
                 "`InvalidNameError`",
             ),
-            ("scopes open on a node", f"{limits.SCOPES_MAX - 1}, and its own", "`ConfigError`"),
+            ("name of an election", "1 to 246 bytes, after `election:`", "`InvalidNameError`"),
+            (
+                "scopes open on a node",
+                f"{limits.SCOPES_MAX - 1} besides the default scope; a sharded one counts as two",
+                "`ConfigError`",
+            ),
         ],
         "Queues": [
             (
@@ -204,16 +213,16 @@ def limits_page() -> Iterator[str]:
             ),
             (
                 "messages to one node",
-                f"{default.outbox_bytes_max // mib} MiB (`Config.outbox_bytes_max`), plus one",
-                "callers wait; for a stalled node, refused in the receipt; `Refused`",
+                f"{default.outbox_bytes_max // mib} MiB (`Config.outbox_bytes_max`){EXCESS}",
+                BUFFER_FULL,
             ),
             (
                 "messages to all nodes",
-                f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`), plus one",
-                "callers wait; for a stalled node, refused in the receipt; `Refused`",
+                f"{default.outboxes_bytes_max // mib} MiB (`Config.outboxes_bytes_max`){EXCESS}",
+                BUFFER_FULL,
             ),
             (
-                "unanswered confirmed messages, requests and replies to a node of an older release",
+                "unacknowledged confirmed messages, requests and replies to a node before 0.3",
                 f"{OPEN_MAX:,}, or `Config.outbox_bytes_max` bytes",
                 "`QueueFullError`",
             ),
@@ -233,12 +242,12 @@ def limits_page() -> Iterator[str]:
             (
                 "members of one node in a scope",
                 f"{default.owner_members_max:,} (`Config.owner_members_max`)",
-                "further members of that node are ignored",
+                "the batch of joins that reaches the limit is accepted, and later ones are ignored",
             ),
             (
                 "connections",
                 f"open files, {FDS_PER_LINK} for each node",
-                "not dialled; incoming ones are closed, the newest first",
+                "no peer is dialled, and the newest incoming connections are closed",
             ),
         ],
     }

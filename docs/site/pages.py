@@ -1,7 +1,8 @@
 """MkDocs hooks that turn pages written for the repository into pages of the site.
 
 Whatever the manual links to outside docs/ joins the site: the README as the home page, a source
-file as a page of code, and a directory as its README or a list of its files.
+file as a page of code, and a directory as its README or a list of its files. A link to
+`api.md#crdtpubsub.Node.drain` leads to whichever page of the API has that name.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ DOCS: Final = ROOT / "docs"
 CODE_OR_LINK: Final = re.compile(
     r"^(?P<fence>`{3,}).*?^(?P=fence)$|\]\((?!\w+:)(?P<target>[^)#\s]+)", re.DOTALL | re.MULTILINE
 )
+API_LINK: Final = re.compile(r"\]\([\w./]*\bapi\.md#(crdtpubsub\.[\w.]+)\)")
 NAMED_BLOCK: Final = re.compile(r"^```(\w+) ([\w.]+)$", re.MULTILINE)
 UNLISTED: Final = re.compile(r"(^|/)(\.|__pycache__|__init__|node_modules|package-lock)")
 UNSEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
@@ -39,7 +41,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Show the file name that follows a code block's language as the block's title."""
+    """Let mkdocstrings resolve links to the API, and use a code block's file name as its title."""
+    markdown = API_LINK.sub(r"][\1]", markdown)
     return NAMED_BLOCK.sub(r'```\1 title="\2"', markdown)
 
 
