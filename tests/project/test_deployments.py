@@ -173,6 +173,14 @@ def test_grace_period_is_longer_than_the_drain(platform: Callable[[str], Instanc
     assert platform("10.8.0.1").grace_s > app.DRAIN_S
 
 
+@pytest.mark.parametrize(
+    ("name", "manifest"), [("compose", "docker-compose.yml"), ("kubernetes", "fleet.yaml")]
+)
+def test_page_shows_the_variables_of_its_manifest(name: str, manifest: str) -> None:
+    shown = find(r"these\svariables:\n\n```yaml\n([^`]+)", page(name))
+    assert " ".join(shown.split()) in " ".join(example(f"{name}/{manifest}").split())
+
+
 def test_pod_variables_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in kubernetes("10.0.0.5").environment.items():
         monkeypatch.setenv(name, value)
