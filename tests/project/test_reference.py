@@ -36,7 +36,7 @@ def test_the_reference_lists_exactly_the_public_names() -> None:
     public = {"crdtpubsub.names.quote", "crdtpubsub.names.unquote"}
     for module in ["crdtpubsub", *(f"crdtpubsub.{name}" for name in modules)]:
         public |= {f"{module}.{name}" for name in import_module(module).__all__}
-    inherited = set(dir(Node)) - set(vars(Node))  # listed one by one, on two pages
+    inherited = set(dir(Node)) - set(vars(Node))  # listed one by one, by topic
     public |= {f"crdtpubsub.Node.{name}" for name in inherited if not name.startswith("_")}
     pages = "".join(page.read_text("utf-8") for page in ROOT.glob("docs/reference/**/*.md"))
     listed = re.findall(r"^::: (.+)$", pages, re.MULTILINE)
