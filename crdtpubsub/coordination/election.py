@@ -63,8 +63,9 @@ class Election:
             quorum: lead only while this many candidates are visible, including this one.
             grace_s: a grace period: the leader keeps its term through a pause of this many seconds,
                 such as a C call that holds the GIL. The others wait that much longer for a silent
-                leader, but not for a dead one. The smallest value of all candidates applies, and at
-                most `Config.forget_after_s`. 0: a pause of 2 s ends the term.
+                leader, but not for one that is known to be dead, which a broker cannot tell.
+                The smallest value of all candidates applies, and at most `Config.forget_after_s`.
+                0: a pause of 2 s ends the term.
 
         Raises:
             ConfigError, InvalidNameError: an argument is not valid.

@@ -2,19 +2,21 @@
 
 import asyncio
 import signal
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+import socket
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from itertools import count
 
 import pytest
 
 from crdtpubsub import BrokerChanged, Config, Node
+from crdtpubsub.broker.roster import address_of
 from crdtpubsub.coordination import Election
 from crdtpubsub.runtime.io import isolation
 from tests.chaos.brokered import Brokered
 from tests.cluster.cluster import NO_SUSPICION, until_down
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
-from tests.support.internals import stalled
+from tests.support.internals import core_of, stalled
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, until
 from tests.support.ports import free_port
@@ -79,33 +81,34 @@ async def test_outage_shows_in_events_and_readiness_but_not_in_health(broker):
     ("kind", "limit", "logged"),
     [
         ("redis", "client-output-buffer-limit pubsub 300kb 0 0", "output buffer limits"),
-        ("nats", "max_pending: 1100KB", "Slow Consumer"),
+        ("nats", 'max_pending: 1100KB, write_deadline: "1s"', "Slow Consumer"),
     ],
 )
 @async_test
 async def test_eviction_of_a_slow_consumer_loses_nothing(kind, limit, logged):
     with Broker(kind, limit) as broker:
-        async with brokered(*[broker.url] * 13, config=PATIENT) as (reader, *writers):
-            client = reader.client(max_pending_bytes=2**30)
+        async with brokered(*[broker.url] * 3, config=PATIENT) as (reader, *writers):
+            client = reader.client()
             await client.join("room", wait="all", timeout=WAIT_S)
-
-            def publish():
-                for number in range(30):
-                    for writer in writers:
-                        writer.publish_nowait("room", [number, bytes(50_000)])
-
-            async def check():
-                got = [await client.get(timeout=3 * WAIT_S) for _ in range(30 * len(writers))]
-                for writer in writers:
-                    assert [x.data[0] for x in got if x.sender == writer.id] == [*range(30)]
-
-            while logged not in broker.log():  # the send windows grow with each round
-                async with stalled(reader):
-                    publish()
-                    with suppress(AssertionError):
-                        await until(lambda: logged in broker.log(), timeout=0.3)
-                await check()
-            assert connects(reader) > 1
+            subject = core_of(reader).transport._prefix + address_of(reader.endpoint)
+            command = f"PUBLISH {subject} " if kind == "redis" else f"PUB {subject} 50000\r\n"
+            sent = 0
+            async with stalled(reader):
+                # Send windows keep two nodes from filling the kernel's buffers, so a flood helps.
+                with socket.create_connection((broker.host, broker.port), WAIT_S) as flood:
+                    while logged not in broker.log():
+                        assert sent < 1000, "no eviction"
+                        for writer in writers:
+                            writer.publish_nowait("room", sent)
+                        sent += 1
+                        flood.sendall(f"{command}{'x' * 50_000}\r\n".encode() * 4)
+                for writer in writers:  # the broker has no subscriber for these
+                    writer.publish_nowait("room", sent)
+                sent += 1
+            got = [await client.get(timeout=3 * WAIT_S) for _ in range(sent * len(writers))]
+            for writer in writers:
+                assert [x.data for x in got if x.sender == writer.id] == [*range(sent)]
+            await until(lambda: connects(reader) > 1)
 
 
 @async_test
