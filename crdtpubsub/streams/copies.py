@@ -100,7 +100,8 @@ class Copies:
         """Send one batch at a time, so that nothing piles up for a slow keeper."""
         scope, answer_s = self._store.scope, ANSWER_S
         while (due or keeper in self._silent) and keeper in self._keepers():
-            batch = self._take_batch(keeper, due)
+            with self._store.lock:
+                batch = self._take_batch(keeper, due)
             acks = [log.acked for log in batch]  # a review replaces them, and so voids the answers
             request = ["copy", [*batch.values()]]
             try:
@@ -130,22 +131,21 @@ class Copies:
         store, now = self._store, monotonic()
         batch: dict[Log, Offer] = {}
         room_bytes = store.page_bytes
-        with store.lock:
-            while due:
-                log = next(iter(due))
-                if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
-                    count = log.count
-                    start = max(log.acked.get(keeper, count), log.first)  # unknown: only ask
-                    page = log.page(start, store.page_bytes)
-                    room_bytes -= 256 + 4 * len(log.channel + (log.end or "")) + size_of(page)
-                    if batch and room_bytes < 0:
-                        break
-                    left_s = min(log.keep_s, log.expires_at - now)
-                    batch[log] = Offer(
-                        log.channel, log.epoch, str(log.origin), log.keep_s, left_s,
-                        log.size_bytes, log.first, count, log.end, start, page,
-                    )  # fmt: skip
-                del due[log]
+        while due:
+            log = next(iter(due))
+            if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
+                count = log.count
+                start = max(log.acked.get(keeper, count), log.first)  # unknown: only ask
+                page = log.page(start, store.page_bytes)
+                room_bytes -= 256 + 4 * len(log.channel + (log.end or "")) + size_of(page)
+                if batch and room_bytes < 0:
+                    break
+                left_s = min(log.keep_s, log.expires_at - now)
+                batch[log] = Offer(
+                    log.channel, log.epoch, str(log.origin), log.keep_s, left_s,
+                    log.size_bytes, log.first, count, log.end, start, page,
+                )  # fmt: skip
+            del due[log]
         return batch
 
     # ---------------------------------------------------------------- receiving

@@ -233,11 +233,12 @@ class Service:
                 await wait_until(self._bell, lambda: self._urgent, timeout_s=ROUND_S)
             with self.store.lock:
                 changed, self._changed, self._urgent = self._changed, {}, False
-                unpublished = [(log, log.count) for log in changed if log.live_bytes > LIVE_BYTES]
+                totals = [(log, log.count, log.live_bytes) for log in changed]
                 for log in changed:
                     log.live_bytes = 0
-            for log, total in unpublished:
-                self._publish(log, total, [], None)
+            for log, total, live_bytes in totals:
+                if live_bytes > LIVE_BYTES:  # some entries were not published
+                    self._publish(log, total, [], None)
             for log in changed:
                 await self._copies.plan(log)
             await asyncio.sleep(0)

@@ -57,7 +57,9 @@ SCOPE: Final[dict[str, tuple[Call, object]]] = {
 }
 NODE: Final = {
     **SCOPE,
+    "codec": (lambda o, _: o.codec, None),
     "config": (lambda o, _: o.config.resume_s, 60.0),
+    "connected": (lambda o, _: o.connected, False),
     "drain": (lambda o, _: o.drain(), CLOSED),
     "draining": (lambda o, _: o.draining, True),
     "endpoint": (lambda o, _: bool(o.endpoint), True),
@@ -67,6 +69,7 @@ NODE: Final = {
     "id": (lambda o, _: len(o.id), 32),
     "peers": (lambda o, _: o.peers(), CLOSED),
     "scope": (lambda o, _: o.scope("other"), CLOSED),
+    "set_shared_codec": (lambda o, _: callable(type(o).set_shared_codec), True),
     "shared": (lambda o, _: callable(type(o).shared), True),  # another one, which runs on
     "stop": (lambda o, _: o.stop(), None),
     "start": (lambda o, _: o.start(), "raises ConfigError"),  # a node runs once

@@ -33,14 +33,16 @@ async def receive(node: Node, channel: str, queue: str | None, heard: set[str]) 
                     await message.reply(None)
 
 
-async def main(ending: str) -> None:
+async def main(ending: str, layout: str = "") -> None:
     heard: set[str] = set()
     async with asyncio.TaskGroup() as tasks, Node.from_env() as node:
+        tasks.create_task(receive(node, "news", None, heard))
+        tasks.create_task(receive(node, "jobs", "workers", heard))
+        tasks.create_task(send(node))
+        print("started", flush=True)
+        if layout == "one seed":  # if it is over 2 s late, two would lead, which deserves a warning
+            await node.met(1)
         async with Election(node, "cron", grace_s=600):  # a starved leader would warn
-            tasks.create_task(receive(node, "news", None, heard))
-            tasks.create_task(receive(node, "jobs", "workers", heard))
-            tasks.create_task(send(node))
-            print("started", flush=True)
             while line := await asyncio.to_thread(sys.stdin.readline):
                 heard.clear()
                 while sum(x.linked and x.node in heard for x in node.peers()) < int(line):  # noqa: ASYNC110
@@ -51,4 +53,4 @@ async def main(ending: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(*sys.argv[1:]))

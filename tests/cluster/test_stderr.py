@@ -94,7 +94,8 @@ def test_healthy_cluster_is_silent(layout: str, ending: str, start: Start, stder
         binds = [seeds and f"{binds[0]}-{first + size}"] * size
 
     def serve(n: int) -> subprocess.Popen[str]:
-        return start("-m", "tests.cluster.service", ending, name="web", bind=binds[n], seeds=seeds)
+        command = "-m", "tests.cluster.service", ending, layout
+        return start(*command, name="web", bind=binds[n], seeds=seeds)
 
     services = [serve(n) for n in range(1, size)]
     if layout == "one seed":

@@ -25,6 +25,17 @@ def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None
         with asyncio.Runner(loop_factory=LOOP) as runner:
             if EAGER in os.environ:
                 runner.get_loop().set_task_factory(asyncio.eager_task_factory)
-            runner.run(test(*args, **kwargs))
+            try:
+                runner.run(test(*args, **kwargs))
+            except BaseException:
+                for task in asyncio.all_tasks(runner.get_loop()):  # shows where a test hangs
+                    print(task.get_name(), *_await_chain(task.get_coro()), sep=" > ")
+                raise
 
     return run
+
+
+def _await_chain(coroutine):
+    while frame := getattr(coroutine, "cr_frame", None):
+        yield f"{frame.f_code.co_qualname}:{frame.f_lineno}"
+        coroutine = coroutine.cr_await

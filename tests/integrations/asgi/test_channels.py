@@ -518,7 +518,8 @@ async def test_a_burst_reaches_every_browser_that_reads() -> None:
         for n in range(4_000):
             await there.node.publish("web:room:1", {"n": n, "text": text})
         for one in (ann, bob):
-            await one.event("message", 4_000)
+            for count in range(100, 4_001, 100):  # the time limit is for progress
+                await one.event("message", count)
             assert [message["n"] for message in one.events("message")] == list(range(4_000))
 
 
