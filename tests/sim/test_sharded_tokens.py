@@ -81,6 +81,25 @@ def test_lost_change_is_fetched_before_the_token_is_confirmed(write, expected) -
     assert listed(world) == expected
 
 
+def test_repeated_old_list_does_not_confirm_a_token() -> None:
+    world = sharded_world(1, nodes=3)
+    follower, frames = world.slots[FOLLOWER], []
+    join(world, OWNER, "room", "ann")
+    receive = follower.receive
+    follower.receive = lambda item: (frames.append(item), receive(item))
+    follow(world, FOLLOWER)
+    world.run_for(1.0)
+    follower.receive = receive
+    state(follower).follows._send = lambda *_: None  # no newer list comes
+    losing_frames(world, lambda: leave(world, OWNER, "room", "ann"))
+    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
+    world.run_for(3.0)
+    for frame in frames:
+        receive(frame)
+    assert listed(world) == {"ann": b""}
+    assert not follower.engine.seen_tokens.seen(token)
+
+
 def test_token_of_a_leave_is_not_seen_before_the_leave_arrives() -> None:
     world = followed_room("ann", "bob")
     synced(world, OWNER)
