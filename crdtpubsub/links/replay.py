@@ -31,6 +31,7 @@ class ReplayLog:
     def __init__(self, bytes_max: int) -> None:
         self.entries: deque[tuple[Entry, Audience]] = deque()
         self.served: dict[Audience, set[str]] = {}  # every audience -> groups that got it later
+        self.addressed: set[NodeId] = set()  # unknown nodes that have direct messages here
         self.bytes = self.publications = 0
         self.dropped = 0  # publications that made room for newer ones
         self.stalled = False  # a publisher timed out on the log; others no longer wait for it
@@ -47,6 +48,8 @@ class ReplayLog:
             return
         had_room = not self.full  # so its publisher has not waited yet
         self.served.setdefault(audience, set())
+        if audience.owner is not None:
+            self.addressed.add(audience.owner)
         self.entries.append((entry, audience))
         self.bytes += len(entry[0])
         self.publications += entry[1]
@@ -72,5 +75,6 @@ class ReplayLog:
     def clear(self) -> None:
         self.entries.clear()
         self.served.clear()
+        self.addressed.clear()
         self.bytes = self.publications = self.dropped = 0
         self.stalled, self.spread_until = False, inf

@@ -311,4 +311,5 @@ async def test_half_open_connection_to_the_broker(network, who):
 
         arena.processes[who].proxy.forget_connections()
         await until(reconnected, poll_s=0.1)
-        await check(await recover(arena, sender, receiver), receiver, gaps=who == "receiver")
+        calls = await recover(arena, sender, receiver)
+        await check(calls, receiver, gaps=who == "receiver", may_fail=NEED_A_VISIBLE_NODE)

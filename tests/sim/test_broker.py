@@ -1,5 +1,6 @@
 """Simulated clusters behind a broker, with the real roster."""
 
+from itertools import permutations
 from random import Random
 
 import pytest
@@ -8,6 +9,7 @@ from crdtpubsub import Config
 from crdtpubsub.engine.membership.brokered import Brokered
 from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.replication import replication
+from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.faults import Weather
@@ -90,6 +92,20 @@ def test_first_message_reaches_all_even_if_they_are_paused(pause_s):
     world.publish(world.add_node(), "room", b"first")
     world.run_for(pause_s + 1)
     assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_direct_message_between_starting_nodes_arrives_or_is_reported(seed):
+    world = BrokerWorld(seed, 4, weather=Weather.draw(Random(seed)))
+    for i in range(4):
+        world.join(i, "room")
+    for here, there in permutations(world.slots, 2):
+        to = {"owner": there.node, "client": f"client-{there.index}"}
+        here.publish(Outgoing("default", "", here.node.encode(), **to))
+    world.run_for(15.0)
+    for here, there in permutations(world.slots, 2):
+        arrived = [payload for _, payload, _ in there.routed].count(here.node.encode())
+        assert arrived + here.losses.count(there.node) == 1
 
 
 def run_random(seed):
