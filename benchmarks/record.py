@@ -32,6 +32,7 @@ RECORDED: Final = ROOT / "docs" / "benchmarks"
 PAGES: Final = (ROOT / "docs" / "performance.md", ROOT / "README.md")
 
 PARTS: Final = {
+    "everyday": "workloads --cases rooms rooms-paced queue rpc rpc-64 churn",
     "headlines": "peers --headlines",
     "details": "peers --details --repeat 1 --give-up-s 15 --kill-give-up-s 10",
     "first_message": "first_message",

@@ -5,6 +5,7 @@ The template of a page is `PAGE.in`, beside this file. Its placeholders are:
     {benchmark; case; key}           a figure of crdtpubsub
     {benchmark; case; system.key}    a figure of another system
     {benchmark; case; key/1000}      the figure divided by 1,000
+    {part machine}                   where that part was recorded
     {name}                           a string from `_texts`
 
 Missing figures are shown as a dash.
@@ -43,6 +44,7 @@ def filled(page: str, into: Path) -> str:
     """Return the generated text of the page with that file name, from the lines in `into`."""
     lines, peers = _read(sorted(into.glob("*.jsonl"))), compared(into)
     texts, figures = _texts(lines, peers), {}
+    texts |= {f"{path.stem} machine": machine(_read([path])) for path in into.glob("*.jsonl")}
     for line in (*lines, *peers):  # a case that two parts measure agrees with the tables
         system = "" if line.get("system", OURS) == OURS else f"{line['system']}."
         for key, value in line.get("numbers", line).items():
@@ -70,8 +72,6 @@ def _texts(lines: Lines, peers: Lines) -> dict[str, str]:
 
     return {
         "machine": machine(lines),
-        "headlines machine": machine(peers),
-        "workloads machine": machine([x for x in lines if x["benchmark"] == "workloads"]),
         "headlines": summary(peers, HEADLINES),
         "details": summary(peers, DETAILS),
         "runs": runs("latency"),

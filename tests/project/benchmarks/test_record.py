@@ -71,15 +71,17 @@ def test_pages_show_recorded_figures_and_a_dash_for_the_others(tmp_path: Path) -
     assert f"Live nodes declared down: {MISSING}." in text
     assert "| 0.26 s, 506 kB |" in text
     assert f"| {MISSING} times that without them |" in text
-    assert "- 500 k messages of 100 bytes a second" in filled("README.md", tmp_path)
+    rooms = {"benchmark": "workloads", "case": "rooms"}
+    write(tmp_path / "everyday.jsonl", throughput("nats", 499_910.0) | rooms)
+    assert f"rooms, per second | {MISSING} | 500 k |" in filled("README.md", tmp_path)
 
 
 def test_parts_from_different_interpreters_name_both(tmp_path: Path) -> None:
-    write(tmp_path / "headlines.jsonl", throughput("ours", 1.0))
+    write(tmp_path / "everyday.jsonl", throughput("ours", 1.0))
     other = {"benchmark": "calls", "case": "join", "facts": FACTS | {"python": "3.13"}}
     write(tmp_path / "calls.jsonl", other)
     assert {"3.11", "3.13"} <= set(filled("performance.md", tmp_path).split())
-    assert "3.13" not in filled("README.md", tmp_path), "it shows only the headlines"
+    assert "3.13" not in filled("README.md", tmp_path), "it shows only one part"
 
 
 @pytest.mark.parametrize(
