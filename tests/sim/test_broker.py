@@ -67,11 +67,12 @@ def test_node_hides_its_peers_after_an_outage_of_resume_s():
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("fault", [("evict", 0), ("evict", 0, 10), ("half_open", 0)], ids=str)
-def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault):
-    world = formed(seed)
+@pytest.mark.parametrize("others", [1, 3])
+def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault, others):
+    world = formed(seed, 1 + others)
     world.later(0.2003, getattr(world, fault[0]), *fault[1:])
     stream(world, 14)
-    assert [bool(process.gaps_at) for process in world.slots] == [True, False, False, False]
+    assert [bool(process.gaps_at) for process in world.slots] == [True] + [False] * others
 
 
 @pytest.mark.parametrize("seed", range(8))
