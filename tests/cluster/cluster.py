@@ -94,6 +94,11 @@ def without_slowness(complaints: str) -> str:
     return re.sub(r"^Executing <.*> took [0-9.]+ seconds\r?\n", "", complaints, flags=re.MULTILINE)
 
 
+def without_losses(complaints: str) -> str:
+    """Also remove the warnings about messages that happened to be on their way to a killed node."""
+    return re.sub(r"(?m)^crdtpubsub: .*\d message\(s\) for .*\n", "", without_slowness(complaints))
+
+
 class Refused(Exception):
     """The child's node raised; the text begins with the name of the error."""
 

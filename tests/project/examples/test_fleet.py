@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import ROOT, STRICT, without_slowness
+from tests.cluster.cluster import ROOT, STRICT, without_losses
 from tests.support.nodes import wait_until
 
 pytestmark = pytest.mark.net
@@ -87,4 +87,4 @@ def test_fleet_survives_its_leader_and_another_worker(fleet: Fleet) -> None:
     for name in ("orders", leader):
         fleet.processes[name].send_signal(signal.SIGINT)
         assert fleet.processes[name].wait(60) == 0
-        assert without_slowness(fleet.output(f"{name}.err")) == ""
+        assert without_losses(fleet.output(f"{name}.err")) == ""

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.cluster.cluster import ROOT, STRICT, without_slowness
+from tests.cluster.cluster import ROOT, STRICT, without_losses, without_slowness
 
 pytestmark = pytest.mark.net
 
@@ -72,7 +72,7 @@ def test_killed_worker_loses_no_job() -> None:
         assert lost in JOBS
         workers[0].kill()
         out, err = producer.communicate(timeout=100)
-        assert (producer.returncode, without_slowness(err)) == (0, "")
+        assert (producer.returncode, without_losses(err)) == (0, "")
         assert f"{lost.removeprefix('worker: ')} is tried again: " in out
         assert out.splitlines()[-1].startswith("20 of 20 jobs done, by ")
         assert lost in said(workers[1])
