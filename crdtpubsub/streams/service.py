@@ -60,6 +60,7 @@ class Service:
         self._urgent = self._ended = False
         self._bell = Bell()
         self._throttle = Throttle()
+        self._drain = node._runtime.drain  # noqa: SLF001  (the API has no such hook)
         self._thread = thread(self._run, "crdtpubsub-streams")
 
     async def start(self) -> None:
@@ -77,9 +78,12 @@ class Service:
 
     async def close(self) -> None:
         if not self.is_forked():
-            self.store.closing = True
-            self._bell.ring()
+            self._stop()
             await wait_until(self._bell, lambda: self._ended)
+
+    def _stop(self) -> None:
+        self.store.closing = True
+        self._bell.ring()
 
     def is_forked(self) -> bool:
         return os.getpid() != self._pid
@@ -145,7 +149,7 @@ class Service:
                 log.bell, lambda: log.dropped or log.copied >= log.progress, timeout_s=timeout_s
             )
         except TimeoutError:
-            self._warn_of_loss(log, "the other nodes did not acknowledge it in time")
+            self._warn_of_loss(log, "no copy is complete yet; copying continues while it runs")
         if log.targets == [] and not self._keep_copies:  # a server may well be the only one
             self._warn_of_loss(log, "no other node with Streams keeps a copy")
 
@@ -172,6 +176,7 @@ class Service:
     # ---------------------------------------------------------------- in the thread
 
     def _run(self) -> None:
+        self._drain.services.add(self._stop)
         try:
             asyncio.run(self._serve())
         except* ClosedError:
@@ -179,6 +184,7 @@ class Service:
         except* Exception:  # noqa: BLE001  (all later calls raise `ClosedError`)
             logger.exception("%s: Streams has failed", self.scope.node.name)
         finally:
+            self._drain.services.discard(self._stop)
             self.store.closing = self._ended = True
             self._bell.ring()
 
@@ -200,9 +206,16 @@ class Service:
     async def _hand_over(self) -> None:
         await self._client.leave(directory.KEEPERS)
         logs, began_at = self.store.snapshot(), monotonic()
-        for log in logs:
-            if log.origin == self.store.address:
-                self.finish(log, "its Streams was closed")
+        own = [log for log in logs if log.origin == self.store.address]
+        if failed := [log for log in own if self.finish(log, "its Streams was closed")]:
+            logger.warning(
+                "%s: Streams closed with %d open writer(s), such as %r, so their readers fail; "
+                "wait for the writers first. Inside the block of Streams, drain waits for those "
+                "in a loop over a subscription",
+                self.scope.node.name,
+                len(failed),
+                failed[0].channel,
+            )
         await self._copies.review()
         for log in logs:
             await self.wait_for_copies(log, monotonic() - began_at)

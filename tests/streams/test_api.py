@@ -225,7 +225,7 @@ async def test_cancelled_steps_lose_nothing() -> None:
 
 
 @async_test
-async def test_closing_ends_readers_writers_and_the_thread() -> None:
+async def test_closing_ends_readers_writers_and_the_thread(caplog) -> None:
     before = nodes.Resources()
     async with cluster(2) as (a, b):
         writer = await a.writer("s").__aenter__()
@@ -236,6 +236,7 @@ async def test_closing_ends_readers_writers_and_the_thread() -> None:
             with pytest.raises(ClosedError):
                 await call
         assert await outcome(b.read("s")) == ([1], "failed")
+        await until(lambda: "1 open writer(s), such as 'stream:s'" in caplog.text)
         reading = asyncio.create_task(outcome(b.read("other", timeout=None)))
         await b._node.close()
         with pytest.raises(ClosedError):
@@ -264,6 +265,23 @@ async def test_draining_worker_writes_the_streams_of_its_last_jobs() -> None:
         await working
         for name in "xy":
             assert await outcome(b.read(name)) == ([1], "finished")
+
+
+@pytest.mark.parametrize("wait", [True, False])
+@async_test
+async def test_drain_hands_over_the_only_copies(wait) -> None:
+    entries = [bytes(100_000)] * 40  # many round trips
+    async with cluster(1) as (old,):
+        for name in "xyz":
+            await write(old, name, entries)
+        unfinished = await old.writer("open").__aenter__()
+        async with cluster(1) as (new,):
+            await meet(old, 2)
+            await unfinished.append(1)
+            await old._node.drain(timeout=WAIT_S, wait=wait)
+            await until(lambda: not new._node.peers())
+            assert held(new) == {"x": 41, "y": 41, "z": 41, "open": 2}
+            assert await outcome(new.read("open")) == ([1], "failed")
 
 
 def test_blocking_api_with_threads_and_a_fork() -> None:

@@ -11,9 +11,10 @@ from uuid import uuid4
 import aiohttp
 import pytest
 
+from tests.cluster.cluster import until
 from tests.integrations.asgi.workers import workers
 from tests.project.test_docs import save_programs
-from tests.streams.helpers import cluster, meet
+from tests.streams.helpers import WAIT_S, cluster, meet
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
@@ -54,6 +55,34 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         rest = await get(two.port, "/jobs/7", cursor)
         assert values(rest, "data") == ['{"percent":2}', "finished"]
         assert values(await get(two.port, "/jobs/7", "nonsense"), "data") == ["bad_cursor"]
+
+
+@async_test
+async def test_worker_finishes_running_and_queued_jobs_at_sigterm(tmp_path: Path) -> None:
+    save_programs("docs/guide/streams/fastapi.md", tmp_path)
+    async with workers(1, ("uvicorn", "events:app", "--port", "{port}"), tmp_path) as (web,):
+        jobs = []
+
+        async def submit() -> bool:
+            async with aiohttp.request("POST", f"http://127.0.0.1:{web.port}/jobs") as reply:
+                if reply.status != 503:
+                    jobs.append(await reply.json())
+            return len(jobs) == 6
+
+        await submit()
+        assert not jobs
+        worker = await asyncio.create_subprocess_exec(
+            sys.executable, "worker.py", cwd=tmp_path, stderr=asyncio.subprocess.PIPE
+        )
+        try:
+            await until(submit, timeout=WAIT_S, poll_s=0.05)
+        finally:
+            worker.terminate()
+            _, errors = await worker.communicate()
+        assert (worker.returncode, errors) == (0, b"")
+        whole = [*[f'{{"percent":{n}}}' for n in range(10, 101, 10)], "finished"]
+        for job in jobs:
+            assert values(await get(web.port, f"/jobs/{job}"), "data") == whole
 
 
 @pytest.mark.nightly

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import filterfalse, islice
 
@@ -27,6 +27,9 @@ class Drain:
         self._replies = replies
         self._loops = loops
         self._hidden: set[NodeId] = set()  # `close` reports what is held for them
+        # Services that the accepted work may use, such as `Streams`. Each is a function that asks
+        # the service to stop, without waiting. The service removes it when it has stopped.
+        self.services: set[Callable[[], None]] = set()
         self.in_background = False
         self.missing: Missing | None = None  # the result, once a call has ended
 
@@ -63,20 +66,26 @@ class Drain:
         return self._core.leave(scope, [row[:2] for row in rows])
 
     def seal_if_idle(self) -> bool:
-        """Refuse new messages if all accepted work is finished; return whether it is.
+        """Once accepted work is finished, stop the services, and then refuse new messages.
 
-        One transaction does both, so that no loop can take an item in between.
+        Return whether they are refused. One transaction checks and refuses, so that no loop can
+        take an item in between.
         """
+        services = self.services.copy()
 
         def operation() -> bool:
             idle = not (
                 self._busy_loops() or self._unanswered() or self._core.leader_jobs.awaited()
             )
-            if idle:
+            if idle and not services:
                 self._core.status.seal()
             return idle
 
-        return self._core.submit(operation, while_sealed=True)
+        if not self._core.submit(operation, while_sealed=True):
+            return False
+        for stop in services:
+            stop()
+        return not services
 
     def seal(self) -> None:
         """Refuse new messages, and warn of the loops that have not finished."""
