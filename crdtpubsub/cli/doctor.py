@@ -275,6 +275,8 @@ async def _check_peers(
     for peer in peers:
         if peer.linked:
             words = f"discovered at {peer.endpoint}"
+            if is_via(peer.endpoint) and peer.host:  # that endpoint only repeats the node id
+                words = f"discovered on {peer.host}, pid {peer.pid}"
             if seeds := [x for x in answered if answered[x] == peer.node and x != peer.endpoint]:
                 words += f", through {', '.join(seeds)}"
             if peer in own:

@@ -60,7 +60,8 @@ def test_commands_need_only_the_variable(kind, world):
                 assert expected in done.stdout
                 assert "s3cr" not in done.stdout
             assert "hello" in sub.line()
-            diagnose(world, {"broker", "met"}, CRDTPUBSUB_BROKER=url)
+            found = diagnose(world, {"broker", "met"}, CRDTPUBSUB_BROKER=url)
+            assert f"pid {sub.process.pid}" in found
             diagnose(world, {"broker_rejected"}, CRDTPUBSUB_BROKER=url.replace("w?rd", ""))
             broker.kill()
             assert f"lost {broker.url}" in sub.word()

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import subprocess
 import sys
 import traceback
@@ -105,6 +106,8 @@ async def test_password(kind, caplog):
         async with Node(broker=url) as node:
             broker.kill()
             await until(lambda: "keeps trying" in caplog.text)
+            await asyncio.to_thread(broker.start)
+            await until(lambda: re.search(r"WARNING .*: connected to ", caplog.text))
             assert "s3cr" not in f"{caplog.text} {node!r} {node.stats()}"
 
 

@@ -137,6 +137,20 @@ def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path: P
 
 
 @net
+def test_channels_of_streams_share_one_row() -> None:
+    with SyncNode() as node:
+        scope = node.scope("crdtpubsub.streams")
+        with (
+            scope.subscribe("live:1"),
+            scope.subscribe("live:2"),
+            publishing(scope, "live:1"),
+            publishing(scope, "live:2"),
+        ):
+            sample = top_json(lambda s: s["busiest"])
+    assert [row["channel"] for row in sample["busiest"]] == ["all streams"]
+
+
+@net
 def test_json_of_an_empty_cluster() -> None:
     (sample,) = records(command("top", "--json", "--count", "1", "--timeout", "0.1"))
     assert (sample["nodes"], sample["busiest"], sample["observers"]) == ([], [], 1)

@@ -118,8 +118,9 @@ with SyncNode("{bind}", name="hangs") as node, node.subscribe("room"):
 """
 
 
+@pytest.mark.parametrize("is_down", [False, True])
 def test_stopped_peer_delays_close_for_a_bounded_time(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, is_down: bool
 ) -> None:
     bind = f"tcp://127.0.0.1:{free_port()}"
     with script(HANGS.format(bind=bind)) as hangs:
@@ -128,10 +129,12 @@ def test_stopped_peer_delays_close_for_a_bounded_time(
         suspend(hangs.pid)
         for _ in range(10):
             node.publish("room", b"x" * 10_000)
+        note = f" (node {node.peers()[0].node[:8]}, which is down)"
+        wait_until(lambda: not (is_down and node.count("room")), timeout=WAIT_S)
         node.close()  # or this test takes too long
         hangs.send_signal(signal.SIGCONT)
     (warning,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
-    assert warning.endswith(": 10 for hangs")
+    assert f": 10 for hangs{note if is_down else ''}" in warning
 
 
 LATE_PUBLISHER: Final = """

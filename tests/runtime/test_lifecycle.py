@@ -112,7 +112,7 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
     scenario()
     (warning,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert warning.startswith("n0: closed, and dropped")
-    assert warning.endswith(": 100 for n1")
+    assert ": 100 for n1" in warning
 
 
 @async_test

@@ -77,6 +77,7 @@ class Reporter:
         self._losses = Losses(subjects)
         self._logs_losses = True
         self._broker_state: BrokerState | None = None
+        self._warned_of_broker = False
 
     def count(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
         """Count a frequent report, for its notice and its warning. Requires the lock."""
@@ -147,10 +148,14 @@ class Reporter:
             self.board.post(notices.BrokerChanged(broker, state.connected, state.why))
         if state.connected:
             self.causes.pop(broker, None)
-            log.info("%s: connected to %s", self._status.name, broker)
+            # A log that shows the outage must also show its end.
+            level = logging.WARNING if self._warned_of_broker else logging.INFO
+            log.log(level, "%s: connected to %s", self._status.name, broker)
+            self._warned_of_broker = False
             return
         self.causes[broker] = state.why
         if self.throttle.allows("broker", state.why):
+            self._warned_of_broker = True
             self.warn(f"{state.why}; this node keeps trying, and holds its messages meanwhile")
 
     def _log_limit(self, notice: notices.LimitReached) -> None:
