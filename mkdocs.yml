@@ -122,7 +122,6 @@ nav:
   - Background:
       - guarantees.md
       - performance.md
-      - benchmarks/comparison.md
       - alternatives.md
       - How it works: from-a-hashmap.md
   - FAQ: faq.md

@@ -1,8 +1,5 @@
 """Do abusive connections harm the other browsers of a `crdtpubsub.asgi.Channels`?
 
-Sketch    A connection causes bounded work in each turn of the event loop and in each second, and
-          what is above that is refused without being parsed. So the others lose nothing, and their
-          p99 delay at most doubles.
 Setup     One server process with all default limits and a cap on its memory. 100 browsers in one
           topic send 20 messages a second in all. Two of them, and one more that is busy for some
           seconds, are also in the topic of the abusers. First they run alone, then beside one

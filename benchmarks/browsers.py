@@ -1,8 +1,5 @@
 """What does `crdtpubsub.asgi.Channels` cost beside a bare ASGI web socket?
 
-Sketch    A round trip reads a JSON frame, calls a handler and writes a reply: at most twice a bare
-          echo. A delivery in a room of 100 is the same `send`, encoded once: at most 1.3 times. A
-          connection in a topic adds a member and a task: at most 40 kB, against 20 kB bare.
 Setup     Two uvicorn processes with one worker each, the bare application and ours, without
           compression. This process plays the browsers, with raw sockets; both take turns.
 Measures  Server CPU time, all threads: per round trip of 100 bytes with 100 concurrent browsers,

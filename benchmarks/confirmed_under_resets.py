@@ -1,8 +1,5 @@
 """Are delivery reports correct while links break every two seconds, and at what message rate?
 
-Sketch    A confirmed message costs a publication (15 us at either end) and its share of an answer;
-          with 512 open, 5,000 to 10,000/s between faults. A fault takes the link away for 0.1 s
-          (ZeroMQ redials) to 1.5 s: half the rate over all.
 Setup     A publisher and two receivers, each a process, each dialled through a TCP proxy. Every
           `--reset-every-s` seconds one of: the link to a receiver is reset; the link from it; both;
           one direction is silent for a second, then reset (a one-way cut); a receiver refuses

@@ -1,11 +1,5 @@
 """How long until the members of a killed or stopped node disappear from every view?
 
-Sketch    SIGKILL: the kernel resets the connections at once, a plain TCP dial is refused within a
-          millisecond, and a refusal at a second node confirms the failure. That is three hops of
-          0.3 ms plus Python time at four nodes on two cores: p50 5 to 10 ms. SIGSTOP: connections
-          stay open. Detection needs the next probe (0.5 s per peer, so up to 2 s for four), its
-          timeout (1.2 s) and a confirmed suspicion (2 s): 3 to 5 s. The same holds for two nodes,
-          which have no indirect probes or confirmations.
 Setup     A new cluster on loopback for each sample. One process owns 1,000 members, and is killed
           or stopped. Four clusters are stopped at once, since detection takes seconds but no CPU.
 Measures  From just before `os.kill` until the slowest survivor sees none of the owner's members.
@@ -109,7 +103,7 @@ def cases(sizes: Sequence[int], times: int) -> Cases:
 
 
 KILL: Final = Question("kill", kill, cases([2], 3), baselines=())
-STOP: Final = Question("stop", stop, cases([2], 1), baselines=(), once=True)
+STOP: Final = Question("stop", stop, cases([2], 1), baselines=())
 QUESTIONS: Final = (KILL, STOP)
 
 

@@ -1,8 +1,5 @@
 """How long until the next leader's job runs, after the leader was killed or has exited?
 
-Sketch    A killed node is hidden within 5 to 10 ms. Then one claim, and a vote of each candidate to
-          each other: 100 frames among 10 nodes, about 20 ms on two cores. A clean exit needs no
-          failure detection.
 Setup     `--workers` processes on one host, each with an `Election`. After each sample a new
           process replaces the leader.
 Measures  From just before `os.kill`, or from the end of the leader's job, until the first line of

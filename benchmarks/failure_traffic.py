@@ -1,8 +1,5 @@
 """How many frames does a node send during a failure, and does that grow with the cluster?
 
-Sketch    An idle node sends 5 frames a second: 2 probes, 2 acks and a digest. One suspect adds an
-          indirect probe a second (about 10 frames), and one accusation that goes to 6 peers. With
-          many suspects, the budget of 16 extra probes a second limits a node to about 100 frames.
 Setup     Simulated clusters of `--nodes` with the default settings. In turn one process is paused
           for 2 s, one is killed, one host vanishes, and a tenth of the hosts vanish.
 Measures  Frames that each running node sends in the busiest second of the cluster, as mean and

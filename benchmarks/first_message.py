@@ -1,6 +1,5 @@
 """How long from the start of a script's node until its first message has left, and has been read?
 
-Sketch    30 ms at most: the node starts, and needs a few round trips with each other node.
 Setup     `--subscribers` processes that run already, and a new process for each repeat. All use
           `Node()` with its defaults, in a cluster of their own.
 Measures  From before `Node()` until `start` and `publish` return, and until the last

@@ -1,9 +1,5 @@
 """How does cost grow with nodes, channels, memberships, churn and changes during a partition?
 
-Sketch    A join is pushed to each peer once: 60 bytes per link. An idle node sends one probe and
-          one digest entry per second at any cluster size, so CPU per node is flat and bytes per
-          link fall. A join's cost must not depend on the number of members or channels. Healing a
-          partition sends the changes and two digests.
 Setup     Real processes on loopback, in a full mesh. `nodes`: each has one member of one channel.
           `channels`, `members`: two nodes, one of which holds the given number. `churn`: five
           nodes, one of which joins and leaves. `heal`: two nodes; 1 % of the memberships change

@@ -1,14 +1,10 @@
 """What does an idle cluster cost?
 
-Sketch    Five nodes: 2 probes a second each, answered, a gossip round a second: some 12 frames a
-          second in each direction, 150 us of Python a frame: 0.3 % of a core; 60 bytes of header
-          and 20 to 100 of message: 1.5 kB/s a node.
 Setup     `--nodes` processes that know the first as their seed; each holds one membership.
 Measures  Over `--seconds`: CPU time for each node, as a share of a core; a server counts with its
           clients. Bytes and frames that a node sent, as our transport counts them. In a network
           namespace (`--all`), also the bytes on the wire, with TCP and IP headers.
 Excludes  Start-up and discovery, and `--settle-s` after them.
-Compares  The target: under 1 % of a core for each node.
 Run       python -m benchmarks.idle --nodes 3 10 50 --seconds 10
           python -m benchmarks.idle --nodes 1 --dead 300    # unreachable peers are cheap
 Prints    cpu_percent, cpu_percent_worst, frames_per_s, frame_bytes_per_s, frame_bytes_per_s_link;

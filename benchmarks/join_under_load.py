@@ -1,8 +1,5 @@
 """How long does a caller's `join` take while a million memberships arrive from a peer?
 
-Sketch    The I/O thread merges slices of 256 members (1.3 ms at 5 us) and hands the lock over
-          after each: a caller waits for at most one slice, and for the GIL (5 ms if the slice is
-          not over): p50 0.7 ms, p99 4 ms. Bootstrap: 1 M x (decode 1 us + merge 5 us) = 6 s.
 Setup     A holds 1,000,000 memberships (1,000 clients in each of 1,000 channels) before B starts
           with A as its seed; A wrote them straight into its set, since a million calls of `join`
           take a minute and are not the question (`joins_bulk` asks it). B joins a channel of its
@@ -14,10 +11,9 @@ Measures  On B: the duration of `await join()` while A's memberships arrive; how
 Excludes  Making the memberships on A (printed as made_s); joins before the first of A's
           memberships and after the last is there.
 Compares  The same joins on an idle B afterwards (`quiet_*`). Scheduler noise (`machine_*`): how
-          late a third process wakes that only sleeps for 2 ms and works for 0.2 ms. The target for
-          p99 is 5 ms.
+          late a third process wakes that only sleeps for 2 ms and works for 0.2 ms.
 Run       python -m benchmarks.join_under_load --memberships 1000000
-Prints    One JSON line: p50, p99, max of join; stalls; bootstrap_s; peak_rss_mb; met.
+Prints    One JSON line: p50, p99, max of join; stalls; bootstrap_s; peak_rss_mb.
 """
 
 from __future__ import annotations
@@ -38,7 +34,6 @@ from crdtpubsub.transport.base import TransportEvent
 
 EVERY_S = 0.002
 WORK_S = 0.0002
-TARGET_MS = 5.0
 ARRIVED_S = 300.0
 CLIENTS = 1000
 
@@ -178,7 +173,6 @@ def main() -> None:
         machine = spread_us(c.ask("stop"))
     join = spread_us(reply["took_s"])
     quiet = spread_us(reply["quiet_s"])
-    over = sum(took > TARGET_MS / 1000 for took in reply["took_s"])
     emit(
         "join_under_load",
         f"{args.memberships} memberships arrive",
@@ -187,8 +181,6 @@ def main() -> None:
         join_p99_ms=round(join["p99_us"] / 1000, 3),
         join_max_ms=round(join["max_us"] / 1000, 3),
         joins=join["samples"],
-        joins_over_target=over,
-        met=join["p99_us"] < TARGET_MS * 1000,
         stall_p50_ms=round(percentile(reply["late_s"], 50) * 1000, 3),
         stall_p99_ms=round(percentile(reply["late_s"], 99) * 1000, 3),
         stall_max_ms=round(max(reply["late_s"]) * 1000, 3),

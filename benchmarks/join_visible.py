@@ -1,8 +1,5 @@
 """How long until another process sees a `join` or a `leave`?
 
-Sketch    Join: set and engine 15 us, encode 5 us, a thread hop to send 40 us, TCP 30 us, the I/O
-          thread there 40 us, decode and merge 25 us, a hop to the waiting coroutine 40 us: ~190
-          us. The bare echo saves both hops and the set: ~130 us. A ratio of 1.5.
 Setup     Two processes take turns: A joins, B sees it and joins, A sees that and pauses for
           `--pace-ms`, then A leaves, and so on. A pause of 12 ms exceeds `push_interval_s` (5 ms),
           so each write happens in a quiet cluster. Pauses of 4 and 1 ms show the interval's effect.

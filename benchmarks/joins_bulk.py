@@ -1,9 +1,5 @@
 """How long until 100,000 joins, made one by one or by `join_many`, are visible on a peer?
 
-Sketch    Each join takes 15 us for set, engine and lock, while the peer decodes (1 us) and merges
-          (5 us) in parallel: 1.5 to 2 s. Memory on the peer: dict entries 66 + reverse index 25 +
-          names 60: ~150 bytes with distinct ids. `join_many` takes half the time, since the set,
-          the push and the merge work on whole tables; no event loop pause above 5 ms.
 Setup     Two processes. `1 x 100,000`: all clients in one channel. `10,000 x 10`: each client in
           one of 10,000 channels. `same ids`: the same ten clients in each of them. `memberships`
           joins one by one, `join-many` in one call, and `arrivals` also creates each client.

@@ -1,7 +1,5 @@
 """How much memory and garbage collection time does a membership cost in the set alone?
 
-Sketch    A channel -> client -> number entry is 66 bytes, or 80 to 100 with the reverse index. The
-          collector should not traverse tables of strings and numbers.
 Setup     One process, no node: the set of one owner is merged into that of another, in parts.
 Measures  Bytes that Python allocated for the merged copy; the time of a full collection.
 Excludes  The names, which both copies share.

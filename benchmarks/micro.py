@@ -1,9 +1,5 @@
 """What do the steps of a join, a merge, a publish and a read cost, one process, no peers?
 
-Sketch    MemberSet.join 5 us; merge 3 us a membership; encode a publication 1.5 us, decode it 4
-          us; a cached route 0.3 us; `members()` from the cache 0.3 us; `await publish` without a
-          member 4 us; a delivery to a local queue 0.3 us; the owner of a key 5 us, and 2 ms for the
-          first key after one of 1,000 members has changed.
 Setup     One process. The set, the codec and the engine by themselves; then a `Node` alone. Two
           nodes compare a pattern for each user with a channel for each, while new users arrive.
 Measures  Each step in a loop, garbage collector on, `--repeat` times: CPU time of the thread for

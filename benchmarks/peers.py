@@ -1,7 +1,5 @@
 """Run every question on crdtpubsub and on its alternatives.
 
-Sketch    Ahead of Redis, NATS, zenoh, pyre and Erlang pg wherever CPython and
-          ZeroMQ allow, close to bare batched ZeroMQ.
 Setup     Each node is a process, and servers are child processes on free ports. Everything runs in
           a private network namespace where possible (as root, or with user namespaces). Each system
           is tuned as its manual recommends: pipelines, uvloop, BLOCK, batching.

@@ -1,7 +1,5 @@
 """How long from `publish` on one node to a reader on another, at 1,000 messages a second?
 
-Sketch    Publish 10 us, a hop to the I/O thread 40 us, TCP 30 us, the I/O thread there 40 us,
-          decode 10 us, a hop to the reader 40 us: ~170 us, against ~130 us bare: a ratio of 1.3.
 Setup     Two processes, one channel, one member. The publisher follows a fixed schedule and sends
           overdue messages at once.
 Measures  One way: from just before `publish()` to the moment the reader has the unpacked message.

@@ -1,8 +1,5 @@
 """How many messages a second from one process to one and to four others, loopback TCP?
 
-Sketch    Publisher: pack 0.5 us, route and lock 1 us, outbox 0.3 us, `await` 0.3 us: ~3 us; the
-          receiver: envelope 1 us, Message 0.5 us, queue 0.3 us, `async for` 1 us, unpack 0.7 us:
-          ~4 us. So 250 k/s at 100 B; bare batched ~1 M/s; a ratio of 0.25 to 0.3 untuned.
 Setup     One publisher process, 1 or 4 receiver processes with one member each. Receivers use the
           system's fastest API, which is `handle` for ours. In `plain-loop` ours use `async for`, as
           most programs do; the table compares that with the others' `throughput`.

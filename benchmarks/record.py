@@ -1,6 +1,5 @@
 """The recorded run: the figures of docs/performance.md and of the README, by one command.
 
-Sketch    About 20 minutes on 2 cores, half of them for the headline comparisons.
 Setup     The parts run one after the other in their own processes. Keep the machine otherwise idle.
           A part that fails leaves dashes on the pages, until `--only` runs it again.
 Measures  See the module of each part.
@@ -8,9 +7,9 @@ Run       python -m benchmarks.record
           python -m benchmarks.record --quick --into /tmp/tried    # does all of it run?
           python -m benchmarks.record --only growth,election       # some parts again
           python -m benchmarks.record --pages                      # no run: pages from the files
-Prints    Each part and its duration. Writes PART.jsonl, comparison.md, headlines.svg and
-          releases/VERSION.json into `--into`. With the default, docs/benchmarks, it also updates
-          the text between the markers in docs/performance.md and README.md.
+Prints    Each part and its duration. Writes PART.jsonl into `--into`. With the default,
+          docs/benchmarks, it also updates the text between the markers in docs/performance.md and
+          README.md.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ from typing import Final
 
 from benchmarks.harness.output import ROOT, facts, log, parser, warn_if_busy
 from benchmarks.harness.question import names_of
-from benchmarks.regress import VERSION
-from benchmarks.report.pages import compared, filled, rewritten
-from benchmarks.report.plots import draw
-from benchmarks.report.table import markdown
+from benchmarks.report.pages import filled, rewritten
 from benchmarks.suite import BENCHMARKS, run_module
 
 RECORDED: Final = ROOT / "docs" / "benchmarks"
 PAGES: Final = (ROOT / "docs" / "performance.md", ROOT / "README.md")
 
 PARTS: Final = {
-    "everyday": "workloads --cases rooms rooms-paced queue rpc rpc-64 churn",
+    "everyday": (
+        "workloads --cases rooms rooms-paced queue rpc rpc-64 presence presence-paced churn"
+        " --only nats,redis,redis-pipe,nats-ours,redis-ours"
+    ),
     "headlines": "peers --headlines",
-    "details": "peers --details --repeat 1 --give-up-s 15 --kill-give-up-s 10",
+    "details": "peers --details --give-up-s 15 --kill-give-up-s 10",
     "first_message": "first_message",
     "joins_bulk": "joins_bulk --only ours",
     "join_under_load": "join_under_load",
@@ -54,7 +53,6 @@ PARTS: Final = {
     "detection": "detection --kills 20 --silences 8",
     "cluster_size": "cluster_size --nodes --killed-of 40",
     "failure_traffic": "failure_traffic --nodes 10 100",
-    "regress": "regress",
 }
 """The name of a part and of its file -> its module and arguments."""
 
@@ -82,9 +80,6 @@ def main() -> int:
             page.write_text(rewritten(page.read_text("utf-8"), filled(page.name, into)), "utf-8")
     else:
         sys.stdout.write(filled(PAGES[0].name, into))
-    if lines := compared(into):
-        (into / "comparison.md").write_text(markdown(lines), "utf-8")
-        draw(lines, into / "headlines.svg")
     return int(bool(failed))
 
 
@@ -93,11 +88,8 @@ def run_part(part: str, into: Path, *, quick: bool) -> bool:
     module, *arguments = PARTS[part].split()
     if quick:
         # Of an option that is given twice, the last counts.
-        smallest = {"peers": "--quick --repeat 1", "regress": "--repeat 1"}.get(module)
-        arguments += (smallest or BENCHMARKS[module].smallest).split()
-    if module == "regress":
-        release = into / "releases" / f"{VERSION}.json"
-        return run_module(module, *arguments, "--out", str(release), out=2)
+        smallest = "--quick --repeat 1" if module == "peers" else BENCHMARKS[module].smallest
+        arguments += smallest.split()
     with (into / f"{part}.jsonl").open("w", encoding="utf-8") as out:
         return run_module(module, *arguments, out=out.fileno())
 

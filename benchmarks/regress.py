@@ -1,11 +1,10 @@
 """Did anything get slower? Ratios to bare ZeroMQ in the same run, in a file for each release.
 
-Sketch    Seven figures, alternating crdtpubsub and the baseline, three times: under two minutes.
 Setup     Smaller cases of the questions that `benchmarks.peers` runs.
 Measures  The ratio for each figure: the median of the repeats, with their range as the noise.
 Excludes  Absolute figures, which depend on the machine.
 Compares  crdtpubsub with the baseline; with --compare, two files.
-Run       python -m benchmarks.regress --out docs/benchmarks/releases/VERSION.json
+Run       python -m benchmarks.regress --out benchmarks/releases/VERSION.json
           python -m benchmarks.regress --compare OLD.json NEW.json
 Prints    One line per figure. With --compare: regressions beyond noise, and exit code 1 if any.
 """
@@ -105,7 +104,7 @@ def _noise(of: Mapping[str, Any]) -> float:
 def main() -> int:
     cli = parser(__doc__)
     cli.add_argument("--compare", nargs=2, type=Path, metavar=("OLD", "NEW"))
-    cli.add_argument("--out", type=Path, help=f"docs/benchmarks/releases/{VERSION}.json")
+    cli.add_argument("--out", type=Path, help=f"benchmarks/releases/{VERSION}.json")
     cli.add_argument("--repeat", type=int, default=3)
     args = cli.parse_args()
     if args.compare:
@@ -114,7 +113,7 @@ def main() -> int:
         for line in found or ["nothing got worse beyond noise"]:
             print(line)
         return int(bool(found))
-    out: Path = args.out or Path(f"docs/benchmarks/releases/{VERSION}.json")
+    out: Path = args.out or Path(f"benchmarks/releases/{VERSION}.json")
     release = measured(args.repeat)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(release, indent=1) + "\n", encoding="utf-8")

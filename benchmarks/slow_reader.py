@@ -1,8 +1,5 @@
 """How do peers that stop reading affect the publisher and a healthy peer?
 
-Sketch    A stopped process takes 1 MB messages until its outbox is full (16 MiB) or its publisher
-          was refused; five of them share 64 MiB. A healthy peer's messages pass through another
-          outbox, so only the CPU of making 1 MB messages is felt: p99 within 10 %.
 Setup     One publisher, one healthy reader, and five stopped (SIGSTOP) processes with a member
           each. The publisher sends 500 small messages per second to the reader. In the loaded phase
           it also sends 40 messages of 1 MB per second to the stopped peers in turn, without

@@ -1,7 +1,5 @@
 """What do everyday workloads cost, beside NATS and Redis, with the broker's CPU time included?
 
-Sketch    Rooms, headers, jobs and requests should cost about as much CPU time as on NATS, and no
-          option more than four times a plain channel.
 Setup     Each run has new processes, a new broker on loopback, and a warm-up. All clients use their
           default settings and asyncio's own loop. Every reader decodes every payload. Our nodes use
           Unix sockets. The systems take turns. `workload/cases.py` lists the cases.

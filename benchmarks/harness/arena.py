@@ -136,7 +136,7 @@ def _nats(port: int, scratch: Path) -> list[str]:
         f"listen: 127.0.0.1:{port}\nmax_pending: 1073741824\nwrite_deadline: '60s'\n",
         encoding="ascii",
     )
-    return ["nats-server", "-c", str(config)]
+    return ["nats-server", "-c", str(config), "--jetstream", "--store_dir", str(scratch)]
 
 
 SERVERS = {"redis-server": _redis, "nats-server": _nats}

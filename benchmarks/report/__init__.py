@@ -1,1 +1,1 @@
-"""Tables, plots and documentation pages, rendered from JSON lines."""
+"""Tables and documentation pages, rendered from JSON lines."""

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.report.table import DETAILS, HEADLINES, Lines, machine, number, summary
+from benchmarks.report.table import DETAILS, HEADLINES, Lines, machine, number, summary, versions
 from benchmarks.systems.registry import OURS
 
 BEGIN, END = "<!-- performance:begin -->\n", "<!-- performance:end -->\n"
@@ -35,14 +35,10 @@ def rewritten(text: str, figures: str) -> str:
     return before + begin + figures + end + after
 
 
-def compared(into: Path) -> list[dict[str, Any]]:
-    """Return the recorded lines of `benchmarks.peers`."""
-    return _read([*into.glob("headlines.jsonl"), *into.glob("details.jsonl")])
-
-
 def filled(page: str, into: Path) -> str:
     """Return the generated text of the page with that file name, from the lines in `into`."""
-    lines, peers = _read(sorted(into.glob("*.jsonl"))), compared(into)
+    lines = _read(sorted(into.glob("*.jsonl")))
+    peers = _read([*into.glob("headlines.jsonl"), *into.glob("details.jsonl")])
     texts, figures = _texts(lines, peers), {}
     texts |= {f"{path.stem} machine": machine(_read([path])) for path in into.glob("*.jsonl")}
     for line in (*lines, *peers):  # a case that two parts measure agrees with the tables
@@ -72,6 +68,7 @@ def _texts(lines: Lines, peers: Lines) -> dict[str, str]:
 
     return {
         "machine": machine(lines),
+        "versions": versions(lines),
         "headlines": summary(peers, HEADLINES),
         "details": summary(peers, DETAILS),
         "runs": runs("latency"),

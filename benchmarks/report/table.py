@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from benchmarks.systems.registry import OURS, SYSTEMS
@@ -17,37 +17,6 @@ COLUMNS: Final = ("ours", "ours with a secret", "Redis", "NATS", "zenoh", "bare 
 
 
 @dataclass(frozen=True)
-class Target:
-    """A target for crdtpubsub: an absolute or relative limit, and the systems to beat."""
-
-    limit: float | None = None
-    of: str = ""
-    """The system that the limit is a multiple of; empty: the limit is absolute."""
-
-    higher: bool = False
-    """Whether more is better."""
-
-    ahead: Sequence[str] = ()
-
-    def __str__(self) -> str:
-        parts = [f"ahead of {', '.join(self.ahead)}"] if self.ahead else []
-        if self.limit is not None:
-            limit = f"{self.limit:g}x {self.of}" if self.of else number(self.limit)
-            parts.insert(0, f"{'≥' if self.higher else '≤'} {limit}")
-        return ", ".join(parts)
-
-    def reached(self, cells: Mapping[str, Mapping[str, Any]], key: str) -> bool | None:
-        """Return whether the target is met, or None if a system that it names has no result."""
-        sign, values = -1 if self.higher else 1, {}
-        for name in filter(None, (OURS, self.of, *self.ahead)):
-            if (value := _value(cells, name, key)) is None:
-                return None
-            values[name] = sign * value  # less is better
-        within = self.limit is None or values[OURS] <= self.limit * values.get(self.of, sign)
-        return within and all(values[OURS] < values[name] for name in self.ahead)
-
-
-@dataclass(frozen=True)
 class Line:
     """A row of the table: one number of one case."""
 
@@ -55,119 +24,78 @@ class Line:
     case: str
     key: str
     label: str
-    floor: str = ""
+    floor: str = "bare"
     """The baseline system."""
 
-    target: Target | None = None
 
-
-_SEEN: Final = Target(1.5, "bare")
 _ONE: Final = "1 x 100,000"
 _MANY: Final = "10,000 x 10"
 _WHILE: Final = "100,000, 100 joins/s"
 
-_READS: Final = Target(3_000_000, higher=True)
-
-_ZENOH: Final = Target(higher=True, ahead=("zenoh",))
-_LONG: Final = Target(0.8, "zenoh", higher=True)
-_BROKERS: Final = ("redis", "nats")
-
 HEADLINES: Final = (
+    Line("latency", "1,000/s", "p50_us", "latency, p50, µs"),
+    Line("latency", "1,000/s", "p99_us", "latency, p99, µs"),
+    Line("join", "seen elsewhere, each 4 ms", "join_p50_us", "join until seen, p50, µs"),
     *(
-        Line("latency", "1,000/s", f"{p}_us", f"latency, {p}, µs", "bare", target)
-        for p, target in (
-            ("p50", Target(1.2, "bare", ahead=_BROKERS)),
-            ("p99", Target(ahead=_BROKERS)),
+        Line(question, case, "per_s", f"{label}, messages/s", "bare-batched")
+        for question, case, label in (
+            ("throughput", "1->1 100 B", "100 B, 1→1"),
+            ("plain-loop", "1->1 100 B", "100 B, `async for`"),
+            ("throughput", "1->4 100 B", "100 B, 1→4"),
+            ("throughput", "1->1 4 KiB", "4 KiB, 1→1"),
+            ("throughput", "1->4 4 KiB", "4 KiB, 1→4"),
         )
     ),
-    Line(
-        *("join", "seen elsewhere, each 4 ms", "join_p50_us", "join until seen, p50, µs", "bare"),
-        Target(ahead=("redis-set", "zenoh")),
-    ),
-    *(
-        Line(question, case, "per_s", f"{label}, messages/s", "bare-batched", target)
-        for question, case, label, target in (
-            (
-                "throughput",
-                "1->1 100 B",
-                "100 B, 1→1",
-                replace(_ZENOH, limit=0.5, of="bare-batched"),
-            ),
-            ("plain-loop", "1->1 100 B", "100 B, `async for`", _ZENOH),
-            ("throughput", "1->4 100 B", "100 B, 1→4", _ZENOH),
-            ("throughput", "1->1 4 KiB", "4 KiB, 1→1", _LONG),
-            ("throughput", "1->4 4 KiB", "4 KiB, 1→4", _LONG),
-        )
-    ),
-    Line("formation", "40 nodes", "ms", "40 nodes connect, ms", "", Target(0.6, "zenoh")),
-    Line("import", "the client", "cpu_ms", "import, CPU ms", "bare", Target(1, "redis")),
+    Line("formation", "40 nodes", "ms", "40 nodes connect, ms"),
+    Line("import", "the client", "cpu_ms", "import, CPU ms"),
 )
-"""The rows at the top of docs/performance.md."""
+"""The first comparison of docs/performance.md."""
 
 DETAILS: Final = (
-    Line(
-        *("fan-out", "1,000 subscribers", "per_s", "1,000 local subscribers, deliveries/s", "bare"),
-        Target(2_000_000, higher=True),
-    ),
-    Line("memberships", _ONE, "seconds", "100,000 joins until seen, s", "bare", Target(1.0)),
-    Line("members", "read", "thousand_per_s", "`members()` of 1,000, calls/s", "bare", _READS),
-    Line("kill", "owner of 1,000", "ms", "`SIGKILL` until seen, ms", "bare", Target(12)),
-    Line("stop", "owner of 1,000", "seconds", "`SIGSTOP` until seen, s", "", Target(8)),
+    Line("fan-out", "1,000 subscribers", "per_s", "1,000 local subscribers, deliveries/s"),
+    Line("memberships", _ONE, "seconds", "100,000 joins until seen, s"),
+    Line("members", "read", "thousand_per_s", "`members()` of 1,000, calls/s"),
+    Line("kill", "owner of 1,000", "ms", "`SIGKILL` until seen, 2 nodes, ms"),
+    Line("stop", "owner of 1,000", "seconds", "`SIGSTOP` until seen, 2 nodes, s"),
 )
-"""The second table of docs/performance.md."""
+"""The second comparison of docs/performance.md."""
 
 LINES: Final = (
     *HEADLINES,
     *DETAILS,
     *(
         Line(
-            "join",
-            "seen elsewhere",
-            f"{verb}_{p}_us",
-            f"{verb} until seen, quiet cluster, {p}, µs",
-            "bare",
-            _SEEN,
+            "join", "seen elsewhere", f"{verb}_{p}_us", f"{verb} until seen, quiet cluster, {p}, µs"
         )
         for verb in ("join", "leave")
         for p in ("p50", "p99")
     ),
-    Line(
-        "join",
-        "seen elsewhere, each ms",
-        "join_p50_us",
-        "join until seen, one each ms, p50, µs",
-        "bare",
-        _SEEN,
-    ),
-    Line("join", "seen elsewhere", "wire_bytes", "bytes of one join, TCP included", "bare"),
-    Line("memberships", _MANY, "seconds", f"{_MANY} joins until seen, s", "bare", Target(1.0)),
+    Line("join", "seen elsewhere, each ms", "join_p50_us", "join until seen, one each ms, p50, µs"),
+    Line("join", "seen elsewhere", "wire_bytes", "bytes of one join, TCP included"),
+    Line("memberships", _MANY, "seconds", f"{_MANY} joins until seen, s"),
     *(
-        Line("memberships", case, key, f"{case} joins: {label}", "bare", Target(limit))
+        Line("memberships", case, key, f"{case} joins: {label}")
         for case in (_ONE, _MANY)
-        for key, label, limit in (
-            ("bytes_each", "memory of each on the watching node, bytes", 190),
-            ("wire_bytes", "bytes of each on the wire, 26 of them names", 56),
+        for key, label in (
+            ("bytes_each", "memory of each on the watching node, bytes"),
+            ("wire_bytes", "bytes of each on the wire, 26 of them names"),
         )
     ),
+    Line("arrivals", _ONE, "seconds", "100,000 people arrive: a client and a join each, s"),
+    Line("members", "read", "ten_per_s", "`members()` of 10, calls/s"),
     Line(
-        *("arrivals", _ONE, "seconds", "100,000 people arrive: a client and a join each, s"),
-        *("bare", Target(1.0)),
+        "members-while-joined",
+        _WHILE,
+        "read_p99_ms",
+        "`members()` of 100,000 while 100/s join, p99, ms",
     ),
-    Line("members", "read", "ten_per_s", "`members()` of 10, calls/s", "bare", _READS),
-    Line(
-        *("members-while-joined", _WHILE, "read_p99_ms"),
-        *("`members()` of 100,000 while 100/s join, p99, ms", "bare", Target(20)),
-    ),
+    *(Line("formation", f"{n} nodes", "ms", f"{n} nodes connect, ms") for n in (2, 8, 16)),
     *(
-        Line("formation", f"{n} nodes", "ms", f"{n} new nodes until connected, ms", "", target)
-        for n, target in ((2, Target(50)), (8, Target(150)), (16, Target(300)))
-    ),
-    *(
-        Line("idle", nodes, key, f"idle, {nodes}: {label}", "", target)
-        for nodes, targets in (("3 nodes", (None, None)), ("10 nodes", (Target(200), Target(0.5))))
-        for key, label, target in (
-            ("bytes_per_s_link", "bytes/s on a link, TCP included", targets[0]),
-            ("cpu_percent", "CPU of a node, % of a core", targets[1]),
+        Line("idle", nodes, key, f"idle, {nodes}: {label}")
+        for nodes in ("3 nodes", "10 nodes")
+        for key, label in (
+            ("bytes_per_s_link", "bytes/s on a link, TCP included"),
+            ("cpu_percent", "CPU of a node, % of a core"),
         )
     ),
 )
@@ -210,7 +138,7 @@ def systems_of(row: Line) -> tuple[str, ...]:
     redis = (
         "redis-set" if row.question in SYSTEMS["redis"].cannot.keys() - {"plain-loop"} else "redis"
     )
-    return OURS, "ours-secret", redis, "nats", "zenoh", row.floor or "bare"
+    return OURS, "ours-secret", redis, "nats", "zenoh", row.floor
 
 
 def by_column(cases: ByCase, row: Line) -> dict[str, Mapping[str, Any]]:
@@ -220,7 +148,7 @@ def by_column(cases: ByCase, row: Line) -> dict[str, Mapping[str, Any]]:
 
 
 def summary(lines: Lines, rows: Sequence[Line]) -> str:
-    """Return a table for users: those of `COLUMNS` that ran, and no targets."""
+    """Return a table for users: those of `COLUMNS` that ran."""
     found = {row: by_column(by_case(lines), row) for row in rows}
     columns = [column for column in COLUMNS if any(of[column] for of in found.values())]
     body = [[row.label, *(_cell(of[c], row.key) for c in columns)] for row, of in found.items()]
@@ -233,8 +161,14 @@ def machine(lines: Lines) -> str:
     return "; ".join(dict.fromkeys(sentence.format_map(line["facts"]) for line in lines))
 
 
+def versions(lines: Lines) -> str:
+    """List the versions of the libraries and servers that ran."""
+    each = ({"libzmq": x["facts"]["libzmq"], **x["facts"].get("versions", {})} for x in lines)
+    return ", ".join(dict.fromkeys(" ".join(pair) for found in each for pair in found.items()))
+
+
 def markdown(lines: Lines) -> str:
-    """Return a page with the facts, every system and target, and why cells are empty."""
+    """Return a page with the facts, every system, and why cells are empty."""
     cases, facts = by_case(lines), [line["facts"] for line in lines]
     names = [name for name in SYSTEMS if any(name in of for of in cases.values())]
     body = [
@@ -242,14 +176,12 @@ def markdown(lines: Lines) -> str:
             row.label,
             *(_cell(of.get(name, {}), row.key) for name in names),
             ratio(of, row.key, row.floor),
-            *_target(row, of),
         ]
         for row in LINES
         for of in [cases.get((row.question, row.case), {})]
         if any(row.key in line.get("numbers", {}) for line in of.values())
     ]
     commits = dict.fromkeys(f"{fact['commit']} on {fact['date']}" for fact in facts)
-    versions = dict.fromkeys(" ".join(pair) for fact in facts for pair in fact["versions"].items())
     loads = [fact["load"][0] for fact in facts]
     reasons = dict.fromkeys(
         f"- {line['benchmark']}, {line['system']}: {reason}"
@@ -261,8 +193,8 @@ def markdown(lines: Lines) -> str:
         "# Comparison with other systems",
         f"Commit {', '.join(commits)}; {machine(lines)}.",
         f"Load average {min(loads)} to {max(loads)}, including the benchmark.",
-        f"Versions: libzmq {facts[0]['libzmq']}, {', '.join(versions)}.",
-        _table(["same work", *names, "ours : floor", "target", "reached"], body),
+        f"Versions: {versions(lines)}.",
+        _table(["same work", *names, "ours : floor"], body),
         "The floor is bare-batched for throughput, and otherwise bare.",
         *(["Why a cell has no figure:", "\n".join(reasons)] if reasons else []),
     ]
@@ -272,13 +204,6 @@ def markdown(lines: Lines) -> str:
 def _table(heads: Sequence[str], body: Iterable[Sequence[str]]) -> str:
     head, *rows = (f"| {' | '.join(cells)} |" for cells in (heads, *body))
     return "\n".join([head, "|---" * len(heads) + "|", *rows])
-
-
-def _target(row: Line, of: Mapping[str, Mapping[str, Any]]) -> tuple[str, str]:
-    if row.target is None:
-        return "", ""
-    reached = row.target.reached(of, row.key)
-    return str(row.target), {True: "yes", False: "**no**", None: "-"}[reached]
 
 
 def _cell(line: Mapping[str, Any], key: str) -> str:

@@ -10,6 +10,7 @@ from benchmarks.systems import registry
 from benchmarks.systems.registry import OURS, System
 from benchmarks.workload import options
 from benchmarks.workload.integrations import django, emit
+from benchmarks.workload.presence import presence
 from benchmarks.workload.shapes import (
     blocking,
     churn,
@@ -81,6 +82,9 @@ CASES: Final = {
     "sync-publish": Case(blocking, 2, 30_000, REDIS, blocking=True),
     "sync-paced": Case(blocking, 2, 750, REDIS, blocking=True, per_s=500),
     "sync-rpc": Case(partial(blocking, request=True), 2, 1500, REDIS, blocking=True, tasks=1),
+    # The window keeps a user online until its watcher has seen it.
+    "presence": Case(presence, 5, 3000, BOTH, tasks=64, window=400),
+    "presence-paced": Case(presence, 5, 500, BOTH, per_s=200, window=400, warm_up=1),
     "churn": Case(churn, 8, 500, BOTH, tasks=1),
     "churn-2-nodes": Case(churn, 2, 500, NATS, tasks=1),
     "churn-10-tasks": Case(churn, 8, 1000, NATS, tasks=10),

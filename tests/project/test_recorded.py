@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.record import PAGES, PARTS, RECORDED
-from benchmarks.report.pages import BEGIN, END, MISSING, compared, filled
-from benchmarks.report.table import markdown
+from benchmarks.report.pages import BEGIN, END, MISSING, filled
 
 REGENERATE = "run: python -m benchmarks.record --pages"
 
@@ -20,10 +19,5 @@ def test_pages_match_the_recorded_run(page: Path) -> None:
     assert MISSING not in shown, "a part failed, or the template names a figure that none records"
 
 
-def test_comparison_matches_the_recorded_run() -> None:
-    shown = (RECORDED / "comparison.md").read_text("utf-8")
-    assert shown == markdown(compared(RECORDED)), REGENERATE
-
-
 def test_every_recorded_file_belongs_to_a_part() -> None:
-    assert {path.stem for path in RECORDED.glob("*.jsonl")} == set(PARTS) - {"regress"}
+    assert {path.stem for path in RECORDED.glob("*.jsonl")} == set(PARTS)

@@ -10,7 +10,7 @@ from benchmarks.harness.question import combined, run_case
 from benchmarks.harness.roles import channels_of, rows_of
 from benchmarks.harness.stats import percentile
 from benchmarks.peers import QUESTIONS
-from benchmarks.report.table import LINES, Target, markdown, number, ratio
+from benchmarks.report.table import LINES, markdown, number, ratio
 from benchmarks.systems.pg import term
 from benchmarks.systems.registry import FLOORS, OURS, SYSTEMS
 
@@ -78,30 +78,10 @@ def test_table_shows_losses_ratios_and_reasons() -> None:
         "-",
         "400 k (**7 lost**)",
         "0.50",
-        "≥ 0.5x bare-batched, ahead of zenoh",
-        "yes",
     ]
     assert "- throughput, redis-set: its messages are those of redis" in text
     assert "45000 after 60 s" in text
     assert "Commit abc" in text
-
-
-def test_target_is_reached_missed_or_unknown() -> None:
-    def cells(**numbers: float | None) -> dict[str, dict[str, Any]]:
-        return {name: {"numbers": {"x": value}} for name, value in numbers.items()}
-
-    fast = Target(0.5, "bare", higher=True, ahead=("zenoh",))
-    assert fast.reached(cells(ours=50, bare=100, zenoh=49), "x") is True
-    assert fast.reached(cells(ours=49, bare=100, zenoh=40), "x") is False
-    assert fast.reached(cells(ours=60, bare=100, zenoh=60), "x") is False
-    assert fast.reached(cells(ours=60, bare=100), "x") is None
-    assert fast.reached(cells(ours=60, zenoh=50), "x") is None
-    late = Target(1.5, "bare")
-    assert late.reached(cells(ours=150, bare=100), "x") is True
-    assert late.reached(cells(ours=151, bare=100), "x") is False
-    assert Target(20).reached(cells(ours=20), "x") is True
-    assert Target(20).reached(cells(ours=None), "x") is None
-    assert (str(fast), str(late)) == ("≥ 0.5x bare, ahead of zenoh", "≤ 1.5x bare")
 
 
 def test_async_for_is_compared_with_the_throughput_of_the_others() -> None:
@@ -111,7 +91,7 @@ def test_async_for_is_compared_with_the_throughput_of_the_others() -> None:
         line(OURS, benchmark="plain-loop", numbers={"per_s": 400.0}),
         line("zenoh", benchmark="plain-loop", reason="see throughput"),
     ]
-    row = "| 100 B, `async for`, messages/s | 400 | 500 |  | ahead of zenoh | **no** |"
+    row = "| 100 B, `async for`, messages/s | 400 | 500 |  |"
     assert row in markdown(lines)
     assert "Why a cell has no figure" not in markdown(lines)
 
@@ -129,10 +109,7 @@ def test_ratio_is_empty_without_a_baseline() -> None:
 def test_table_rows_refer_to_known_cases() -> None:
     for row in LINES:
         assert row.case in QUESTIONS[row.question].cases
-        assert row.floor == "" or row.floor in FLOORS
-        if row.target is not None:
-            assert row.target.of in ("", *SYSTEMS)
-            assert set(row.target.ahead) <= set(SYSTEMS)
+        assert row.floor in FLOORS
     for question in QUESTIONS.values():
         assert set(question.slow) < set(question.cases)
 

@@ -121,7 +121,6 @@ def test_failing_part_does_not_lose_the_others(
     assert f"| {MISSING} times that without them |" in output.out
     assert re.search(r"a join takes \d+ Python calls", output.out)
     assert "| 50 |" in output.out
-    assert "| 50 |" in (tmp_path / "comparison.md").read_text("utf-8")
 
 
 def test_quick_run_does_not_overwrite_the_recorded_one(
