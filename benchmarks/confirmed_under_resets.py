@@ -6,8 +6,8 @@ Setup     A publisher and two receivers, each a process, each dialled through a 
           connections for half a second. Beside them unconfirmed messages, in a stream.
 Measures  Confirmed messages that were reported delivered but never received (`lost`), received
           twice by one client (`duplicated`), or received though refused (`unexpected`): all must be
-          0. `unknown` is counted separately. For unconfirmed messages, sent + unsent must equal
-          received + reported. A refused connection ends the hold, so some are lost.
+          0. `unknown` is counted separately. Each unconfirmed message must be received, or reported
+          as lost. A refused connection ends the hold, so some are lost.
 Excludes  Restarts of processes: tests/sim/test_confirmed.py has them.
 Compares  Nothing: no alternative gives such reports.
 Run       python -m benchmarks.confirmed_under_resets --messages 200000
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from random import Random
 from time import monotonic
 from typing import Any, Final
@@ -59,12 +59,8 @@ async def receiver(pipe: Pipe, port: int, advertise: str, seeds: list[str]) -> N
 
         readers = [asyncio.create_task(read_sure()), asyncio.create_task(read_loose())]
         pipe.send(node.id)
-        while (asked := await pipe.receive_async(1e6)) is not None:
-            counters = node.stats().counters
-            if asked == "account":
-                pipe.send((counters["publications_received"], counters.get("publications_lost", 0)))
-            else:
-                pipe.send((dict(seen), got[LOOSE], dict(counters)))
+        while await pipe.receive_async(1e6) is not None:
+            pipe.send((dict(seen), got[LOOSE], node.stats().counters.get("publications_lost", 0)))
         for reader in readers:
             reader.cancel()
 
@@ -78,7 +74,7 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
         await node.wait_for(LOOSE, receivers, timeout=60)
         pipe.send("ready")
         messages: int = await pipe.receive_async()
-        told: dict[str, bytearray] = {}  # owner -> by number, what its receipt says
+        told = defaultdict[str, bytearray](lambda: bytearray(messages))  # outcomes, by owner
         numbers = iter(range(messages))
         began = monotonic()
 
@@ -94,8 +90,7 @@ async def publisher(pipe: Pipe, port: int, advertise: str, receivers: int) -> No
                 receipt = await confirmed(number)
                 for owner, outcome in receipt.owners.items():
                     word = "refused" if outcome.refused else str(outcome)
-                    outcomes = told.setdefault(owner, bytearray(messages))
-                    outcomes[number] = OUTCOMES.index(word)
+                    told[owner][number] = OUTCOMES.index(word)
 
         async def stream() -> None:
             while True:
@@ -165,16 +160,11 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
         for proxy in proxies:
             proxy.mend()
             await proxy.listen()
-        unsettled = await settled(talker, list(listeners.values()))
-        verdict: Counter[str] = Counter(unaccounted=unsettled)
-        for owner, listener in listeners.items():
-            listener.send("all")
-            counts, loose, counters = await listener.receive_async()
-            judge(verdict, told.get(owner, bytes(messages)), counts)
-            verdict["loose_received"] += loose
-            verdict["loose_lost_reported"] += counters.get("publications_lost", 0)
-        talker.send("stats")
-        stats = await talker.receive_async()
+        until = monotonic() + 30.0
+        while (verdict := await tally(talker, listeners, told))["unaccounted"]:
+            if monotonic() > until:
+                break
+            await asyncio.sleep(0.2)
     for proxy in proxies:
         await proxy.close()
     return {
@@ -184,28 +174,27 @@ async def measure(messages: int, receivers: int, every_s: float, seed: int) -> d
         "took_s": round(took_s, 1),
         "faults": dict(sorted(seen.items())),
         **verdict,
-        "loose_sent": stats["publications_sent"],
-        "loose_unacknowledged": stats["publications_unacknowledged"],
-        "loose_unsent": stats["publications_unsent"],
-        "said_again": stats.get("confirmed_said_again", 0),
     }
 
 
-async def settled(talker: Child, listeners: list[Child]) -> int:
-    """Wait until unconfirmed messages are received or reported lost; return how many are not."""
-    missing = 1
-    until = monotonic() + 30.0
-    while missing and monotonic() < until:
-        await asyncio.sleep(0.2)
-        accounted = 0
-        for listener in listeners:
-            listener.send("account")
-            accounted += sum(await listener.receive_async())
-        talker.send("stats")
-        stats = await talker.receive_async()
-        # Unsent messages have numbers too, so the receivers count them as lost.
-        missing = stats["publications_sent"] + stats["publications_unsent"] - accounted
-    return missing
+async def tally(talker: Child, listeners: dict[str, Child], told: dict[str, bytes]) -> Counter[str]:
+    """Compare what was sent with what has been received, or reported as lost, so far."""
+    verdict: Counter[str] = Counter()
+    for owner, listener in listeners.items():
+        listener.send("counts")
+        counts, loose, reported = await listener.receive_async()
+        judge(verdict, told[owner], counts)
+        verdict.update(loose_received=loose, reported_lost=reported)
+    talker.send("stats")
+    stats = await talker.receive_async()
+    for name in ("sent", "unacknowledged", "unsent", "resent"):
+        verdict[f"loose_{name}"] = stats[f"publications_{name}"]
+    # Receivers count the numbers that they miss, of any kind, including those of unsent messages.
+    # Only a refused message may have had no number.
+    missing = verdict["loose_sent"] + verdict["loose_unsent"] - verdict["loose_received"]
+    missing += verdict["unknown"] - verdict["unknown_received"] - verdict["reported_lost"]
+    verdict["unaccounted"] = 0 if -verdict["refused"] <= missing <= 0 else missing
+    return verdict
 
 
 def judge(verdict: Counter[str], told: bytes, counts: dict[int, int]) -> None:

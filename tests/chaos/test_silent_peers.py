@@ -9,6 +9,7 @@ from typing import Final
 import pytest
 
 from crdtpubsub import Config
+from crdtpubsub.links.outbox import WINDOW_MIN_BYTES
 from crdtpubsub.support.speedups import FREE_THREADED
 from tests.chaos.schedule import Rules, between
 from tests.chaos.streaming import MODULE
@@ -94,9 +95,11 @@ class DirectCluster(Cluster):
 )
 @async_test
 async def test_silent_peers_stay_within_the_budget(
-    peers: int, budget_mib: int, size_bytes: int, count: int
+    peers: int, budget_mib: int, size_bytes: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each silent peer has its own channel, so their queues share no message."""
+    # The publisher and the I/O thread both encode, and glibc would keep freed memory for each.
+    monkeypatch.setenv("MALLOC_ARENA_MAX", "1")
     channels = [f"room-{number}" for number in range(peers)]
     config = {"outboxes_bytes_max": budget_mib * MIB, "resume_s": 600.0}
     async with DirectCluster() as cluster:
@@ -125,6 +128,8 @@ async def test_silent_peers_stay_within_the_budget(
         await assert_read_all(b, {a.id: count})
         assert await heard(b, "gaps") == 0
         assert burst["waits"] < peers / 2, "silent peers share a wait"
-        assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB + size_bytes
+        # When a peer is hidden, its send window returns to the queue. The next message trims that.
+        excess_bytes = size_bytes + peers * WINDOW_MIN_BYTES
+        assert budget_mib * MIB / 2 < burst["peak"] <= budget_mib * MIB + excess_bytes
         assert grown <= budget_mib * MIB + SLACK_BYTES
         await asyncio.gather(*(host.kill() for host in hosts))

@@ -675,8 +675,10 @@ def test_three_hundred_dead_or_foreign_endpoints_are_cheap(make: Make) -> None:
     for b in foreign:
         a.connect(b.bind(ANY))
     quiet(a, 15.0)
-    cpu_s, start_s = time.process_time(), time.monotonic()
+    before, cpu_s, start_s = a.stats["handshakes_failed"], time.process_time(), time.monotonic()
     quiet(a, max(10, scaled(10)))
-    percent = 100 * (time.process_time() - cpu_s) / (time.monotonic() - start_s)
-    print(f"and 30 with another secret, both ends: {percent:.2f} % CPU")
-    assert percent < 5.0
+    # The handshakes are the cost. Their CPU time depends on the machine, but not their rate.
+    per_s = (a.stats["handshakes_failed"] - before) / (time.monotonic() - start_s) / len(foreign)
+    print(f"an endpoint with another secret: {per_s:.2f} handshakes a second")
+    assert 0 < per_s < 0.7, "two secrets every 5 s"
+    assert time.process_time() - cpu_s < (time.monotonic() - start_s) / 5, "a thread spins"
