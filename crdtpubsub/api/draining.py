@@ -37,6 +37,12 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
             left_s = flush_at - monotonic()
             await wait_until(runtime.bell, drain.seal_if_idle, timeout_s=left_s, again_s=POLL_S)
         except TimeoutError:
+            drain.warn_of_busy_loops()
+            with suppress(TimeoutError):
+                left_s = (began_at + timeout_s - monotonic()) / 2
+                await wait_until(
+                    runtime.bell, drain.stop_services, timeout_s=left_s, again_s=POLL_S
+                )
             drain.seal()
         runtime.request_acks()
         with suppress(TimeoutError):

@@ -149,7 +149,7 @@ class Service:
                 log.bell, lambda: log.dropped or log.copied >= log.progress, timeout_s=timeout_s
             )
         except TimeoutError:
-            self._warn_of_loss(log, "no copy is complete yet; copying continues while it runs")
+            self._warn_of_loss(log, f"its copies were not complete after {HANDOVER_S:g} s")
         if log.targets == [] and not self._keep_copies:  # a server may well be the only one
             self._warn_of_loss(log, "no other node with Streams keeps a copy")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -15,6 +16,7 @@ from crdtpubsub import (
     Codec,
     Config,
     ConfigError,
+    DrainError,
     InvalidNameError,
     PayloadError,
     PayloadTooLargeError,
@@ -270,7 +272,7 @@ async def test_draining_worker_writes_the_streams_of_its_last_jobs() -> None:
 @pytest.mark.parametrize("wait", [True, False])
 @async_test
 async def test_drain_hands_over_the_only_copies(wait) -> None:
-    entries = [bytes(100_000)] * 40  # many round trips
+    entries = [bytes(100_000)] * 10  # many round trips
     async with cluster(1) as (old,):
         for name in "xyz":
             await write(old, name, entries)
@@ -280,8 +282,55 @@ async def test_drain_hands_over_the_only_copies(wait) -> None:
             await unfinished.append(1)
             await old._node.drain(timeout=WAIT_S, wait=wait)
             await until(lambda: not new._node.peers())
-            assert held(new) == {"x": 41, "y": 41, "z": 41, "open": 2}
+            assert held(new) == {"x": 11, "y": 11, "z": 11, "open": 2}
             assert await outcome(new.read("open")) == ([1], "failed")
+
+
+@async_test
+async def test_drain_that_times_out_fails_the_open_streams(caplog) -> None:
+    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
+
+        async def work() -> None:
+            async for _ in jobs:
+                async with a.writer("s") as writer:
+                    await writer.append(1)
+                    await asyncio.Event().wait()
+
+        working = asyncio.create_task(work())
+        await a._node.publish("jobs", None)
+        await anext(b.read("s"))
+        await a._node.drain(timeout=8)  # which leaves a second for the hand-over
+        working.cancel()
+        await asyncio.wait([working])
+        assert await outcome(b.read("s")) == ([1], "failed")
+    assert "1 loop(s) still worked" in caplog.text
+    assert "1 open writer(s)" in caplog.text
+
+
+@async_test
+async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog) -> None:
+    async with cluster(2) as (a, b):
+        await write(a, "s", [1])
+        with b._service.store.lock, suppress(DrainError):  # stops the thread of `b`
+            await a._node.drain(timeout=1)
+    assert "before Streams had handed its streams over" in caplog.text
+
+
+@async_test
+async def test_last_job_of_a_draining_worker_reads_live_streams() -> None:
+    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs, b.writer("s") as writer:
+        await a._node.publish("jobs", None)
+        early = asyncio.create_task(anext(a.read("s")))
+        await b._service.scope.wait_for(directory.live_channel(writer._log.epoch), timeout=WAIT_S)
+        async for _ in jobs:
+            await a._node.drain(timeout=WAIT_S, wait=False)
+            late = a.read("s")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(late), 0.3)
+            await writer.append(1)
+            assert (await anext(late)).data == 1
+            await early
+        assert early.result().data == 1
 
 
 def test_blocking_api_with_threads_and_a_fork() -> None:

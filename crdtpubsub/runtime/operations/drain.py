@@ -71,27 +71,40 @@ class Drain:
         Return whether they are refused. One transaction checks and refuses, so that no loop can
         take an item in between.
         """
-        services = self.services.copy()
+        has_services = bool(self.services)
 
         def operation() -> bool:
             idle = not (
                 self._busy_loops() or self._unanswered() or self._core.leader_jobs.awaited()
             )
-            if idle and not services:
+            if idle and not has_services:
                 self._core.status.seal()
             return idle
 
         if not self._core.submit(operation, while_sealed=True):
             return False
-        for stop in services:
+        self.stop_services()
+        return not has_services
+
+    def stop_services(self) -> bool:
+        """Ask the services to stop; return whether all have."""
+        for stop in self.services.copy():
             stop()
-        return not services
+        return not self.services
 
     def seal(self) -> None:
-        """Refuse new messages, and warn of the loops that have not finished."""
+        """Refuse new messages, although the work is not finished."""
         core = self._core
+        if self.services:
+            text = (
+                "%s: drain timed out before Streams had handed its streams over; they may be lost"
+            )
+            log.warning(text, core.status.name)
         core.submit(core.status.seal, while_sealed=True)
         core.leader_jobs.give_up(core.status.name)
+
+    def warn_of_busy_loops(self) -> None:
+        core = self._core
         if busy := core.submit(self._busy_loops, while_sealed=True):
             log.warning(
                 "%s: drain timed out while %d loop(s) still worked, with %d unread message(s), for "
