@@ -17,7 +17,7 @@ from urllib.request import Request, urlopen
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidMessage
 
-from tests.cluster.cluster import ROOT, STRICT, without_slowness
+from tests.cluster.cluster import ROOT, STRICT, without_losses, without_slowness
 from tests.support.systems import WINDOWS
 
 WAIT_S: Final = 60.0
@@ -25,7 +25,7 @@ WAIT_S: Final = 60.0
 
 @asynccontextmanager
 async def running(
-    *command: str, strict: bool = True, quiet: bool = True, **environ: str
+    *command: str, strict: bool = True, quiet: bool = True, lossy: bool = False, **environ: str
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process of the project; a `quiet` one has nothing to complain about."""
     process = await asyncio.create_subprocess_exec(
@@ -42,7 +42,7 @@ async def running(
         if process.returncode is None:
             process.terminate()
         async with asyncio.timeout(WAIT_S):
-            said = without_slowness((await errors)[1].decode())
+            said = (without_losses if lossy else without_slowness)((await errors)[1].decode())
         assert not quiet or not said, said
     finally:
         with suppress(ProcessLookupError, PermissionError):  # the latter: macOS, for zombies

@@ -45,9 +45,9 @@ def uvicorn(port: int, *options: str) -> tuple[str, ...]:
     return ("-m", "uvicorn", "--log-level", "error", "--port", str(port), *options, APPLICATION)
 
 
-async def command(text: str, *, strict: bool = True, quiet: bool = True, code: int = 0) -> None:
+async def command(text: str, *, strict: bool = True, lossy: bool = False, code: int = 0) -> None:
     """Run that after the project was set up, as a management command, and wait for its end."""
-    async with running("-c", SETUP + text, strict=strict, quiet=quiet) as process:
+    async with running("-c", SETUP + text, strict=strict, lossy=lossy) as process:
         async with asyncio.timeout(WAIT_S):
             assert await process.wait() == code
 
@@ -119,7 +119,7 @@ async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> Non
                         await dan.send('"new"')
                         assert await next_text(ann) == await next_text(dan) == "new"
                 # It warns of its message for the hung worker, unless that is already hidden.
-                await command("say('command')", quiet=False)
+                await command("say('command')", lossy=True)
                 assert await next_text(ann) == "command"
             finally:
                 os.kill(hanging.pid, signal.SIGCONT)
