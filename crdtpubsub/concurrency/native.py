@@ -143,8 +143,8 @@ class Thread(Protocol):
 def thread(target: Callable[[], object], name: str) -> Thread:
     """Return a native daemon thread that is not started yet."""
     if has_greenlets():
-        # gevent imports this for its first hub, and two threads that do so at once can deadlock.
-        _ = sys.modules["gevent"].config.loop
+        # The first hub imports modules, and two threads that import one deadlock on gevent's locks.
+        sys.modules["gevent"].get_hub()
         return _RawThread(target)
     return threading.Thread(target=target, name=name, daemon=True)
 

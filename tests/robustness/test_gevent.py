@@ -101,6 +101,22 @@ with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("logs") as logs:
 print("done")
 """
 
+FIRST_HUB = """
+import asyncio, sys, time
+from crdtpubsub.concurrency.native import thread
+
+def use_gevent():
+    time.sleep(0.001)
+    asyncio.run(asyncio.sleep(0.001))
+    print(set(sys.modules) - imported or "done")
+
+native = thread(use_gevent, "native")
+imported = set(sys.modules)
+native.start()
+native.join()
+"""
+"""Two threads that import one module deadlock on gevent's locks, so a native one imports none."""
+
 CHANNEL_LAYER = """
 import asyncio, gevent, os, threading
 from asgiref.sync import async_to_sync
@@ -146,8 +162,8 @@ print("done")
 
 @pytest.mark.parametrize(
     "work",
-    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, CHANNEL_LAYER],
-    ids=["wait", "fork", "signal", "log", "django"],
+    [WORK, SUBPROCESSES, CLOSE_IN_THE_HUB, LOG_HANDLER, FIRST_HUB, CHANNEL_LAYER],
+    ids=["wait", "fork", "signal", "log", "imports", "django"],
 )
 @pytest.mark.parametrize(
     "patch",
