@@ -105,8 +105,10 @@ def test_dockerfile_copies_what_its_installation_needs(tmp_path: Path) -> None:
     project.run("test -x venv/bin/crdtpubsub && test -f ../image/app.py")
 
 
-def test_readme_names_only_extras_that_exist() -> None:
+def test_extras_of_the_readme_and_of_earlier_releases_exist() -> None:
+    released = {"bench", "broadcaster", "cli", "dev", "django", "docs", "examples", "metrics"}
+    released |= {"nightly", "portable", "schemas", "socketio"}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     named = set(re.findall(r"`(\w+)`", SECTION.partition("Extras")[2]))
     assert named
-    assert named <= project["optional-dependencies"].keys()
+    assert named | released <= project["optional-dependencies"].keys()
