@@ -104,11 +104,13 @@ async def test_password(kind, caplog):
             assert broker.url in error
             assert "auth" in error or "password" in error
         async with Node(broker=url) as node:
-            broker.kill()
-            await until(lambda: "keeps trying" in caplog.text)
-            await asyncio.to_thread(broker.start)
-            await until(lambda: re.search(r"WARNING .*: connected to ", caplog.text))
-            assert "s3cr" not in f"{caplog.text} {node!r} {node.stats()}"
+            for _ in range(3):  # each outage is logged, also one with the same cause
+                broker.kill()
+                await until(lambda: "keeps trying" in caplog.text)
+                await asyncio.to_thread(broker.start)
+                await until(lambda: re.search(r"WARNING .*: connected to ", caplog.text))
+                assert "s3cr" not in f"{caplog.text} {node!r} {node.stats()}"
+                caplog.clear()
 
 
 @pytest.mark.parametrize("kind", KINDS)

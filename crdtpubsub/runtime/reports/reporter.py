@@ -78,6 +78,7 @@ class Reporter:
         self._logs_losses = True
         self._broker_state: BrokerState | None = None
         self._warned_of_broker = False
+        self._broker_connects = 0  # distinguishes outages with the same cause
 
     def count(self, kind: str, subject: str, count: int = 1, text: str = "") -> None:
         """Count a frequent report, for its notice and its warning. Requires the lock."""
@@ -152,9 +153,10 @@ class Reporter:
             level = logging.WARNING if self._warned_of_broker else logging.INFO
             log.log(level, "%s: connected to %s", self._status.name, broker)
             self._warned_of_broker = False
+            self._broker_connects += 1
             return
         self.causes[broker] = state.why
-        if self.throttle.allows("broker", state.why):
+        if self.throttle.allows("broker", (self._broker_connects, state.why)):
             self._warned_of_broker = True
             self.warn(f"{state.why}; this node keeps trying, and holds its messages meanwhile")
 
