@@ -116,6 +116,18 @@ def test_messages_that_a_hung_peer_did_not_take_are_reported(
 
 
 @async_test
+async def test_close_does_not_report_a_slow_peer_as_down(caplog):
+    async with nodes(2) as (node, slow), slow.subscribe("room"):
+        await node.wait_for("room", timeout=WAIT_S)
+        core_of(node).close_max_s = 0.001
+        async with stalled(slow):
+            node.publish_nowait("room", None)
+            await node.close()
+    await until(lambda: "closed, and dropped" in caplog.text)
+    assert ": 1 for n1\n" in caplog.text
+
+
+@async_test
 async def test_forked_worker_may_start_a_node_while_a_message_waits() -> None:
     """The child must not take the event loop of its parent for its own."""
 

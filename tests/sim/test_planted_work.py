@@ -33,7 +33,7 @@ from tests.sim.test_planted_confirmed import duplicates_not_recognised
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
-WORLDS: Final = 40
+WORLDS: Final = 60
 
 
 def unknown_outcome_retried_elsewhere(patch: pytest.MonkeyPatch) -> None:

@@ -92,6 +92,11 @@ def test_holes_in_both_directions_cause_no_storm():
     assert summary.converged, summary.failure
 
 
+def test_messages_that_overtake_a_welcome_are_resent():
+    summary = run_world(36, work=True)
+    assert summary.converged, summary.failure
+
+
 def test_late_frame_after_a_purge_repeats_no_message() -> None:
     summary = run_world(3144)
     assert summary.converged, summary.failure
