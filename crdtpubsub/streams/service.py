@@ -210,8 +210,8 @@ class Service:
         if failed := [log for log in own if self.finish(log, "its Streams was closed")]:
             logger.warning(
                 "%s: Streams closed with %d open writer(s), such as %r, so their readers fail; "
-                "wait for the writers first. Inside the block of Streams, drain waits for those "
-                "in a loop over a subscription",
+                "let the writers finish first. A worker does so by calling drain before it closes "
+                "Streams",
                 self.scope.node.name,
                 len(failed),
                 failed[0].channel,

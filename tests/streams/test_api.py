@@ -308,6 +308,29 @@ async def test_drain_that_times_out_fails_the_open_streams(caplog) -> None:
 
 
 @async_test
+async def test_drain_that_times_out_passes_unread_requests_on() -> None:
+    async def work(streams, jobs) -> None:
+        async for job in jobs:
+            try:
+                async with streams.writer(job.data):
+                    await until(lambda: streams is b or a._service.store.closing)
+                await job.reply("done")
+            except ClosedError:
+                await job.reply("interrupted")
+
+    async with cluster(2) as (a, b), a._node.subscribe("jobs") as old, asyncio.TaskGroup() as tasks:
+        tasks.create_task(work(a, old))
+        calls = [b._node.request("jobs", name, timeout=WAIT_S) for name in "xyz"]
+        replies = asyncio.gather(*calls, return_exceptions=True)
+        await until(lambda: held(a) and old.client.pending == 2)
+        async with b._node.subscribe("jobs") as new:
+            tasks.create_task(work(b, new))
+            with suppress(DrainError):  # on a busy machine
+                await a._node.drain(timeout=4)
+            assert [reply.data for reply in (await replies)[1:]] == ["done", "done"]
+
+
+@async_test
 async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog) -> None:
     async with cluster(2) as (a, b):
         await write(a, "s", [1])
@@ -320,15 +343,14 @@ async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog) -> No
 async def test_last_job_of_a_draining_worker_reads_live_streams() -> None:
     async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs, b.writer("s") as writer:
         await a._node.publish("jobs", None)
-        early = asyncio.create_task(anext(a.read("s")))
+        early, reader = asyncio.create_task(anext(a.read("s"))), a.read("s")
         await b._service.scope.wait_for(directory.live_channel(writer._log.epoch), timeout=WAIT_S)
         async for _ in jobs:
             await a._node.drain(timeout=WAIT_S, wait=False)
-            late = a.read("s")
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(anext(late), 0.3)
+            late = asyncio.create_task(anext(reader))
+            await until(lambda: reader._source)  # it has caught up
             await writer.append(1)
-            assert (await anext(late)).data == 1
+            assert (await late).data == 1
             await early
         assert early.result().data == 1
 

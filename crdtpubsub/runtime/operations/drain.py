@@ -88,7 +88,9 @@ class Drain:
 
     def stop_services(self) -> bool:
         """Ask the services to stop; return whether all have."""
-        for stop in self.services.copy():
+        if services := self.services.copy():  # the loops would fail each request that needs one
+            self._core.submit(self._replies.withdraw_all, while_sealed=True)
+        for stop in services:
             stop()
         return not self.services
 
