@@ -184,7 +184,7 @@ async def tally(talker: Child, listeners: dict[str, Child], told: dict[str, byte
         listener.send("counts")
         counts, loose, reported = await listener.receive_async()
         judge(verdict, told[owner], counts)
-        verdict.update(loose_received=loose, reported_lost=reported)
+        verdict.update(loose_received=loose, losses_reported=reported)
     talker.send("stats")
     stats = await talker.receive_async()
     for name in ("sent", "unacknowledged", "unsent", "resent"):
@@ -192,7 +192,7 @@ async def tally(talker: Child, listeners: dict[str, Child], told: dict[str, byte
     # Receivers count the numbers that they miss, of any kind, including those of unsent messages.
     # Only a refused message may have had no number.
     missing = verdict["loose_sent"] + verdict["loose_unsent"] - verdict["loose_received"]
-    missing += verdict["unknown"] - verdict["unknown_received"] - verdict["reported_lost"]
+    missing += verdict["unknown"] - verdict["unknown_received"] - verdict["losses_reported"]
     verdict["unaccounted"] = 0 if -verdict["refused"] <= missing <= 0 else missing
     return verdict
 

@@ -59,7 +59,7 @@ def main() -> int:
         ("--headlines", HEADLINE_CASES, "first"),
         ("--details", DETAIL_CASES, "second"),
     ):
-        text = f"only the {which} table of docs/performance.md"
+        text = f"only the {which} comparison in docs/performance.md"
         cli.add_argument(flag, dest="cases", action="store_const", const=cases, help=text)
     cli.add_argument("--quick", action="store_true", help="2 and 8 nodes, 3 idle ones")
     cli.add_argument("--out", type=Path, help="also write OUT.jsonl and OUT.md")

@@ -21,6 +21,7 @@ from typing import Final
 
 from benchmarks.harness.output import ROOT, facts, log, parser, warn_if_busy
 from benchmarks.harness.question import names_of
+from benchmarks.regress import VERSION
 from benchmarks.report.pages import filled, rewritten
 from benchmarks.suite import BENCHMARKS, run_module
 
@@ -56,18 +57,28 @@ PARTS: Final = {
 }
 """The name of a part and of its file -> its module and arguments."""
 
+ALIASES: Final = {
+    "peers": "headlines details",
+    "ours": "first_message join_under_load detection joins_bulk slow_reader confirmed_under_resets",
+    "channel_layers": "integrations",
+    "socketio_managers": "integrations",
+}
+"""The parts of earlier releases, which `--only` still accepts."""
+
 
 def main() -> int:
     cli = parser(__doc__)
     cli.add_argument("--quick", action="store_true", help="each part at its smallest")
-    cli.add_argument("--only", type=names_of(PARTS), help=f"of {', '.join(PARTS)}")
+    names = names_of([*PARTS, *ALIASES, "regress"])
+    cli.add_argument("--only", type=names, help=f"of {', '.join(PARTS)}")
     cli.add_argument("--into", type=Path, default=RECORDED)
-    cli.add_argument("--pages", action="store_true", help="no run")
+    cli.add_argument("--pages", "--readme", action="store_true", help="no run")
     args = cli.parse_args()
     into: Path = args.into.resolve()
     if args.quick and into == RECORDED:
         cli.error("--quick needs --into: it would overwrite the recorded run")
-    parts = [] if args.pages else args.only or [*PARTS]
+    chosen = [] if args.pages else args.only or PARTS
+    parts = dict.fromkeys(part for name in chosen for part in ALIASES.get(name, name).split())
     if parts:
         warn_if_busy()
     os.environ["BENCH_COMMIT"] = str(facts()["commit"])  # what is written makes the tree dirty
@@ -85,6 +96,10 @@ def main() -> int:
 
 def run_part(part: str, into: Path, *, quick: bool) -> bool:
     """Run one part, and replace its file; return whether it passed."""
+    if part == "regress":  # no page shows it
+        release = into / "releases" / f"{VERSION}.json"
+        target = [] if into == RECORDED else ["--out", str(release)]
+        return run_module(part, *target, *(["--repeat", "1"] if quick else []), out=2)
     module, *arguments = PARTS[part].split()
     if quick:
         # Of an option that is given twice, the last counts.
