@@ -29,7 +29,7 @@ from crdtpubsub.wire import limits
 
 PAGES: Final = Path(__file__).resolve().parent / "reference"
 TOO_LARGE: Final = "`PayloadTooLargeError`"
-EXCESS: Final = ", plus one message"
+EXCESS: Final = ", plus one message and those in flight"
 BUFFER_FULL: Final = "callers wait; messages for a stalled node are refused (`Refused`)"
 SECTION: Final = re.compile(r"^([A-Z][\w ]*):\n((?:    .*\n)+)", re.MULTILINE)
 ENTRY: Final = re.compile(r"^    (\w+(?:, \w+)*):(.*(?:\n     .*)*)", re.MULTILINE)
