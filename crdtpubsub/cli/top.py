@@ -18,7 +18,6 @@ from crdtpubsub.cli.session import add_verb, expects_peers, joined, wait_for_pee
 from crdtpubsub.cli.top_screen import Sample, screen
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.operations.surveys import NodeReport
-from crdtpubsub.streams.directory import SCOPE as STREAMS_SCOPE
 from crdtpubsub.system import monotonic
 from crdtpubsub.wire.messages import StatsReply
 
@@ -149,8 +148,7 @@ def _busiest(replies: list[StatsReply], members: dict[str, int]) -> list[dict[st
     for reply in replies:
         counted_us = max(1, dict(reply.gauges).get("counted_us", 0))
         for scope, channel, messages, size_bytes in reply.busiest:
-            name = "all streams" if scope == STREAMS_SCOPE else channel  # their names are random
-            sums = rates.setdefault((scope, name), [0.0, 0.0])
+            sums = rates.setdefault((scope, channel), [0.0, 0.0])
             sums[0] += 1e6 * messages / counted_us
             sums[1] += 1e6 * size_bytes / counted_us
     ranked = sorted(rates.items(), key=lambda item: (-item[1][0], item[0]))[:CHANNELS_SHOWN]

@@ -51,11 +51,13 @@ class Copies:
         self._due: dict[Address, dict[Log, None]] = {}  # each keeper here has a task
         self._silent: set[Address] = set()
         self._throttle = Throttle()
+        self._had_other_keepers = False
 
     # ---------------------------------------------------------------- sending
 
     async def review(self) -> None:
         """Choose the keepers of all logs again, and check what they hold."""
+        self._had_other_keepers |= any(x.node != self._store.address.node for x in self._keepers())
         for number, log in enumerate(self._store.snapshot(), 1):
             log.targets, log.acked, log.refused, log.copied = None, {}, (), -1
             await self.plan(log)
@@ -84,6 +86,19 @@ class Copies:
             ranking = self._ranking(log)
             if ranking[:COPIES] == log.targets and store.address in ranking:
                 await store.drop(log)
+
+    def warn_of_last_copies(self) -> None:
+        """Log the streams that no keeper took over, unless this has always been the only server."""
+        store, keepers = self._store, self._keepers()
+        last = [log for log in store.snapshot() if log.targets == [] and log.origin not in keepers]
+        if last and self._had_other_keepers:
+            logger.warning(
+                "%s: %d stream(s), such as %r, may be lost: the other nodes with Streams have "
+                "stopped or are full. Keep one running during a restart",
+                store.scope.node.name,
+                len(last),
+                last[0].channel,
+            )
 
     def _keepers(self) -> list[Address]:
         by_node = {x.node: Address(x.node, x.id) for x in self._store.scope.members(KEEPERS)}

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from crdtpubsub import Address, Member, NodeId, Scope
 from crdtpubsub.names import check_channel, quote
 
-SCOPE: Final = "crdtpubsub.streams"
 KEEPERS: Final = "keepers"
 """The channel of the nodes that accept copies."""
 PREFIX: Final = "stream:"

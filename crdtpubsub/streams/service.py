@@ -25,6 +25,7 @@ from crdtpubsub import (
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.waits import next_signal, wait_until
+from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
@@ -50,7 +51,7 @@ class Service:
     """Any thread may use the public names."""
 
     def __init__(self, node: Node, max_bytes: int, *, keep_copies: bool) -> None:
-        self.scope = node.scope(directory.SCOPE)
+        self.scope = node.scope(STREAMS_SCOPE)
         self._client = self.scope.client()
         self.store = Store(self.scope, self._client.address, max_bytes)
         self._keep_copies = keep_copies
@@ -219,6 +220,8 @@ class Service:
         await self._copies.review()
         for log in logs:
             await self.wait_for_copies(log, monotonic() - began_at)
+        if self._keep_copies:  # otherwise `wait_for_copies` has warned
+            self._copies.warn_of_last_copies()
 
     async def _answer(self) -> None:
         while True:

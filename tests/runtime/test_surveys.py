@@ -86,6 +86,17 @@ def test_meter_is_bounded_and_keeps_the_busy_channel() -> None:
     assert meter.read(2.0) == (1.0, ())
 
 
+def test_meter_counts_all_streams_and_they_displace_no_channel() -> None:
+    meter, streams = TrafficMeter(0.0), 2 * CHANNELS_MAX
+    meter.count("default", "quiet", 1, 5)
+    for number in range(streams):
+        meter.count("crdtpubsub.streams", f"live:{number}", 2, 10)
+    assert meter.read(1.0)[1] == (
+        ("crdtpubsub.streams", "all streams", 2 * streams, 10 * streams),
+        ("default", "quiet", 1, 5),
+    )
+
+
 @async_test
 async def test_survey_of_a_silent_peer_can_time_out_be_cancelled_or_closed() -> None:
     async with nodes(2, config=PATIENT) as (a, b), stalled(b):

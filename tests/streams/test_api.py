@@ -214,6 +214,32 @@ async def test_job_without_keepers_warns(caplog: pytest.LogCaptureFixture) -> No
     assert "may end with this process" in caplog.text
 
 
+@pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.parametrize(
+    ("keepers", "waves", "warns"),
+    [
+        pytest.param(3, [[0, 1, 2]], True, id="all at once"),
+        pytest.param(2, [[0], [1]], True, id="the copy last"),
+        pytest.param(2, [[1], [0]], True, id="the origin last"),
+        pytest.param(3, [[0, 1]], False, id="a copy remains"),
+        pytest.param(3, [[1, 2]], False, id="the origin remains"),
+        pytest.param(1, [[0]], False, id="a single server"),
+    ],
+)
+@async_test
+async def test_last_of_several_keepers_warns(caplog, keepers, waves, warns, drain) -> None:
+    async def stop(streams) -> None:
+        with suppress(DrainError):  # its peers stop too
+            await (streams._node.drain(timeout=WAIT_S) if drain else streams.__aexit__())
+        await streams._node.close()  # writes the queued log lines
+
+    async with cluster(keepers) as all_streams:
+        await write(all_streams[0], "s", [1])
+        for wave in waves:
+            await asyncio.gather(*[stop(all_streams[at]) for at in wave])
+        assert ("1 stream(s), such as 'stream:s', may be lost" in caplog.text) == warns
+
+
 @async_test
 async def test_cancelled_steps_lose_nothing() -> None:
     async with cluster(2) as (a, b), a.writer("s") as writer:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.wire.limits import STATS_ROWS_MAX
 from crdtpubsub.wire.messages import ChannelTraffic
 
@@ -29,6 +30,8 @@ class TrafficMeter:
         self._previous, self._current = _Window(now), _Window(now)
 
     def count(self, scope: str, channel: str, messages: int, size_bytes: int) -> None:
+        if scope == STREAMS_SCOPE:  # its many random names would displace the other channels
+            channel = "all streams"
         window, key = self._current, (scope, channel)
         if key not in window.messages and len(window.messages) >= CHANNELS_MAX:
             window.messages = Counter(dict(window.messages.most_common(CHANNELS_MAX // 2)))
