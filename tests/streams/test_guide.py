@@ -11,8 +11,10 @@ from uuid import uuid4
 import aiohttp
 import pytest
 
-from tests.cluster.cluster import until
+from tests.cluster.cluster import ROOT, until
 from tests.integrations.asgi.workers import workers
+from tests.project.examples.browser import browser
+from tests.project.examples.page import evaluates, needs_chromium, reload
 from tests.project.test_docs import save_programs
 from tests.streams.helpers import WAIT_S, cluster, meet
 from tests.support.coroutines import async_test
@@ -26,6 +28,17 @@ SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]
 app = Celery(broker="filesystem://")
 app.conf.worker_enable_remote_control = False
 app.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue"}
+"""
+
+
+PAGE = """<!doctype html>
+<script>var logged = []; console.log = console.error = (value) => logged.push(value)</script>
+<script type="module">{}</script>
+"""
+WITH_PAGE = """
+from fastapi.staticfiles import StaticFiles
+from events import app
+app.mount("/", StaticFiles(directory=".", html=True))
 """
 
 
@@ -83,6 +96,35 @@ async def test_worker_finishes_running_and_queued_jobs_at_sigterm(tmp_path: Path
         whole = [*[f'{{"percent":{n}}}' for n in range(10, 101, 10)], "finished"]
         for job in jobs:
             assert values(await get(web.port, f"/jobs/{job}"), "data") == whole
+
+
+@pytest.mark.nightly
+@pytest.mark.outside
+@needs_chromium
+@async_test
+async def test_browser_resumes_its_job_after_a_reload(tmp_path: Path) -> None:
+    guide = "docs/guide/streams/fastapi.md"
+    save_programs(guide, tmp_path)
+    script = (ROOT / guide).read_text("utf-8").partition("```js\n")[2].partition("```")[0]
+    (tmp_path / "index.html").write_text(PAGE.format(script))
+    (tmp_path / "web.py").write_text(WITH_PAGE)
+    async with (
+        workers(1, ("uvicorn", "web:app", "--port", "{port}"), tmp_path) as (web,),
+        cluster(1) as (streams,),
+        streams._node.subscribe("jobs", queue="workers") as jobs,
+        browser() as chromium,
+    ):
+        await meet(streams, 2)
+        await streams._node.converged(timeout=WAIT_S)
+        tab = await chromium.tab(f"http://127.0.0.1:{web.port}/")
+        job = await jobs.get(timeout=WAIT_S)
+        async with streams.writer(f"job.{job.data}") as writer:
+            await writer.append({"$type": "Progress", "percent": 1})
+            await evaluates(tab, "window.logged", lambda seen: seen == [1])
+            await reload(tab)
+            await writer.append({"$type": "Progress", "percent": 2})
+            await evaluates(tab, "window.logged", lambda seen: seen == [1, 2])
+        assert jobs.client.pending == 0
 
 
 @pytest.mark.nightly

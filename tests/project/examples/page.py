@@ -37,6 +37,12 @@ async def shows(tab: Tab, selector: str, expected: Callable[[list[str]], object]
     return await evaluates(tab, texts, expected)
 
 
+async def reload(tab: Tab) -> None:
+    await tab.eval("window.stale = true")
+    await tab.ask("Page.reload")
+    await evaluates(tab, "!window.stale")
+
+
 async def worker_of(tab: Tab, *, other_than: int = 0) -> int:
     """Wait until the page is connected, and return the process id that it shows."""
     stale = [f"connected to worker {other_than}"]

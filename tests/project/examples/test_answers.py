@@ -12,7 +12,7 @@ import pytest
 from examples.answers.job import TEXT
 from tests.integrations.asgi.workers import Balancer, workers
 from tests.project.examples.browser import WAIT_S, Tab, browser
-from tests.project.examples.page import MARKUP, evaluates, needs_chromium, shows, worker_of
+from tests.project.examples.page import MARKUP, needs_chromium, reload, shows, worker_of
 from tests.support.coroutines import async_test
 from tests.support.nodes import serving, until
 
@@ -34,12 +34,6 @@ async def ask(tab: Tab, question: str) -> int:
     await shows(tab, ".message.me", [question].__eq__)
     await has_text(tab, 20)
     return int((await shows(tab, "#people small", bool))[1].split()[-1])
-
-
-async def reload(tab: Tab) -> None:
-    await tab.eval("window.stale = true")
-    await tab.ask("Page.reload")
-    await evaluates(tab, "!window.stale")
 
 
 def has_exited(pid: int) -> bool:
