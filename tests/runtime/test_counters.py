@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from itertools import count
 
 import pytest
 
@@ -16,7 +17,7 @@ from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.messages import MESSAGE
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of
+from tests.support.internals import cluster_of, core_of, io_thread_busy
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
@@ -69,13 +70,17 @@ async def test_stats_can_be_read_while_a_new_counter_appears() -> None:
         assert node.stats().counters["noted_0"] == 1
 
 
+@pytest.mark.parametrize("fails_after_release", [1, 2, 3])
 @async_test
-async def test_stats_are_an_atomic_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stats_are_an_atomic_snapshot(
+    monkeypatch: pytest.MonkeyPatch, fails_after_release: int
+) -> None:
     """A peer that fails during the call must not count as `down` while its members still count."""
     async with nodes(2) as [here, there]:
         await there.client("ann").join("room")
         await here.wait_for("room", timeout=WAIT_S)
         core, lock = core_of(here), core_of(here).lock
+        releases = count(1)
 
         class Overtaken:
             def __enter__(self) -> None:
@@ -83,15 +88,14 @@ async def test_stats_are_an_atomic_snapshot(monkeypatch: pytest.MonkeyPatch) -> 
 
             def __exit__(self, *raised: object) -> None:
                 lock.__exit__(*raised)
-                with lock:
+                if next(releases) == fails_after_release:
                     cluster_of(core.engine).peers[there.id].state = PeerState.DOWN
 
-        with monkeypatch.context() as patched:
+        with io_thread_busy(here), monkeypatch.context() as patched:
             patched.setattr(core, "lock", Overtaken())
             stats = here.stats()
-        with lock:
             cluster_of(core.engine).peers[there.id].state = PeerState.ALIVE
-        assert (stats.members, dict(stats.peers)) == (1, {"alive": 1})
+        assert (stats.members, dict(stats.peers)) in [(1, {"alive": 1}), (0, {"down": 1})]
 
 
 @async_test

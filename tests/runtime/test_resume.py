@@ -16,7 +16,7 @@ from crdtpubsub import Config, ConfigError, Outcome
 from tests.api.adapters import KINDS, create_node, scope_of
 from tests.runtime.test_gaps import GAP, RELINKING, Log
 from tests.support.coroutines import async_test
-from tests.support.internals import end_holds, silence
+from tests.support.internals import end_holds, io_thread_busy, silence
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
@@ -86,7 +86,27 @@ async def test_messages_survive_a_broken_connection(kind: str) -> None:
         await here.node.flush(timeout=WAIT_S)
         assert (await here.publish("room", 4)).held == ()
         assert await pair.read_until(4) == [0, 1, 2, 3, 4]
-        assert pair.counter("publications_held") == pair.counter("outboxes_bytes") == 0
+        assert pair.counter("publications_held") == 0
+        await until(lambda: pair.counter("outboxes_bytes") == 0)  # gossip is queued there too
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("linked", [False, True])
+@async_test
+async def test_stats_include_every_earlier_message(kind: str, linked: bool) -> None:
+    async with pair_of(kind) as pair:
+        if not linked:
+            await pair.cut()
+        with io_thread_busy(pair.here.node):
+            for _ in range(3):
+                await pair.here.publish("room", bytes(1000))
+            counters = pair.here.node.stats().counters
+        assert counters["publications"] == 3
+        assert counters["publications_held"] == (0 if linked else 3)
+        assert counters["outboxes_bytes"] >= 3000
+        pair.line.mend()
+        await pair.here.publish("room", "last")
+        assert await pair.read_until("last") == [*[bytes(1000)] * 3, "last"]
 
 
 @pytest.mark.parametrize("kind", ["node", "blocking sharded"])
@@ -144,16 +164,22 @@ async def test_resume_s_ends_a_hold(resume_s: float) -> None:
         assert await pair.read_until(3) == [GAP, 3]
 
 
+@pytest.mark.parametrize("one_batch", [False, True])
 @async_test
-async def test_held_message_that_expires_is_no_gap() -> None:
+async def test_held_message_that_expires_is_no_gap(one_batch: bool) -> None:
+    """The publisher drops only whole batches; the receiver drops single messages."""
     async with pair_of("node") as pair:
         await pair.cut()
-        await pair.here.publish("room", "old", max_age_s=0.001)
-        await pair.here.publish("room", 1)
+        with io_thread_busy(pair.here):
+            await pair.here.publish("room", "old", max_age_s=0.001)
+            if not one_batch:
+                assert pair.counter("publications_held") == 1  # this closes the batch
+            await pair.here.publish("room", 1)
         await asyncio.sleep(0.03)
         pair.line.mend()
         assert await pair.read_until(1) == [1]
-        assert pair.counter("expired") == 1
+        expired = pair.counter("expired"), pair.there.stats().counters["expired"]
+        assert expired == ((0, 1) if one_batch else (1, 0))
 
 
 @async_test

@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from math import inf
 
 from crdtpubsub import Client, Events, Member, Node, NodeId, SyncClient, SyncNode, SyncWatch, Watch
@@ -149,3 +150,20 @@ async def stalled(node: Node) -> AsyncIterator[None]:
     """Stall the node's I/O thread, so that the node receives nothing."""
     with core_of(node).lock:
         yield
+
+
+@contextmanager
+def io_thread_busy(node: Node | SyncNode) -> Iterator[None]:
+    """Occupy the node's I/O thread outside the lock, so that new messages stay in their batch."""
+    started, released = threading.Event(), threading.Event()
+
+    def occupy() -> None:
+        started.set()
+        released.wait()
+
+    core_of(node).call_soon("test", occupy, wake=True)
+    try:
+        started.wait()
+        yield
+    finally:
+        released.set()
