@@ -37,6 +37,8 @@ async def main():
         got = []
         while client.pending:
             got.append((await client.get()).data)
+        while any(p.state != "down" for p in node.peers()):  # a goodbye is not acknowledged
+            await asyncio.sleep(0.01)
         peers = [p.name for p in node.peers()]
         print(json.dumps({{"got": got, "peers": peers}}), flush=True)
         await asyncio.to_thread(sys.stdin.readline)
