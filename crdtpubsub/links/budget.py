@@ -12,7 +12,7 @@ SHARED_BYTES: Final = 4096
 are counted per outbox, because the queue entry costs about as much as the record."""
 
 ENTRY_BYTES: Final = 128
-"""The memory of a short record besides its bytes. Live queues are short, and do not count it."""
+"""The memory of a short record besides its bytes: half of a queue of small messages."""
 
 
 class Budget:
@@ -23,12 +23,11 @@ class Budget:
     healthy peer can always queue as much as a slow one.
     """
 
-    __slots__ = ("_holders", "bytes", "bytes_max", "entry_bytes", "refused")
+    __slots__ = ("_holders", "bytes", "bytes_max", "refused")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
-        self.entry_bytes = 0  # charged for each short record, besides its size
         self.refused = 0  # records that fitted their outbox but not the budget
         self._holders: dict[int, int] = {}  # `id` of a long record -> outboxes that hold it
 
@@ -56,7 +55,7 @@ class Budget:
             if holders > 1:
                 return
         else:
-            size += self.entry_bytes
+            size += ENTRY_BYTES
         self.bytes += size
 
     def release(self, record: bytes) -> None:
@@ -67,7 +66,7 @@ class Budget:
                 self._holders[id(record)] = holders
                 return
         else:
-            size += self.entry_bytes
+            size += ENTRY_BYTES
         self.bytes -= size
 
     def clear(self) -> None:
@@ -83,7 +82,6 @@ class SpareBudget(Budget):
 
     def __init__(self, live: Budget) -> None:
         super().__init__(live.bytes_max)
-        self.entry_bytes = ENTRY_BYTES
         self._live = live
 
     @property

@@ -90,7 +90,7 @@ class DirectCluster(Cluster):
         (10, 17, 1_000_000, 100),
         pytest.param(50, 64, 1_000_000, 1000, marks=pytest.mark.nightly),
         pytest.param(50, 64, 10_000, 30_000, marks=pytest.mark.nightly),
-        pytest.param(50, 17, 10, 150_000, marks=pytest.mark.nightly),
+        pytest.param(50, 17, 10, 500_000, marks=pytest.mark.nightly),
     ],
 )
 @async_test

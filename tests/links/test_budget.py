@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crdtpubsub.links.budget import FLOOR_BYTES, Budget
+from crdtpubsub.links.budget import ENTRY_BYTES, FLOOR_BYTES, Budget
 from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.names import NodeId
 from tests.links.helpers import gossip, publication, unbound_outbox
@@ -96,5 +96,5 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
                 each.recount()
         queued = [record for records in held.values() for record in records]
         long = {id(record): len(record) for record in queued if len(record) >= 4096}
-        small = sum(len(record) for record in queued if len(record) < 4096)
+        small = sum(len(record) + ENTRY_BYTES for record in queued if len(record) < 4096)
         assert budget.bytes == small + sum(long.values())

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.links.budget import ENTRY_BYTES
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.outbox import RESENDS_MAX
 from crdtpubsub.wire.assembly import Assemblies
@@ -211,7 +212,7 @@ def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
     held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0), 2)
     held.add(entry)
     held.add(entry)
-    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + budget.entry_bytes)
+    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + ENTRY_BYTES)
 
 
 # ---------------------------------------------------------------- damaged headers
