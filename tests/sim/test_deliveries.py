@@ -128,6 +128,34 @@ def test_first_message_reaches_a_subscriber_that_is_paused(paused_s: float) -> N
     assert numbers(world.slots[1]) == [7]
 
 
+@pytest.mark.parametrize("publisher_sharded", [False, True])
+@pytest.mark.parametrize("subscriber_sharded", [False, True])
+@pytest.mark.parametrize("opened_after_s", [0.0, 40.0])  # before and after the end of the hold
+@pytest.mark.parametrize("subscribes", [False, True])
+def test_peer_that_returns_after_its_hold_gets_messages_before_its_members_are_known(
+    publisher_sharded: bool, subscriber_sharded: bool, opened_after_s: float, subscribes: bool
+) -> None:
+    world = room(2, resume_s=1.0)
+    publisher, subscriber = world.slots
+    world.open_scope(1, "side", sharded=subscriber_sharded)
+    if subscribes:
+        world.join(1, "hall", "bob", scope="side")
+    world.run_for(1.0)
+    world.partition(1)
+    world.run_for(opened_after_s)
+    world.open_scope(0, "side", sharded=publisher_sharded)
+    world.run_for(40.0 - opened_after_s)
+    assert not publisher.engine.cluster.is_expected(subscriber.node)
+    assert not publisher.engine.learning
+    world.heal()
+    while publisher.engine.link_of(subscriber.node) is None:
+        world.run_for(0.0001)
+    world.publish(0, "hall", b"7", scope="side")
+    world.run_for(5.0)
+    assert numbers(subscriber) == ([7] if subscribes else [])
+    assert not publisher.engine.learning
+
+
 def test_process_that_restarts_at_a_seed_is_dialled_at_once() -> None:
     world = room()
     world.crash(0)

@@ -32,14 +32,29 @@ class Unsynced:
     ) -> None:
         self._on_change = on_change
         self.peers: dict[NodeId, _Expected] = {}
+        self.suspended: set[NodeId] = set()  # unsynced too, but nothing is held for them
         self._scope = scope
         self._members = members
         self._cluster = cluster
 
     def add(self, peer: NodeId) -> None:
+        if not self._cluster.is_expected(peer):
+            self.suspended.add(peer)
+            return
+        self.suspended.discard(peer)
         self.peers.setdefault(peer, _Expected(self._cluster.clock.now))
         self._cluster.peers[peer].guessed_until = inf
         self._on_change()
+
+    def suspend(self, peer: NodeId) -> None:
+        """Stop sending to a peer and waiting for it, until `resume`."""
+        if peer in self.peers:
+            self.finish(peer)
+            self.suspended.add(peer)
+
+    def resume(self, peer: NodeId) -> None:
+        if peer in self.suspended:
+            self.add(peer)
 
     def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
         """Record what a peer says of its own members."""
@@ -59,6 +74,7 @@ class Unsynced:
             self.finish(peer)
 
     def finish(self, peer: NodeId) -> None:
+        self.suspended.discard(peer)
         if self.peers.pop(peer, None) is not None:
             if (known := self._cluster.peers.get(peer)) is not None:
                 known.guessed_until = self._cluster.clock.now + patience_s(self._cluster.config)
