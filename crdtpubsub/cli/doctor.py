@@ -253,7 +253,9 @@ async def _wait_for_peers(node: Node, addresses: Collection[str], within_s: floa
             quiet_since, before = now, peers
         links = [peer.linked for peer in peers if peer.state == "alive"]
         all_met = links and all(links) and answered.keys() >= {*addresses}
-        if now >= until or (all_met and now - quiet_since >= SETTLE_S):
+        # Through a broker, only gossip names the direct peers of a node that also listens.
+        needs_gossip = is_via(node.endpoint) and not all(is_via(peer.endpoint) for peer in peers)
+        if now >= until or (all_met and not needs_gossip and now - quiet_since >= SETTLE_S):
             return {address: answered[address] for address in addresses if address in answered}
         await asyncio.sleep(POLL_S)
 
