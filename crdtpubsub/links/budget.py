@@ -12,7 +12,7 @@ SHARED_BYTES: Final = 4096
 are counted per outbox, because the queue entry costs about as much as the record."""
 
 ENTRY_BYTES: Final = 128
-"""The memory of a short record besides its bytes: half of a queue of small messages."""
+"""The memory overhead of one queue entry, which is charged for each short record."""
 
 
 class Budget:

@@ -130,16 +130,16 @@ def test_first_message_reaches_a_subscriber_that_is_paused(paused_s: float) -> N
 
 @pytest.mark.parametrize("publisher_sharded", [False, True])
 @pytest.mark.parametrize("subscriber_sharded", [False, True])
-@pytest.mark.parametrize("opened_after_s", [0.0, 40.0])  # before and after the end of the hold
-@pytest.mark.parametrize("subscribes", [False, True])
-def test_peer_that_returns_after_its_hold_gets_messages_before_its_members_are_known(
-    publisher_sharded: bool, subscriber_sharded: bool, opened_after_s: float, subscribes: bool
+@pytest.mark.parametrize("opened_after_s", [0.0, 40.0])  # before and after resume_s is over
+@pytest.mark.parametrize("member", ["none", "subscriber", "worker"])
+def test_peer_that_reconnects_after_resume_s_gets_messages_before_its_members_are_known(
+    publisher_sharded: bool, subscriber_sharded: bool, opened_after_s: float, member: str
 ) -> None:
     world = room(2, resume_s=1.0)
     publisher, subscriber = world.slots
     world.open_scope(1, "side", sharded=subscriber_sharded)
-    if subscribes:
-        world.join(1, "hall", "bob", scope="side")
+    if member != "none":
+        world.join(1, "hall", "bob", scope="side", group="workers" if member == "worker" else "")
     world.run_for(1.0)
     world.partition(1)
     world.run_for(opened_after_s)
@@ -148,11 +148,13 @@ def test_peer_that_returns_after_its_hold_gets_messages_before_its_members_are_k
     assert not publisher.engine.cluster.is_expected(subscriber.node)
     assert not publisher.engine.learning
     world.heal()
-    while publisher.engine.link_of(subscriber.node) is None:
+    peer, deadline = publisher.engine.cluster.peers[subscriber.node], world.now + 10.0
+    while not peer.linked:  # in short steps, to publish before the first gossip arrives
+        assert world.now < deadline, "the peer did not reconnect"
         world.run_for(0.0001)
     world.publish(0, "hall", b"7", scope="side")
     world.run_for(5.0)
-    assert numbers(subscriber) == ([7] if subscribes else [])
+    assert numbers(subscriber) == ([] if member == "none" else [7])
     assert not publisher.engine.learning
 
 

@@ -32,7 +32,7 @@ class Unsynced:
     ) -> None:
         self._on_change = on_change
         self.peers: dict[NodeId, _Expected] = {}
-        self.suspended: set[NodeId] = set()  # unsynced too, but nothing is held for them
+        self.suspended: set[NodeId] = set()  # unsynced peers whose messages are no longer held
         self._scope = scope
         self._members = members
         self._cluster = cluster

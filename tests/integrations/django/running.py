@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -25,7 +26,12 @@ WAIT_S: Final = 60.0
 
 @asynccontextmanager
 async def running(
-    *command: str, strict: bool = True, quiet: bool = True, lossy: bool = False, **environ: str
+    *command: str,
+    strict: bool = True,
+    quiet: bool = True,
+    lossy: bool = False,
+    paused: bool = False,
+    **environ: str,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process of the project; a `quiet` one has nothing to complain about."""
     process = await asyncio.create_subprocess_exec(
@@ -43,6 +49,8 @@ async def running(
             process.terminate()
         async with asyncio.timeout(WAIT_S):
             said = (without_losses if lossy else without_slowness)((await errors)[1].decode())
+        if paused:  # after a long pause, this warning is correct
+            said = re.sub(r"(?m)^crdtpubsub: \S+ consumers may have missed messages.*\n", "", said)
         assert not quiet or not said, said
     finally:
         with suppress(ProcessLookupError, PermissionError):  # the latter: macOS, for zombies

@@ -100,7 +100,7 @@ async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> Non
             while len((await fetched(ports[0], "online"))["online"]) != 1:
                 assert time.monotonic() - began_s < WAIT_S
         async with (
-            running(*uvicorn(ports[2]), lossy=True) as hanging,
+            running(*uvicorn(ports[2]), paused=True) as hanging,
             browser(ports[2]) as (cat, _),
         ):
             suspend(hanging.pid)
