@@ -122,7 +122,7 @@ class Presence:
     async def synced(self, token: Token | None = None, *, timeout: float | None = None) -> None:
         check_timeout(timeout)
         if token is None:
-            token = self._runtime.consistency.token(self._scope)
+            token = self._runtime.consistency.token(self._scope, exact=True)
         if token is not None:
             check_token(token)
             await wait_until_seen(self._runtime, token, timeout_s=timeout)

@@ -250,6 +250,89 @@ def test_too_many_changes_give_no_token_until_all_have_them(
     assert tokens.numbers(token.writes) == 0
 
 
+# ---------------------------------------------------------------- many changes, and a hidden peer
+
+USERS: Final = [f"user{n}" for n in range(600)]
+
+
+class RoomyWorld(World):
+    outbox_bytes_max = Config().outbox_bytes_max
+
+
+def hide_last_node(fault: str, nodes: int = 3) -> World:
+    """Let the users join on node 0, and then hide the last node."""
+    world, last = RoomyWorld(6, nodes=nodes, settle=True), nodes - 1
+    for user in USERS:
+        world.join(0, "online", user)
+        world.join(last, "away", user)
+    world.run_until_quiet()
+    getattr(world, fault)(last)
+    others = range(last)
+    world.run_until(lambda: all(world.states(i)[last] == "down" for i in others), within=30.0)
+    return world
+
+
+def update_users(world: World, meta: bytes) -> None:
+    for user in USERS:
+        world.update(0, "online", user, meta)
+
+
+def token_after_digests(world: World) -> Token:
+    """Compare digests once, as `synced` does after too many changes, and return a token."""
+    process = world.slots[0]
+    world.run_for(0.02)
+    process.feed(lambda _: process.engine.seen_tokens.request_digests(DEFAULT_SCOPE))
+    world.run_for(0.05)
+    token = process.engine.seen_tokens.token(DEFAULT_SCOPE)
+    assert token is not None
+    return Token.parse(str(token))
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.parametrize("fault", ["crash", "pause", "partition"])
+def test_hidden_peer_does_not_prevent_tokens(fault: str, nodes: int) -> None:
+    world = hide_last_node(fault, nodes)
+    for meta in (b"\x01", b"\x02"):
+        update_users(world, meta)
+        token = token_after_digests(world)
+        assert tokens.numbers(token.writes) < 10
+        assert world.slots[nodes - 2].engine.seen_tokens.seen(token)
+        assert not world.slots[nodes - 1].engine.seen_tokens.seen(token)
+
+
+def test_removals_of_the_members_of_a_dead_node_do_not_prevent_tokens() -> None:
+    world = hide_last_node("crash")
+    for user in USERS[::2]:
+        world.remove(0, "away", world.slots[2].node, user)
+    update_users(world, b"\x01")
+    token = token_after_digests(world)
+    newcomer = world.slots[world.add_node()]  # it never meets the dead node
+    world.run_until(partial(newcomer.engine.seen_tokens.seen, token), within=10.0)
+
+
+def test_lone_node_has_a_token_after_many_changes() -> None:
+    world = World(7, nodes=1)
+    for user in USERS:
+        world.join(0, "online", user)
+    update_users(world, b"\x01")
+    assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is not None
+
+
+def test_synced_compares_digests_while_a_returned_peer_may_lack_summarised_changes() -> None:
+    world = hide_last_node("partition")
+    update_users(world, b"\x01")
+    token_after_digests(world)
+    token = partial(world.slots[0].engine.seen_tokens.token, DEFAULT_SCOPE)
+    assert token(exact=True) is not None
+    world.heal()
+    while world.states(0)[2] == "down":
+        world.run_for(0.0002)
+    assert token(exact=True) is None
+    assert token() is not None
+    world.run_until(lambda: token(exact=True) is not None, within=30.0)
+    assert tokens.numbers(token().writes) == 0
+
+
 # ---------------------------------------------------------------- publications after a token
 
 
@@ -343,13 +426,13 @@ def always_yes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SeenTokens, "on_ask", on_ask)
 
 
-def confirmed_by_any_peer(patch: pytest.MonkeyPatch) -> None:
-    real = Ledger.equal
+def hidden_peers_ignored(patch: pytest.MonkeyPatch) -> None:
+    real = Ledger.advance
 
-    def equal(self: Ledger, peer: NodeId, held: Any, compared: Any) -> None:
-        real(self, peer, [peer], compared)
+    def advance(self: Ledger, peers: Any, hidden: Any) -> None:
+        real(self, peers - hidden, set())
 
-    patch.setattr(Ledger, "equal", equal)
+    patch.setattr(Ledger, "advance", advance)
 
 
 @pytest.mark.parametrize(
@@ -367,7 +450,7 @@ def test_a_planted_bug_is_noticed(
 def test_planted_bug_in_the_ledger_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    confirmed_by_any_peer(monkeypatch)
+    hidden_peers_ignored(monkeypatch)
     with pytest.raises(AssertionError):
         test_token_keeps_changes_that_a_dead_peer_has_not_confirmed(0)
 

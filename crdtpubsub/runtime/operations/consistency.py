@@ -22,11 +22,11 @@ class Consistency:
 
     # ---------------------------------------------------------------- tokens
 
-    def token(self, scope: str) -> Token | None:
-        """Return a token of the unconfirmed writes, or None if they do not fit into one."""
+    def token(self, scope: str, *, exact: bool = False) -> Token | None:
+        """See `SeenTokens.token`."""
         self._core.status.check()
         with self._core.lock:
-            return self._core.engine.seen_tokens.token(scope)
+            return self._core.engine.seen_tokens.token(scope, exact=exact)
 
     def tokens(self) -> list[Token]:
         with self._core.lock:
@@ -62,6 +62,8 @@ class Consistency:
             seen_here = self.seen_here(token)
             confirmed, reasons = engine.seen_tokens.answers(token, query)
             lacking: Lacking = {x: (engine.cluster.peers[x].name, reasons[x]) for x in reasons}
+            if linked_only and seen_here and {*reasons.values()} <= {NO_LINK}:
+                engine.seen_tokens.skip_unlinked(token)
         if linked_only:
             lacking = {x: (name, why) for x, (name, why) in lacking.items() if why != NO_LINK}
         if enough is not None and len(confirmed) >= enough and seen_here:
