@@ -17,6 +17,7 @@ from crdtpubsub import (
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
 from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import DEFAULT_SCOPE
+from tests.runtime.test_resume import pair_of
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of, engine_of, replication_of
 from tests.support.nodes import WAIT_S, nodes, until
@@ -98,6 +99,20 @@ async def test_too_many_separate_writes_give_no_token_but_synced_works() -> None
                 here.token()
         await here.synced(timeout=WAIT_S)
         assert there.count("room") == 700
+
+
+@async_test
+async def test_publisher_sends_the_changes_of_a_large_token_to_a_peer_that_it_skipped() -> None:
+    async with pair_of("node") as pair:
+        here = pair.here
+        await pair.cut()
+        await here.join_many([("crowd", here.client()) for _ in range(300)])
+        await here.publish("room", "hi", after=here.token())
+        catch_up = replication_of(engine_of(here)).scopes[DEFAULT_SCOPE].catch_up
+        assert catch_up.ranges(pair.peer, {}) == {here.id: (1, 301)}
+        pair.line.mend()
+        await pair.read_until("hi")
+        assert pair.there.count("crowd") == 300
 
 
 @given(tokens)

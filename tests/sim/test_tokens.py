@@ -388,6 +388,47 @@ def test_message_after_a_token_arrives_after_its_changes(
     assert third_parties(seed, monkeypatch) > 5
 
 
+@pytest.mark.parametrize("publisher", [0, 1])
+@pytest.mark.parametrize("fault", ["pause", "partition"])
+def test_held_message_arrives_after_the_changes_that_its_token_summarises(
+    fault: str, publisher: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = hide_last_node(fault)
+    writer, process = world.slots[0].node, world.slots[publisher]
+    update_users(world, b"\x01")
+    for user in USERS[::3]:
+        world.leave(0, "online", user)
+    token = token_after_digests(world)
+    process.engine.seen_tokens.skip_unlinked(token)  # as `publish` does beyond 256 changes
+    process.publish(Outgoing(DEFAULT_SCOPE, "away", b"\x01"))
+    versions_at_delivery = []
+
+    def deliver(self, *arguments) -> None:
+        plain(self, *arguments)
+        members = self.engine.member_set(DEFAULT_SCOPE)
+        versions_at_delivery.append([*members.live(writer, members.seen(writer))[1].values()])
+
+    plain = Process.deliver
+    monkeypatch.setattr(Process, "deliver", deliver)
+    if publisher:
+        world.crash(0)  # so that only the publisher has the changes
+    world.resume(2) if fault == "pause" else world.heal()
+    world.run_until(lambda: bool(versions_at_delivery), within=30.0)
+    assert versions_at_delivery == [[1] * 400]
+
+
+def test_returned_peer_has_seen_a_summarising_token_only_with_all_its_changes() -> None:
+    world = hide_last_node("partition")
+    update_users(world, b"\x01")
+    world.join(0, "online", "last")  # anti-entropy would pull this before the updates
+    token, returned = token_after_digests(world), world.slots[2].engine
+    world.heal()
+    while not returned.seen_tokens.seen(token):
+        world.run_for(0.0002)
+    versions = returned.member_set(DEFAULT_SCOPE).live(world.slots[0].node, (1, 601))[1]
+    assert [*versions.values()] == [1] * 600
+
+
 # ---------------------------------------------------------------- planted bugs
 
 
