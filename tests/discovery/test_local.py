@@ -245,13 +245,28 @@ def test_node_is_expected_between_closing_its_deleted_socket_and_listening_again
     web, worker = Rendezvous("default"), Rendezvous("default")
     web.prepare()
     path = Path(worker.endpoint.removeprefix("ipc://"))
-    Path(f"{path}.lock").touch()
+    lock = PathLock(worker.endpoint, str(path))
     web.announce(web.endpoint)
     assert (web.others(), web.expects_more) == ((), True)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         listener.listen()
         assert (web.others(), web.expects_more) == ((worker.endpoint,), False)
+    lock.release(bound=True)
+
+
+@pytest.mark.parametrize("content", [b"", b"held\ndefault\n"])
+def test_lock_file_of_a_killed_node_is_not_waited_for(
+    content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It was killed before it listened, or after it had removed its socket."""
+    monkeypatch.setattr(local, "RESTORE_WAIT_S", 1000)
+    web, killed = Rendezvous("default"), Rendezvous("default")
+    web.prepare()
+    Path(killed.endpoint.removeprefix("ipc://") + ".lock").write_bytes(content)
+    web.announce(web.endpoint)
+    assert web.expects_more
+    assert (web.others(), web.expects_more) == ((), False)
 
 
 @async_test
