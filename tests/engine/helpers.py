@@ -11,6 +11,7 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.replication import LocalClients, Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
+from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 
 ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in (1, 2, 3))
@@ -42,8 +43,9 @@ def frame_from(
     seq: int = 0,
     to: NodeId = ME,
     published: int = 0,
+    flags: int = 0,
 ) -> Frame:
-    return Frame(Header(b"", by, to, link, seq, published), messages)
+    return Frame(Header(b"", by, to, link, seq, published, flags), messages)
 
 
 def info_of(node_id: NodeId, endpoint: str) -> NodeInfo:
@@ -57,10 +59,10 @@ def nonce_on(node: Engine, endpoint: str) -> int:
     return hello.nonce
 
 
-def linked(node: Engine, now: float = 0.1) -> None:
+def linked(node: Engine, now: float = 0.1, *, capabilities: int = msg.CAPABILITIES) -> None:
     """Connect both ways with `PEER`, whose next frame is number 2 on link 1."""
     info = info_of(PEER, PEER_ENDPOINT)
-    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, now)
+    node.receive(frame_from(PEER, msg.Hello(info, 7, capabilities), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(PEER_ENDPOINT, 1), now)
     welcome = msg.Welcome(nonce_on(node, PEER_ENDPOINT), 8, info, ())
     node.receive(frame_from(PEER, welcome, seq=1), 100, now)
@@ -85,8 +87,16 @@ def sent(node: Engine) -> list[msg.Message]:
     return [effect.message for effect in node.take() if isinstance(effect, ef.Send)]
 
 
-def publication(number: int) -> msg.Publication:
-    return msg.Publication(DEFAULT_SCOPE, "room", str(number).encode())
+def batch(
+    *payloads: bytes, channel: str = "room", client: str = "", max_age_ms: int = 0
+) -> msg.Batch:
+    """Return unconfirmed messages, as a current peer sends them."""
+    envelope = envelope_of(msg.MESSAGE, DEFAULT_SCOPE, channel, client, max_age_ms=max_age_ms)
+    return msg.Batch((envelope,), payloads)
+
+
+def publication(number: int) -> msg.Batch:
+    return batch(str(number).encode())
 
 
 def delivered(node: Engine) -> list[bytes]:

@@ -7,14 +7,14 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.messages import Age, Frame, Header, Publication, Publications
-from tests.engine.helpers import ME, OTHER, PEER, engine, linked
+from tests.engine.helpers import ME, OTHER, PEER, batch, engine, linked
 
 
 def ages_of(
-    node: Engine, sender: NodeId, seq: int, *records: msg.Message, part: int = 0
+    node: Engine, sender: NodeId, seq: int, *records: msg.Message, part: int = 0, published: int = 0
 ) -> list[Age]:
     """Receive a frame or a slice, and return the age of each resulting delivery."""
-    frame = Frame(Header(b"", sender, ME, 1, seq), records, part)
+    frame = Frame(Header(b"", sender, ME, 1, seq, published, msg.RESUMES), records, part)
     node.receive(frame, 100, 0.2)
     return [
         Age(e.waited_ms, e.batch.envelopes[0].max_age_ms)
@@ -23,9 +23,24 @@ def ages_of(
     ]
 
 
-def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
+def test_age_applies_to_the_batches_after_it_in_its_frame() -> None:
     node = engine()
     linked(node)
+    node.writer(0.1).join(DEFAULT_SCOPE, "room", "ann")
+    one, many, to_ann = batch(b"1"), batch(b"1", b"2"), batch(b"1", client="ann")
+    limited = batch(b"1", max_age_ms=500)  # the limit is in the envelope
+    old, older = Age(100, 0), Age(200, 0)
+    records = (one, old, one, many, to_ann, older, limited)
+    assert ages_of(node, PEER, 2, *records) == [Age(0, 0), old, old, old, Age(200, 500)]
+    assert ages_of(node, PEER, 2, many, part=1) == [older], "the same frame goes on"
+    assert ages_of(node, OTHER, 2, one) == []
+    assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
+    assert ages_of(node, PEER, 3, many, published=10) == [Age(0, 0)]
+
+
+def test_age_of_an_earlier_release_also_carries_the_limit() -> None:
+    node = engine()
+    linked(node, capabilities=msg.KNOWS_BATCH - 1)
     node.writer(0.1).join(DEFAULT_SCOPE, "room", "ann")
     one = Publication(DEFAULT_SCOPE, "room", b"\x01")
     many = Publications(DEFAULT_SCOPE, "room", (b"\x01", b"\x02"))
@@ -36,4 +51,4 @@ def test_age_applies_to_the_publications_after_it_in_its_frame() -> None:
     assert ages_of(node, PEER, 2, many, part=1) == [older], "the same frame goes on"
     assert ages_of(node, OTHER, 2, one) == []
     assert ages_of(node, PEER, 2, many, part=2) == [older], "whoever else speaks meanwhile"
-    assert ages_of(node, PEER, 3, many) == [Age(0, 0)]
+    assert ages_of(node, PEER, 3, many, published=11) == [Age(0, 0)]

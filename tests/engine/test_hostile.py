@@ -28,7 +28,7 @@ from crdtpubsub.engine.replication.antientropy import SEGMENT_SEQS, SEGMENTS_MAX
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
+from crdtpubsub.wire.messages import ANYBODY, RESENT, RESUMES, Frame, Header, NodeInfo
 from tests.engine.helpers import (
     ME,
     OTHER,
@@ -52,7 +52,7 @@ U32 = 2**32 - 1
 def link_peer(node: Engine, node_id: NodeId, endpoint: str, link: int, now: float = 0.1) -> None:
     """Admit and link a peer, whose next frame is number 2 on link 1."""
     info = info_of(node_id, endpoint)
-    node.receive(frame_from(node_id, msg.Hello(info, 7), to=ANYBODY), 100, now)
+    node.receive(frame_from(node_id, msg.Hello(info, 7, msg.CAPABILITIES), to=ANYBODY), 100, now)
     node.handle(ev.LinkUp(endpoint, link), now)
     node.receive(
         frame_from(node_id, msg.Welcome(nonce_on(node, endpoint), 8, info, ()), seq=1), 100, now
@@ -176,6 +176,7 @@ def test_forged_node_info_is_refused_or_undone_by_its_node() -> None:
     node.handle(ev.Tick(), 1.0)
     answer(node, OTHER, genuine, 4, 2.0)
     assert peer(node, OTHER) == small, "one answer may be late"
+    node.handle(ev.Tick(), 2.0)
     answer(node, OTHER, genuine, 5, 3.0)
     assert peer(node, OTHER) == genuine
     assert node.member_set(DEFAULT_SCOPE).holds(OTHER)
@@ -202,7 +203,7 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
     node.receive(frame_from(OTHER, msg.Echo(1), link=link, seq=seq), 100, 0.3)
     node.take()
-    node.receive(frame_from(OTHER, publication(1), seq=2), 100, 0.4)
+    node.receive(frame_from(OTHER, publication(1), seq=2, flags=RESUMES), 100, 0.4)
     assert delivered(node) == []
     assert node.counters["publications_late"] == 1
     answer(node, OTHER, genuine, 3, 1.0)
@@ -210,22 +211,29 @@ def test_forged_frame_number_does_not_block_a_peer_for_good(link: int, seq: int)
     assert sent_of_kind(node, msg.FrameAck) == [msg.FrameAck(1, 4)], (
         "else the peer is out of credit for minutes"
     )
-    node.receive(frame_from(OTHER, publication(2), seq=5), 100, 4.0)
-    assert delivered(node) == [b"2"]
+    node.receive(frame_from(OTHER, publication(1), seq=5, flags=RESUMES | RESENT), 100, 4.0)
+    assert delivered(node) == [b"1"]
 
 
-def test_replay_of_an_older_link_delivers_nothing() -> None:
+@pytest.mark.parametrize("earlier_release", [False, True])
+def test_replay_of_an_older_link_delivers_nothing(earlier_release: bool) -> None:
+    def receive(number: int, link: int, seq: int, now: float) -> None:
+        old = msg.Publication(DEFAULT_SCOPE, "room", str(number).encode())
+        record, flags = (old, 0) if earlier_release else (publication(number), RESUMES)
+        frame = frame_from(OTHER, record, link=link, seq=seq, published=number - 1, flags=flags)
+        node.receive(frame, 100, now)
+
     node = engine()
     link_both(node)
     node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
     node.take()
-    node.receive(frame_from(OTHER, publication(1), link=1, seq=2), 100, 0.3)
-    node.receive(frame_from(OTHER, publication(2), link=2, seq=0), 100, 0.4)
+    receive(1, link=1, seq=2, now=0.3)
+    receive(2, link=2, seq=0, now=0.4)
     assert delivered(node) == [b"1", b"2"]
     for _ in range(5):
-        node.receive(frame_from(OTHER, publication(1), link=1, seq=2), 100, 0.5)
+        receive(1, link=1, seq=2, now=0.5)
     assert delivered(node) == []
-    node.receive(frame_from(OTHER, publication(3), link=2, seq=1), 100, 0.6)
+    receive(3, link=2, seq=1, now=0.6)
     assert delivered(node) == [b"3"]
 
 
@@ -578,7 +586,7 @@ def test_requests_to_probe_are_passed_on_up_to_a_budget() -> None:
 
 
 def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:
-    """A request of a hundred bytes would otherwise trigger 200 kB."""
+    """In the protocol before 0.3.0, a request of a hundred bytes would trigger 200 kB."""
     node = engine()
     link_both(node)
     node.receive(frame_from(PEER, msg.Terms(5, 0), seq=2), 100, 0.2)
@@ -712,8 +720,8 @@ def test_frame_of_many_small_messages_is_cut_into_batches() -> None:
     assert max(len(part.messages) for part in parts) == 512
     assert [part.part for part in parts] == [*range(118)]
     assert sum(len(part.messages) for part in parts) == 60_000
-    publications = Frame(header, (msg.Publication(DEFAULT_SCOPE, "room", b"x"),) * 60_000)
-    assert len([*slices(publications, 512)]) == 118
+    for record in (publication(1), msg.Publication(DEFAULT_SCOPE, "room", b"1")):  # or before 0.3.0
+        assert len([*slices(Frame(header, (record,) * 60_000), 512)]) == 118
 
 
 def test_difference_is_found_after_billions_of_skipped_numbers() -> None:

@@ -7,49 +7,16 @@ from unittest.mock import Mock
 import pytest
 
 from crdtpubsub.engine import effects as ef
-from crdtpubsub.engine import events as ev
-from crdtpubsub.engine.engine import Engine, NoClients
+from crdtpubsub.engine.engine import NoClients
 from crdtpubsub.engine.messaging.invitations import INVITE_COST
 from crdtpubsub.links.receiver import Receiver
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.messages import REFUSALS, Frame, Header
-from tests.engine.helpers import ME, PEER, engine, linked
-from tests.support.internals import confirmed_receiver_of
+from crdtpubsub.wire.envelope import REPLY_ENVELOPE, envelope_of
+from crdtpubsub.wire.messages import REFUSALS, RESENT, RESUMES
+from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked
 
 NOBODY, FULL = REFUSALS, REFUSALS + 1
-
-
-def receive_with_terms(
-    node: Engine, seq: int, now: float, *records: msg.Message
-) -> list[ef.Effect]:
-    """Receive the messages under valid terms; return the effects, answers included."""
-    table = confirmed_receiver_of(node)._table(PEER).id
-    header = Header(b"", PEER, ME, 1, seq)
-    node.receive(Frame(header, (msg.Terms(table, 1), *records)), 100, now)
-    effects = node.take()
-    driver = Mock(offer=lambda _sender, _row, clients, _age_ms: (len(clients), 0))
-    receiver = Receiver(node, Mock(), Mock(), Mock(), driver)
-    for effect in effects:
-        if isinstance(effect, ef.Invited):
-            receiver.on_invited(effect)
-        elif isinstance(effect, ef.Deliver) and effect.batch.envelopes[0].kind == msg.REQUEST:
-            receiver.deliver(effect)
-    node.handle(ev.Tick(), now)
-    return effects + node.take()
-
-
-def answers(effects: list[ef.Effect]) -> list[tuple[int, int, int]]:
-    return [
-        run
-        for effect in effects
-        if isinstance(effect, ef.Send) and isinstance(effect.message, msg.Answers)
-        for run in effect.message.ranges
-    ]
-
-
-def invite(counter: int, client: str = "ann", scope: str = DEFAULT_SCOPE) -> msg.Invite:
-    return msg.Invite(counter, scope, f"room-{counter}", client)
 
 
 class OnlyAnn(NoClients):
@@ -57,60 +24,89 @@ class OnlyAnn(NoClients):
         return (scope, client) == (DEFAULT_SCOPE, "ann")
 
 
+class Receiving:
+    """An engine, and the part of the links that answers for it."""
+
+    def __init__(self) -> None:
+        self.node = engine(OnlyAnn())
+        linked(self.node)
+        self.requests = Mock(**{"on_reply.return_value": True})
+        self.offered: list[tuple[str, ...]] = []
+        self._seq, self._published = 2, 0
+
+    def receive(self, *batches: msg.Batch, resent: bool = False) -> list[tuple[int, int]]:
+        """Receive a frame of `PEER`; return the number and the value of each answer."""
+        published, flags = (0, RESUMES | RESENT) if resent else (self._published, RESUMES)
+        frame = frame_from(PEER, *batches, seq=self._seq, published=published, flags=flags)
+        self._seq, self._published = self._seq + 1, published + len(batches)
+        self.node.receive(frame, 100, 0.2)
+        sender = Mock()
+        receiver = Receiver(self.node, sender, Mock(), self.requests, Mock(offer=self._offer))
+        for effect in self.node.take():
+            if isinstance(effect, ef.Invited):
+                receiver.on_invited(effect)
+            elif isinstance(effect, ef.Deliver):
+                receiver.deliver(effect)
+        return [row[3:] for call in sender.put_answers.call_args_list for row in call.args[1]]
+
+    def _offer(self, _sender, _row, clients, _age_ms) -> tuple[int, int]:
+        self.offered.append(clients)
+        return len(clients), 0
+
+
 @pytest.fixture
-def node() -> Engine:
-    node = engine(OnlyAnn())
-    linked(node)
-    return node
+def here() -> Receiving:
+    return Receiving()
 
 
-def test_peer_can_invite_only_existing_clients(node: Engine) -> None:
-    result = receive_with_terms(
-        node, 2, 0.2, invite(1), invite(2, "bob"), invite(3, scope="east"), invite(4, "")
-    )
-    assert answers(result) == [(1, 1, 1), (2, 3, NOBODY)]
-    assert node.members(DEFAULT_SCOPE, "room-1") == ((ME, "ann", 1),)
-    assert node.channels(DEFAULT_SCOPE) == ("room-1",)
-    assert node.counters["invites_nobody"] == 3
-    again = receive_with_terms(node, 3, 0.3, invite(1))
-    assert answers(again) == [(1, 1, 1)]
-    assert node.member_set(DEFAULT_SCOPE).next_seq == 2, "joined twice"
+def single(envelope: msg.Envelope, number: int, value: int = 0, data: bytes = b"") -> msg.Batch:
+    return msg.Batch((envelope,), (data,), (), (number,), (value,))
 
 
-def test_confirmed_messages_without_terms_are_ignored(node: Engine) -> None:
-    records = (invite(1), msg.Reply(2, 1, b""), msg.Request(3, DEFAULT_SCOPE, "", "ann", b"", id=1))
-    node.receive(Frame(Header(b"", PEER, ME, 1, 2), records), 100, 0.2)
-    assert not [e for e in node.take() if isinstance(e, ef.Deliver | ef.Invited)]
-    assert not node.channels(DEFAULT_SCOPE)
-    assert node.counters["confirmed_without_terms"] == 3
+def invite(number: int, client: str = "ann", scope: str = DEFAULT_SCOPE) -> msg.Batch:
+    return single(envelope_of(msg.INVITE, scope, f"room-{number}", client), number)
 
 
-def test_invitations_of_a_peer_are_limited(node: Engine) -> None:
-    (peer,) = node.peers()
+def request(number: int) -> msg.Batch:
+    return single(envelope_of(msg.REQUEST, DEFAULT_SCOPE, "room", "ann"), number, value=1000)
+
+
+def test_peer_can_invite_only_existing_clients(here: Receiving) -> None:
+    invites = invite(1), invite(2, "bob"), invite(3, scope="east"), invite(4, "")
+    assert here.receive(*invites) == [(1, 1), (2, NOBODY), (3, NOBODY), (4, NOBODY)]
+    assert here.node.members(DEFAULT_SCOPE, "room-1") == ((ME, "ann", 1),)
+    assert here.node.channels(DEFAULT_SCOPE) == ("room-1",)
+    assert here.node.counters["invites_nobody"] == 3
+    assert here.receive(*invites, resent=True) == []
+    assert here.node.counters["invites_accepted"] == 1
+
+
+def test_messages_of_an_unknown_node_are_ignored(here: Receiving) -> None:
+    batches = invite(1), single(REPLY_ENVELOPE, 1), request(2)
+    here.node.receive(frame_from(OTHER, *batches, flags=RESUMES), 100, 0.2)
+    assert not [e for e in here.node.take() if isinstance(e, ef.Deliver | ef.Invited)]
+    assert not here.node.channels(DEFAULT_SCOPE)
+    assert here.node.counters["from_stranger"] == 3
+
+
+def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
+    (peer,) = here.node.peers()
     assert peer.allowance.allows(0.2)
     peer.allowance.spend(int(peer.allowance._left) - 10 * INVITE_COST)
-    result = answers(receive_with_terms(node, 2, 0.2, *(invite(n) for n in range(1, 101))))
-    assert result == [(1, 10, 1), (11, 90, FULL)]
-    assert len(node.channels(DEFAULT_SCOPE)) == 10
-    assert node.counters["over_budget"] == 90
+    answers = here.receive(*map(invite, range(1, 101)))
+    assert [value for _, value in answers] == [1] * 10 + [FULL] * 90
+    assert len(here.node.channels(DEFAULT_SCOPE)) == 10
+    assert here.node.counters["over_budget"] == 90
 
 
-def test_reply_is_delivered_once_and_acknowledged_by_the_driver(node: Engine) -> None:
-    reply = msg.Reply(1, 7, b"data")
-    result = receive_with_terms(node, 2, 0.2, reply, reply)
-    assert [(e.batch.numbers, e.batch.payloads) for e in result if isinstance(e, ef.Deliver)] == [
-        ((7,), (b"data",))
-    ]
-    assert answers(result) == []  # not known yet
-    node.legacy.receiver.answered(PEER, 1, NOBODY)
-    assert answers(receive_with_terms(node, 3, 0.3, reply)) == [(1, 1, NOBODY)]
+def test_reply_is_delivered_once_and_not_answered(here: Receiving) -> None:
+    reply = single(REPLY_ENVELOPE, 7, data=b"data")
+    assert here.receive(reply) == here.receive(reply, resent=True) == []
+    here.requests.on_reply.assert_called_once_with(PEER, (REPLY_ENVELOPE, b"data", {}, 7, 0))
 
 
-def test_request_without_a_recipient_is_refused(node: Engine) -> None:
-    request = msg.Request(1, DEFAULT_SCOPE, "room", "ann", b"", id=1, within_ms=1)
-    result = receive_with_terms(node, 2, 0.2, request)
-    assert answers(result) == [(1, 1, NOBODY)]
-    node.writer(0.3).join(DEFAULT_SCOPE, "room", "ann")
-    request = msg.Request(2, DEFAULT_SCOPE, "room", "ann", b"", id=2, within_ms=1)
-    result = receive_with_terms(node, 3, 0.4, request)
-    assert [e.segments[0][3] for e in result if isinstance(e, ef.Deliver)] == [("ann",)]
+def test_only_a_request_without_a_recipient_is_answered(here: Receiving) -> None:
+    assert here.receive(request(1)) == [(1, NOBODY)]
+    here.node.writer(0.2).join(DEFAULT_SCOPE, "room", "ann")
+    assert here.receive(request(2)) == []
+    assert here.offered == [(), ("ann",)]

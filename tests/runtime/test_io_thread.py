@@ -13,6 +13,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.cluster import FORMING_PEERS
 from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.engine.messaging.accounting import numbered
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.io import thread as loop
@@ -22,6 +23,7 @@ from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.header import cluster_tag
+from tests.engine.helpers import batch
 
 SENDER = NodeId("0" * 32)
 PEER = NodeId("2" * 32)
@@ -47,9 +49,9 @@ class SteppedNode:
         )
         with patch("crdtpubsub.runtime.runtime.ZmqTransport", return_value=self):
             self.loop = self.runtime._open()
-        self._seq = 0
+        self._seq = self._published = 0
         self.info = msg.NodeInfo(PEER, "her", PEER_ENDPOINT, 0, (DEFAULT_SCOPE,))
-        self.finish(self.frame_of(msg.Hello(self.info, 7), to=msg.ANYBODY))
+        self.finish(self.frame_of(msg.Hello(self.info, 7, msg.CAPABILITIES), to=msg.ANYBODY))
         self.finish(Connected(PEER_ENDPOINT))
         (hello,) = [m for m in self.sent if isinstance(m, msg.Hello)]
         self.finish(self.frame_of(msg.Welcome(hello.nonce, 8, self.info, ())))
@@ -62,8 +64,10 @@ class SteppedNode:
 
     def frame_of(self, *messages: msg.Message, to: NodeId | None = None) -> FrameIn:
         """Build a frame from the peer."""
-        header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, 0)
+        published, flags = (0, 0) if to == msg.ANYBODY else (self._published, msg.RESUMES)
+        header = msg.Header(TAG, PEER, to or self.runtime.status.id, 1, self._seq, published, flags)
         self._seq += 1
+        self._published += sum(map(numbered, messages))
         encoder = Encoder()
         return FrameIn(frame(encoder.header(header), list(map(encoder.message, messages))))
 
@@ -140,7 +144,7 @@ def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch: pytest.M
     here = SteppedNode()
     mailbox = here.join("hall")
     monkeypatch.setattr(loop, "TURN_S", 0.0)
-    here.turn(here.frame_of(*here.large_deltas, msg.Publication(DEFAULT_SCOPE, "hall", b"")))
+    here.turn(here.frame_of(*here.large_deltas, batch(b"", channel="hall")))
     while not len(mailbox):
         here.loop.loop_receiver._send_after_tasks()  # nor does the event loop say so
         here.turn()
@@ -190,7 +194,7 @@ def test_forming_cluster_gets_long_iterations_unless_something_waits(
     assert takes_one_iteration(msg.Probe(1, ()))
     assert not takes_one_iteration(*here.large_deltas)
     mailbox.bell.subscribe(lambda: None)
-    assert not takes_one_iteration(msg.Publications(DEFAULT_SCOPE, "hall", (b"",)))
+    assert not takes_one_iteration(batch(b"", channel="hall"))
 
 
 def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging() -> None:
