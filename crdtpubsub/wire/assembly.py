@@ -34,7 +34,8 @@ class Assemblies:
     block all others forever. The rest of the node detects a loss by a gap in the frame numbers or
     by a new link. Drops are counted with their sender:
 
-        chunks_refused      the sender is unknown, or `bytes_max` is exceeded
+        from_stranger       the sender is not admitted yet, and resends the record once it is
+        chunks_refused      `bytes_max` is exceeded, or memory is exhausted
         chunks_orphaned     the start of the record was lost or refused
         assemblies_dropped  a record was started and never completed
     """
@@ -107,7 +108,7 @@ class Assemblies:
                 return None  # late, from an older link
             self.drop(sender)
             if not self._is_known(sender):
-                self._count("chunks_refused", sender)
+                self._count("from_stranger", sender)
                 return None
             partial = self._partials[sender] = _PartialRecord(
                 header.link, chunk.id, chunk.size, bytearray(ONE_RECORD)

@@ -19,6 +19,7 @@ from crdtpubsub.links.outbox import URGENT_MAX
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.transport import accept
 from crdtpubsub.transport.zmq import ZmqTransport
+from crdtpubsub.wire import assembly
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.header import cluster_tag
@@ -99,8 +100,15 @@ async def candidates_refused(here: Node, there: Node) -> str:
 
 
 async def chunks_refused(here: Node, there: Node) -> str:
-    send_raw(here, chunk_of(here, node_id(1), 1))
-    return node_id(1)
+    class NoMemory(bytearray):
+        def __iadd__(self, more):
+            raise MemoryError
+
+    with pytest.MonkeyPatch.context() as full:
+        full.setattr(assembly, "bytearray", NoMemory, raising=False)
+        send_raw(here, chunk_of(here, there.id, 1))
+        await until(lambda: here.stats().counters["chunks_refused"])
+    return there.id
 
 
 async def confirmed_beyond_limit(here: Node, there: Node) -> str:

@@ -171,7 +171,7 @@ def test_chunks_of_unknown_and_closed_nodes_are_dropped() -> None:
     receiver.listed.discard(HIM)
     for part in cut(said()):
         assert receiver.hears(part, by=HIM) == ()
-    assert receiver.counts["chunks_refused"] == 1
+    assert (receiver.counts["from_stranger"], receiver.counts["chunks_refused"]) == (1, 0)
     receiver.hears(cut(said())[0])
     assert len(receiver.assemblies) == 1
     receiver.listed.discard(HER)
