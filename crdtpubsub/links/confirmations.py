@@ -119,6 +119,7 @@ class Confirmations:
         for member in self._untried(message, group, tried):
             client, owner = member
             question = _Confirmation(self, ticket, owner, group, (*tried, member))
+            ticket.picked[group] = owner
             ticket.picks.add(group)
             if message.key is None:
                 self._engine.router(message.scope).round_robin.took(message.channel, group, member)

@@ -29,6 +29,7 @@ class Ticket(Waiter):
         self.routing = True  # more nodes or queue groups may be asked
         self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
         self.picks: set[str] = set()  # the queue groups that have not answered
+        self.picked: dict[str, NodeId] = {}  # the node that was last asked, by queue group
         self.owners: dict[NodeId, Outcome] = {}
         self.clients: dict[NodeId, int] = {}
         self.groups: dict[str, Outcome] = {}
