@@ -66,6 +66,11 @@ def hung_peers(scope: ScopeBase) -> set[NodeId]:
     return scope._runtime.consistency.hung()
 
 
+def ask_hung_peers(scope: ScopeBase) -> None:
+    """Send the hung peers a question, whose answer shows that they have recovered."""
+    scope._runtime.consistency.ask_hung()
+
+
 def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId]) -> None:
     """Let joins skip these peers and the unanswered dials: the caller has waited for them."""
     scope._runtime.consistency.skip(node_ids)

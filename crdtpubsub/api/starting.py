@@ -18,7 +18,7 @@ from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_members
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.names import check_channel
+from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
 from crdtpubsub.system import monotonic
@@ -97,20 +97,34 @@ async def confirmed(
     confirm_s: float,
     max_age_s: float | None = None,
     headers: Mapping[str, str] | None = None,
-    *,
-    wait_s: float | None = None,
 ) -> Receipt:
     """Like `publish` with `confirm`, but without waiting for the members of new nodes.
 
     Each node looks up its own clients instead, and answers with their number.
-
-    Raises:
-        TimeoutError: `wait_s` has passed. The message is still delivered.
     """
     payload = scope._packers.packer.pack(data, scope._payload_max)
     channel = check_channel(channel)
     message = scope._outgoing(channel, payload, check_headers(headers), None, max_age_s)
-    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s), (), wait_s)
+    return await scope._send_confirmed(message, min(confirm_s, max_age_s or confirm_s))
+
+
+async def confirmed_or_silent(
+    scope: ScopeBase,
+    channel: str,
+    data: object,
+    confirm_s: float,
+    max_age_s: float | None,
+    *,
+    wait_s: float,
+) -> Receipt | set[NodeId]:
+    """Like `confirmed`, but after `wait_s` return the silent nodes. They get the message later."""
+    runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
+    message = scope._outgoing(check_channel(channel), payload, {}, None, max_age_s)
+    ticket = runtime.publisher.confirm(message, min(confirm_s, max_age_s or confirm_s), wait_s)
+    await (scope._pace(payload) if ticket.ready else wait_until_ready(ticket))
+    if ticket.overdue:
+        return {*ticket.in_doubt(), *[ticket.picked[group] for group in ticket.picks.copy()]}
+    return ticket.receipt(runtime.queries.names_of)
 
 
 async def publish_and_flush(

@@ -79,6 +79,9 @@ class Consistency:
         engine = self._core.engine
         return set(filter(engine.is_visible, engine.replication.join_acks.hung.copy()))
 
+    def ask_hung(self) -> None:
+        self._core.write(lambda _: self._core.engine.seen_tokens.ask_hung(), lambda: None)
+
     def skip(self, node_ids: Collection[NodeId]) -> None:
         """Count these peers, and the open dials of the start, as hung."""
         self._core.write(lambda writer: writer.join_acks.skip(node_ids), lambda: None)

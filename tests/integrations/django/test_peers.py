@@ -6,12 +6,14 @@ import asyncio
 
 import pytest
 
+from crdtpubsub.api.joining import hung_peers, skip_peers
 from crdtpubsub.django.peers import Peers
 from tests.robustness.test_full_buffer import staged
 from tests.runtime.test_gaps import GAP
 from tests.runtime.test_resume import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import silence
+from tests.support.internals import io_thread_busy, silence
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -23,7 +25,7 @@ async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
         peers, burst = Peers(pair.here, 60.0), [bytes([n]) * 20_000 for n in range(100)]
         await pair.cut()
         silence(pair.here, pair.peer)
-        peers._note_hung([pair.peer] if hung else [])
+        skip_peers(pair.here, [pair.peer] if hung else [])
         await asyncio.gather(*[peers.send(pair.ann.address, data) for data in burst])
         await pair.here.send(pair.ann.address, b"\xff")
         pair.line.mend()
@@ -39,3 +41,19 @@ async def test_process_with_a_full_buffer_counts_as_hung():
         receipt, hanging = await peers.publish("room", b"it"), peers.hanging()
         assert await stage.arrived() == [b"it"]
         assert (receipt, hanging) == (None, {stage.there.id})
+
+
+@pytest.mark.parametrize("kind", ["send", "group", "worker"])
+@async_test
+async def test_only_the_silent_process_counts_as_hung_until_it_answers(kind):
+    async with nodes(3) as [here, silent, healthy]:
+        peers, ann = Peers(here, 60.0), silent.client()
+        await ann.join("room", queue="workers" if kind == "worker" else None)
+        await healthy.client().join("room")
+        await here.wait_for("room", 2, timeout=WAIT_S)
+        with io_thread_busy(silent):
+            await (peers.send(ann.address, b"") if kind == "send" else peers.publish("room", b""))
+            assert hung_peers(here) == {silent.id}
+            assert not await peers.all_answer()
+        await until(lambda: not hung_peers(here))
+        assert (await peers.publish("room", b"")).members == 2
