@@ -81,6 +81,55 @@ def test_newer_client_stays_in_all_channels(
         assert all(replaced) or seed % 2, seed  # a removal can overtake a join that was lost
 
 
+@pytest.mark.parametrize("old_is_smaller", [True, False])
+@pytest.mark.parametrize("late", ["old", "new"])
+def test_newer_client_stays_although_an_age_is_read_late(late: str, old_is_smaller: bool) -> None:
+    """The age waits for longer than the clients are apart."""
+    world, old, new = three_nodes(1, old_is_smaller)
+    open_chat(new)
+    world.run_for(2.0)
+    connect(old)
+    old.engine.replication.replacing["ann"] -= 0.01  # opened before the other, but joined with it
+    connect(new)
+    world.run_for(0.00001)
+    late_node = old if late == "old" else new
+    world.pause(late_node.index)
+    world.run_for(1.5)
+    world.resume(late_node.index)
+    world.run_for(3.0)
+    assert remains(world, new)
+    assert (exits(old), exits(new)) == ([("room", True)], [])
+
+
+def test_rounds_without_the_broker_do_not_decide() -> None:
+    world, new, old = three_nodes(1, old_is_smaller=True)  # the newer client has the smaller id
+    open_chat(old)
+    world.run_for(2.0)
+    connect(old)
+    connect(new)
+    replacements = new.engine.replication.scopes[CHAT].replacements
+    replacements.on_rival = lambda *_: []
+    world.run_for(0.1)
+    new.engine.cluster.clock.set_halted(halted=True)
+    for _ in range(2 * ROUNDS_MAX):
+        assert not replacements.on_round(new.engine.replication.replacing, new.clock())
+
+
+def test_older_client_yields_to_a_node_that_ignores_its_age(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Up to version 0.3.0, only the node with the smaller id reads ages."""
+    world, old, new = three_nodes(1, old_is_smaller=True)
+    connect(old)
+    world.run_for(5.0)
+    open_chat(new)
+    replacements = new.engine.replication.scopes[CHAT].replacements
+    monkeypatch.setattr(replacements, "on_rival", lambda *_: [])
+    connect(new)
+    world.run_until(lambda: remains(world, new), within=2.0)
+    assert (exits(old), exits(new)) == ([("room", True)], [])
+
+
 def test_client_on_a_node_that_has_just_started_stays() -> None:
     orders = set()
     for seed in range(6):

@@ -1,14 +1,20 @@
 """Chooses between memberships of one client id on several nodes, for `replace=True`.
 
 A replacing join removes the memberships that its node knows. If it missed one, both nodes find the
-conflict later. The node with the larger id then sends the age of its client, and the other one ends
-the membership of the older client. Only one node decides, so a delayed record cannot end both.
+conflict later. The node with the larger id then sends the age of its client. Time in transit makes
+that client seem newer, so an age can prove only that the receiver's client is the newer one. A node
+with that proof ends the rival's memberships, and both nodes cannot have it.
+
+Without the proof, the node with the smaller id answers with its own age. It yields if ages still
+arrive after that: the clients were opened within one network delay, or the rival is of version
+0.3.0 or earlier, which ignores the answer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import field
+from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.delta import PATTERN, Change
@@ -23,6 +29,9 @@ from crdtpubsub.wire.messages import Rival
 ROUNDS_MAX: Final = 10
 """After this many gossip rounds without the age of a live rival, the smaller node id loses."""
 
+ANSWER_ROUNDS: Final = 0.5
+"""For this part of a gossip round after the answer, ages may come from the same backlog."""
+
 Losers = list[tuple[NodeId, Ranges]]
 """The memberships that the caller must end, by owner."""
 
@@ -34,6 +43,7 @@ OpenedAt = Mapping[str, float]
 class _Conflict:
     channels: set[str] = field(default_factory=set)
     rounds: int = 0
+    answered_at: float = inf  # on the local clock, which does not count pauses and broker outages
 
 
 class Replacements:
@@ -77,17 +87,30 @@ class Replacements:
         losers: Losers = []
         for (owner, client), conflict in [*self._conflicts.items()]:
             peer = self._cluster.peers.get(owner)
-            conflict.rounds += peer is not None and peer.state is PeerState.ALIVE
+            is_alive = peer is not None and peer.state is PeerState.ALIVE
+            conflict.rounds += is_alive and not self._cluster.clock.halted
             losers += self._advance(owner, client, opened_at, now)
         return losers
 
     def on_rival(self, rival: Rival, sender: NodeId, opened_at: OpenedAt, now: float) -> Losers:
-        """Return the memberships of the older client. Transit time makes the rival seem newer."""
-        me, client = self._members.me, rival.client
-        if sender < me or client not in opened_at:
+        """Return the memberships of the older client, or none while that is uncertain."""
+        me, client, cluster = self._members.me, rival.client, self._cluster
+        conflict = self._conflicts.get((sender, client))
+        if conflict is None or client not in opened_at:
             return []
-        mine_is_newer = 1000 * (now - opened_at[client]) < rival.age_ms
-        return self._lose(sender if mine_is_newer else me, sender, client)
+        if 1000 * (now - opened_at[client]) < rival.age_ms:
+            return self._lose(sender, sender, client)
+        if sender < me:
+            return []
+        waited_s = cluster.clock.now - conflict.answered_at
+        if waited_s >= ANSWER_ROUNDS * cluster.config.gossip_interval_s:
+            return self._lose(me, sender, client)
+        conflict.answered_at = min(conflict.answered_at, cluster.clock.now)
+        self._send_age(sender, client, now - opened_at[client])
+        return []
+
+    def _send_age(self, peer: NodeId, client: str, age_s: float) -> None:
+        self._cluster.send([peer], Rival(self._scope, client, max(0, int(1000 * age_s))))
 
     def _advance(self, owner: NodeId, client: str, opened_at: OpenedAt, now: float) -> Losers:
         me, peer = self._members.me, self._cluster.peers.get(owner)
@@ -100,8 +123,7 @@ class Replacements:
             del self._conflicts[owner, client]
             return losers
         if me > owner:
-            age_ms = max(0, int(1000 * (now - opened_at[client])))
-            self._cluster.send([owner], Rival(self._scope, client, age_ms))
+            self._send_age(owner, client, now - opened_at[client])
         return []
 
     def _contested(self, owner: NodeId, client: str) -> list[str]:
