@@ -14,6 +14,8 @@ from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.membership.cluster import FORMING_PEERS
 from crdtpubsub.engine.membership.peers import PeerState
 from crdtpubsub.engine.messaging.accounting import numbered
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.io import thread as loop
@@ -171,6 +173,30 @@ def test_answer_received_during_a_stall_is_read_before_the_clock(
         here.turn()
     assert [peer.state for peer in here.runtime.core.engine.peers()] == [PeerState.ALIVE]
     assert not any(isinstance(m, msg.Accuse) for m in here.sent)
+
+
+@pytest.mark.parametrize("kind", ["confirm", "wait_s", "request"])
+def test_timeout_of_a_caller_does_not_wait_for_a_long_backlog(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here, clock = SteppedNode(), [monotonic()]
+    core, message = here.runtime.core, Outgoing(DEFAULT_SCOPE, "room", b"")
+    here.finish(here.frame_of(here.large_deltas[0], msg.Summary(DEFAULT_SCOPE, (1, 401), b"")))
+    monkeypatch.setattr(loop, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(core.sender, "clock", lambda: clock[0])
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    clock[0] = monotonic()
+    if kind == "request":
+        here.runtime.requests.ask(waiter := PendingRequest(), message, (), 0.05)
+    else:
+        timeouts_s = (0.05, None) if kind == "confirm" else (60.0, 0.05)
+        waiter = here.runtime.publisher.confirm(message, *timeouts_s)
+    clock[0] += 1.0
+    here.turn(*[here.frame_of(batch(b"")) for _ in range(10)])
+    assert not waiter.ready, "its answer may be among the next frames"
+    clock[0] += 2 * loop.BACKLOG_S
+    here.turn()
+    assert (waiter.ready, here.left()) == (True, True)
 
 
 def test_forming_cluster_gets_long_iterations_unless_something_waits(
