@@ -159,7 +159,7 @@ def publication_record() -> tuple[float, int]:
 def publication_decode(batch: int) -> tuple[float, int]:
     encoder, decoder = Encoder(), Decoder(TAG)
     (entry,) = entries_of(encoder, [ROW] * batch, 0.0)
-    data = frame(encoder.header(HEADER), [entry[0]])
+    data = frame(encoder.header(HEADER), [entry.record])
     turns = max(1, few(20_000) // batch)
 
     def work() -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Member
+from crdtpubsub.api.waits import wait_until_routed
 from crdtpubsub.concurrency.waits import yield_gil
 from crdtpubsub.runtime.operations.views import Views
 
@@ -59,9 +60,19 @@ class Scope(ScopeBase):
         queues can be read. `Node.scope` opens the scope again. Until then this node receives none
         of its members or messages.
 
+        Right after the scope was opened, its messages may still wait for the peers to name their
+        queue groups. The call first waits for that, for up to 4 s, and reports the rest as `Lost`.
+
         Raises:
             ForkedError: the node runs in the parent of this process.
         """
+        if not self._runtime.status.closing:
+            try:
+                await wait_until_routed(self._runtime, self._scope_name)
+            except BaseException:  # cancelled: the scope is closed all the same
+                if self._runtime.running:
+                    self._runtime.scopes.close_at_once(self._scope_name)
+                raise
         if self._runtime.status.closing:
             return
         if (closer := self._runtime.scopes.close(self._scope_name)) is None:

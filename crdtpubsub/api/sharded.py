@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crdtpubsub.api.bulk import pairs_of
@@ -19,7 +18,6 @@ from crdtpubsub.concurrency.waits import wait_until
 from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
@@ -47,7 +45,7 @@ class ShardedScope(Scope):
 
     def __init__(self, node: Node, name: str, views: Views[Member]) -> None:
         super().__init__(node, name, views)
-        self._shard = self._key_gate.shard = self._runtime.scopes.shard(name)
+        self._shard = self._member_wait.shard = self._runtime.scopes.shard(name)
 
     # ---------------------------------------------------------------- following
 
@@ -77,7 +75,7 @@ class ShardedScope(Scope):
                 timeout_s=timeout_s,
                 timeout_message=lambda: (
                     f"the members of {channel!r} are incomplete after {timeout_s} s: "
-                    f"no answer from {self._names(self._shard.unanswered(channel))}"
+                    f"no answer from {self._silent(channel)}"
                 ),
                 again_s=_RENEW_S,
                 again=lambda: shard.follow(channel),
@@ -91,38 +89,24 @@ class ShardedScope(Scope):
             self._shard.follow(check_channel(channel))
             await wait_for_members(self._runtime, self._scope_name, timeout_s, enough)
 
-    async def _wait_for_members(
-        self, message: Outgoing, timeout_s: float, enough: Callable[[], object] | None
-    ) -> list[str]:
-        until = monotonic() + timeout_s
-        awaited = await super()._wait_for_members(message, timeout_s, enough)
-        if message.owner is None and self._shard.may_miss_groups(message.channel):
-            await self._find_groups(message.channel, _seconds_left(until))
-        return awaited
+    def _silent(self, channel: str) -> str:
+        owners = self._shard.unanswered(channel)
+        return self._names(owners) or ", ".join(self._runtime.missing(self._scope_name)[:8])
 
     def _names(self, owners: Iterable[NodeId]) -> str:
         return ", ".join(sorted(self._runtime.queries.names_of(owners)))
 
-    async def _find_groups(self, channel: str, confirm: float | None) -> None:
-        """Wait for missing marks, and then for the members of the channel's queue groups."""
-        runtime = self._runtime
-        if runtime.status.cannot_wait() and not self._shard.misses_group(channel):
-            return
-        runtime.status.check_can_wait()
-        until = inf if confirm is None else monotonic() + confirm
-
-        async def wait_while(holds: Callable[[], bool]) -> None:
-            with suppress(TimeoutError):  # do not wait for a peer that hangs
+    async def _find_groups(self, channel: str) -> None:
+        """Wait a moment for the queue groups, so that the receipt has them. Others get it later."""
+        runtime, awaits_groups = self._runtime, partial(self._shard.awaits_groups, channel)
+        if not runtime.status.cannot_wait():
+            with suppress(TimeoutError):
                 await wait_until(
                     runtime.bell,
-                    lambda: not holds(),
-                    timeout_s=min(runtime.config.publish_wait_max_s, until - monotonic()),
+                    lambda: not awaits_groups(),
+                    timeout_s=runtime.config.publish_wait_max_s,
                     again_s=_POLL_S,
                 )
-
-        await wait_while(self._shard.awaits_marks)
-        if self._shard.may_miss_groups(channel):
-            await wait_while(partial(self._shard.awaits_group_members, channel))
 
     # ---------------------------------------------------------------- members
 
@@ -291,8 +275,8 @@ class ShardedScope(Scope):
             if confirm is None:
                 await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
                 after = None
-        if key is None and self._shard.may_miss_groups(channel):
-            await self._find_groups(channel, confirm)
+        if key is None and confirm is None and self._shard.may_miss_groups(channel):
+            await self._find_groups(channel)
         return await super().publish(
             channel,
             data,
@@ -314,11 +298,7 @@ class ShardedScope(Scope):
         exclude: Client | Member | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
-        if (
-            key is None
-            and self._shard.may_miss_groups(channel)
-            and self._shard.misses_group(channel)
-        ):
+        if key is None and self._shard.misses_group(channel):
             raise QueueFullError(
                 f"nothing was sent: this node is still fetching the queue groups of {channel!r}; "
                 "try again, or use publish(), which waits"

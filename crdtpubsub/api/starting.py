@@ -130,9 +130,12 @@ async def confirmed_or_silent(
 async def publish_and_flush(
     scope: ScopeBase, channel: str, data: object, timeout_s: float
 ) -> Receipt:
-    """Do `publish` and `flush`. Among known peers a confirmation does both, for a third less."""
+    """Do `publish` and `flush`. Among known peers an answer is the acknowledgement.
+
+    That costs a third less.
+    """
     runtime = scope._runtime
-    if not (runtime.awaited(scope._scope_name) or runtime.status.cannot_wait()):
+    if not (runtime.missing(scope._scope_name, channel) or runtime.status.cannot_wait()):
         payload = scope._packers.packer.pack(data, scope._payload_max)
         message = scope._outgoing(channel, payload, {})
         kept_s = max(timeout_s, runtime.config.resume_s)

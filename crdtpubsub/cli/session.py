@@ -332,7 +332,7 @@ def warn_of_silent(node: Node) -> int:
     for peer in silent:
         notify(f"node {peer.name!r} at {peer.endpoint} does not answer")
     named = {peer.endpoint for peer in node.peers()}
-    unnamed = [x for x in node._runtime.overdue() if x not in named]  # noqa: SLF001
+    unnamed = [x for x in node._runtime.queries.overdue() if x not in named]  # noqa: SLF001
     for endpoint in unnamed:
         notify(f"the node at {endpoint} does not answer")
     return len(silent) + len(unnamed)

@@ -15,8 +15,9 @@ from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.links.driver import Driver
+from crdtpubsub.links.entry import Entry
+from crdtpubsub.links.outbox import GAP_ENTRY
 from crdtpubsub.links.queues import Queues, Turn
-from crdtpubsub.links.streams import Entry
 from crdtpubsub.names import NodeId
 
 CHECK_INTERVAL_S: Final = 0.05
@@ -33,7 +34,7 @@ _REPORTS: Final = {
 class Admission:
     def __init__(self, engine: Engine, queues: Queues, driver: Driver) -> None:
         self.on_held: Callable[[NodeId, Entry], object] = lambda _node_id, _entry: None
-        """Called when an entry moves from a line to the messages for an unlinked node."""
+        """Called when an entry moves from a line to the held messages of its node."""
         self._engine = engine
         self._queues = queues
         self._lines = queues.lines
@@ -99,13 +100,13 @@ class Admission:
 
     def refuse(self, turn: Turn) -> None:
         """Give up a message, unless it has left its line already."""
-        turn.gap_follows |= bool(turn.entry[3])
+        turn.gap_follows |= bool(turn.entry.publications)
         if not self._leave(turn):
             return
         turn.refused = True
         self._driver.wake(turn)
-        if turn.entry[3]:
-            self._queues.sent.refuse(turn.node_id)
+        if turn.entry.publications:
+            self._queues.sent.refuse(turn.node_id, turn.entry)
             self._count_refusal(turn.node_id, Outcome.REFUSED_LAGGING)
         if turn.on_refused is not None:
             turn.on_refused()
@@ -114,13 +115,17 @@ class Admission:
         for turn in [*self._lines.get(node_id, ())]:
             self.refuse(turn)
 
-    def withdraw(self, node_id: NodeId, entry: Entry) -> bool:
-        """Take back a message that waits in line or is held; False if it may have been sent."""
+    def withdraw(self, node_id: NodeId, entry: Entry, *, gap: bool = False) -> bool:
+        """Take back a message that waits in line or is held; False if it may have been sent.
+
+        With `gap`, the node learns of the loss before its next message.
+        """
         for turn in self._lines.get(node_id, ()):
             if turn.entry is entry:
+                turn.gap_follows |= gap
                 return self._leave(turn)
         held = self._queues.held.get(node_id)
-        return held is not None and held.withdraw(entry)
+        return held is not None and held.withdraw(entry, GAP_ENTRY if gap else None)
 
     def _leave(self, turn: Turn) -> bool:
         line = self._lines.get(turn.node_id)

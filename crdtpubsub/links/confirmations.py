@@ -38,6 +38,7 @@ class _Confirmation(Question):
     ) -> None:
         self.confirmations = confirmations
         self.ticket = ticket
+        self.since = ticket.since
         self.owner = owner
         self.group = group
         self.tried = tried  # this member is the last
@@ -47,6 +48,9 @@ class _Confirmation(Question):
 
     def is_reported(self) -> bool:
         return self.ticket.ready and not self.ticket.overdue
+
+    def leaves_gap(self) -> bool:
+        return self.confirmations.leaves_gap(self)
 
     def should_move(self) -> bool:
         return self.confirmations.should_move(self)
@@ -168,21 +172,20 @@ class Confirmations:
     def on_outcome(self, question: _Confirmation, outcome: Outcome, clients: int) -> None:
         ticket = question.ticket
         if not clients and outcome.refused:
-            if question.group is None:
-                self._flag_gap(question, outcome)
-            elif self._ask_again(question, question.group, outcome):
+            if question.group is not None and self._ask_again(question, question.group, outcome):
                 return
+            if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
+                self._sender.flag_gap(question.owner)
         ticket.settle(question.owner, outcome, clients, question.group)
         if not (ticket.waiting or ticket.picks or ticket.routing or ticket.overdue):
             self._wake_at.pop(ticket, None)
             self._driver.wake(ticket)
 
-    def _flag_gap(self, question: _Confirmation, outcome: Outcome) -> None:
-        """Notify the subscribers of a broadcast that was never sent, unless it has expired."""
+    def leaves_gap(self, question: _Confirmation) -> bool:
+        """Return whether the message is a broadcast that has not expired."""
         ticket, message = question.ticket, question.ticket.message
         expired = 0 < message.max_age_ms <= 1000 * (self._sender.clock() - ticket.since) + 1
-        if outcome in _UNSENT and not (question.legacy or message.owner or expired):
-            self._sender.flag_gap(question.owner)
+        return question.group is None and not (question.legacy or message.owner or expired)
 
     def _ask_again(self, question: _Confirmation, group: str, outcome: Outcome) -> bool:
         ticket = question.ticket

@@ -6,7 +6,7 @@ messages. Until it is sent, it moves to the first member that becomes available.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from typing import Final
 
 from crdtpubsub.crdt.delta import Delta
@@ -16,9 +16,9 @@ from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.links.admission import Admission, Waits
 from crdtpubsub.links.batch import batch_in, entries_of, entry_of
 from crdtpubsub.links.driver import Driver
+from crdtpubsub.links.entry import Entry, stand_in
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.sender import Sender
-from crdtpubsub.links.streams import Entry
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import KEY_BYTES_MAX
 from crdtpubsub.wire.messages import MESSAGE, Envelope, Row
@@ -47,7 +47,6 @@ class Jobs:
         self._sender = sender
         self._admission = admission
         self._driver = driver
-        admission.on_held = self._on_admitted
         self._size_bytes = 0  # of the job that is being routed
 
     def publish(
@@ -94,7 +93,7 @@ class Jobs:
 
     def _row(self, message: Outgoing, group: str, member: GroupMember) -> Row:
         (client, owner), key = member, message.key
-        held = owner in self._sender.held
+        held = self._sender.is_away(owner)
         if key is None or (
             held and len(key) <= KEY_BYTES_MAX and not self._engine.is_visible(owner)
         ):
@@ -113,24 +112,35 @@ class Jobs:
             return not self._driver.has_room(client, self._size_bytes)
         return self._sender.is_slow(owner)
 
+    def candidates(self, row: Row, group: str) -> Iterator[GroupMember]:
+        """Yield the members of a group that could take a queued message, the best first."""
+        to, _, _, _, _ = row
+        excluded = [to.exclude[::-1]] if to.exclude else []
+        return self._scopes[to.scope].router.candidates(to.channel, group, to.key, excluded)
+
+    def assign(self, row: Row, group: str, member: GroupMember) -> Row:
+        """Return a queued message as the job of a remote member, which uses up its turn."""
+        message = _message_of(row)
+        self._took(message, group, member)
+        return self._row(message, group, member)
+
+    def _took(self, message: Outgoing, group: str, member: GroupMember) -> None:
+        if message.key is None:
+            self._scopes[message.scope].router.round_robin.took(message.channel, group, member)
+
     def forward(self, row: Row, group: str, since: float, after: tuple[Delta, ...] = ()) -> bool:
         """Route a message again. It takes no more memory than before, so no queue refuses it."""
-        to, payload, headers, _, _ = row
-        options = to.exclude, None, to.max_age_ms, to.key
-        message = Outgoing(to.scope, to.channel, payload, headers, *options)
-        router, sender = self._scopes[to.scope].router, self._sender
-        for member in router.candidates(to.channel, group, to.key, message.excluded):
+        sender, message = self._sender, _message_of(row)
+        for member in self.candidates(row, group):
             client, owner = member
             if sender.reaches(owner):
-                entry = entry_of(sender.encoder, self._row(message, group, member), since, after)
-                sender.add_unlimited(owner, entry)
-            elif owner != self._engine.me or not self._driver.deliver_to(
-                message, client, group, int(1000 * (sender.clock() - since))
-            ):
-                continue
-            if to.key is None:
-                router.round_robin.took(to.channel, group, member)
-            return True
+                job = self.assign(row, group, member)
+                sender.add_unlimited(owner, entry_of(sender.encoder, job, since, after))
+                return True
+            age_ms = int(1000 * (sender.clock() - since))
+            if owner == self._engine.me and self._driver.deliver_to(message, client, group, age_ms):
+                self._took(message, group, member)
+                return True
         return False
 
     # ---------------------------------------------------------------- held jobs
@@ -151,15 +161,16 @@ class Jobs:
             for envelope in dict.fromkeys(batch.envelopes):
                 self._note(node_id, envelope)
 
-    def _on_admitted(self, node_id: NodeId, entry: Entry) -> None:
+    def on_admitted(self, node_id: NodeId, entry: Entry) -> None:
         """Move a job on at once, or the next ones of its line could push it out of the buffer."""
-        self._note_all(node_id, entry)
-        self.reroute()
+        if self._sender.is_away(node_id):
+            self._note_all(node_id, entry)
+            self.reroute()
 
     def reroute(self) -> None:
         """Move the held jobs that an available member can take."""
         for node_id, pools in [*self.held.items()]:
-            if node_id not in self._sender.held or not pools:
+            if not (pools and self._sender.is_away(node_id)):
                 del self.held[node_id]
             elif due := [*filter(self._is_available, pools)]:
                 self._move(node_id, {*due})
@@ -177,29 +188,35 @@ class Jobs:
         sender = self._sender
         sender.seal()
         held = sender.held[node_id]
-        kept: list[Entry] = []
+        staying: dict[Entry, list[Entry]] = {}
         moving: list[tuple[Row, str, float, tuple[Delta, ...]]] = []
         for entry in held.unsent():
-            batch, since = batch_in(entry), entry[2][0]
+            batch = batch_in(entry)
             if batch is None or not any(_pool_of(to) in pools for to in batch.envelopes):
-                kept.append(entry)
                 continue
-            staying: list[Row] = []
+            rows: list[Row] = []
             for row in batch.rows():
-                if _pool_of(row[0]) in pools:
-                    moving.append((row, row[0].group, since, batch.after))
+                to, _, _, _, _ = row
+                if _pool_of(to) in pools:
+                    moving.append((row, to.group, entry.since, batch.after))
                 else:
-                    staying.append(row)
-            kept += entries_of(sender.encoder, staying, since)
-        held.replace_unsent(kept)  # first: after an interrupt, rather a reported loss than twice
+                    rows.append(row)
+            staying[entry] = entries_of(sender.encoder, rows, entry.since)
+        held.replace(staying)  # first: after an interrupt, rather a reported loss than twice
         moved = 0
         try:
             for job in moving:
                 moved += self.forward(*job)
         finally:
-            held.stream.settled += moved
-            sender.sent.lose(held.stream, unsent=len(moving) - moved, unknown=0)
+            if lost := len(moving) - moved:
+                since = min([entry.since for entry in staying])
+                sender.sent.lose(held.stream, unsent=[stand_in(lost, since)])
             self._engine.counters["jobs_rerouted"] += moved
+
+
+def _message_of(row: Row) -> Outgoing:
+    to, payload, headers, _, _ = row
+    return Outgoing(to.scope, to.channel, payload, headers, to.exclude, None, to.max_age_ms, to.key)
 
 
 def _pool_of(to: Envelope) -> _Pool | None:

@@ -19,8 +19,8 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.links.admission import Admission
 from crdtpubsub.links.batch import batch_in
+from crdtpubsub.links.entry import Entry
 from crdtpubsub.links.sender import Sender
-from crdtpubsub.links.streams import Entry
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import INVITE, Row
 
@@ -39,6 +39,8 @@ class Question:
     """One message to one node. Subclasses decide what its outcome means."""
 
     flushed = True  # `flush`, `drain` and `close` wait for the outcome
+    since = inf  # when a `flushed` message was published
+    gap_flagged = False  # in the place of the withdrawn message
     owner = NodeId("")
     number = 0
     deadline = inf
@@ -51,6 +53,10 @@ class Question:
 
     def is_reported(self) -> bool:
         """Return whether the caller has its result."""
+        return False
+
+    def leaves_gap(self) -> bool:
+        """Return whether the owner's subscribers must learn of it if the message is never sent."""
         return False
 
     def should_move(self) -> bool:
@@ -98,7 +104,8 @@ class Questions:
         for question in questions:
             self.track(question, number, deadline)
         # A held message gets an entry of its own, so that it can be taken back.
-        alone = row[0].kind == INVITE or (
+        envelope, _, _, _, _ = row
+        alone = envelope.kind == INVITE or (
             sender.held and not sender.held.keys().isdisjoint(current)
         )
         if current and (alone or not sender.put(frozenset(current), row)):
@@ -156,8 +163,10 @@ class Questions:
     def _withdraw(self, question: Question) -> bool:
         """Settle a question as refused, if it is still unsent."""
         entry, question.entry, owner = question.entry, None, question.owner
-        if entry is None or not self._admission.withdraw(owner, entry):
+        gap = question.leaves_gap()
+        if entry is None or not self._admission.withdraw(owner, entry, gap=gap):
             return False
+        question.gap_flagged = gap
         cluster, outcome = self._engine.cluster, Outcome.REFUSED_NO_LINK
         if owner in cluster.left:
             outcome = Outcome.REFUSED_LEFT
@@ -222,7 +231,3 @@ class Questions:
                     self.send(next(batch.rows()), (question,), question.number, question.deadline)
                 except QueueFullError:
                     self.settle(question, Outcome.REFUSED_LAGGING)
-
-    def unanswered(self) -> list[tuple[NodeId, int]]:
-        """Return the keys of the questions that a flush waits for."""
-        return [key for key, question in self.open.items() if question.flushed]

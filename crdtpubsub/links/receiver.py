@@ -44,7 +44,7 @@ class Receiver:
         driver, peer, batch = self._driver, effect.sender, effect.batch
         age_ms = effect.waited_ms + effect.unread_ms
         answers: list[Row] = []
-        self._sender.response_due = True
+        answered, self._sender.response_due = 0, True
         if len(batch.numbers) >= STREAM_MESSAGES_MIN:
             self.concurrent_until = self._sender.clock() + CONCURRENT_S
         for segment in effect.segments:
@@ -57,6 +57,7 @@ class Receiver:
                 number, value = batch.numbers[at], batch.values[at]
                 if kind == ANSWER:
                     self._questions.on_answer(peer, number, *read_answer(value))
+                    answered = number
                     continue
                 headers = batch.headers[at] if batch.headers else NO_HEADERS
                 row = envelope, batch.payloads[at], headers, number, value
@@ -71,6 +72,9 @@ class Receiver:
                     answers.append(
                         (ANSWER_ENVELOPE, b"", NO_HEADERS, number, answer_of(took, full))
                     )
+        if answered:
+            stream = self._sender.sent.stream(peer)
+            stream.answered = max(stream.answered, answered)
         if answers:
             self._answer(peer, answers, effect.legacy_counter)
 
@@ -80,7 +84,8 @@ class Receiver:
 
     def _answer(self, peer: NodeId, answers: list[Row], legacy_counter: int) -> None:
         if legacy_counter:
-            self._engine.legacy.receiver.answered(peer, legacy_counter, answers[0][4])
+            *_, answer = answers[0]
+            self._engine.legacy.receiver.answered(peer, legacy_counter, answer)
         else:
             self._sender.put_answers(peer, answers)
         if legacy_counter or self._sender.ready:

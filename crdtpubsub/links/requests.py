@@ -13,12 +13,12 @@ from crdtpubsub.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.errors import QueueFullError
 from crdtpubsub.links.admission import Admission, Waits
+from crdtpubsub.links.batch import discard
 from crdtpubsub.links.driver import Driver, Waiter
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.questions import Question, Questions
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.envelope import DISCARD_ENVELOPE, NO_HEADERS
 from crdtpubsub.wire.limits import U32_MAX
 from crdtpubsub.wire.messages import DISCARD, INVITE, REQUEST, Row
 
@@ -203,12 +203,13 @@ class Requests:
 
     def on_reply(self, sender: NodeId, row: Row) -> bool:
         """Pass a reply or a discard to the caller that waits for it; return False if none does."""
-        pending = self._questions.open.get((sender, row[3]))
+        envelope, _, _, number, read = row
+        pending = self._questions.open.get((sender, number))
         if not isinstance(pending, PendingRequest) or pending.kind != REQUEST:
             self._engine.counters["replies_late"] += 1
             return False
-        if row[0].kind == DISCARD:
-            pending.discarded, pending.read = True, bool(row[4])
+        if envelope.kind == DISCARD:
+            pending.discarded, pending.read = True, bool(read)
         else:
             pending.reply = row
             self._engine.counters["replies"] += 1
@@ -221,17 +222,17 @@ class Requests:
         Raises:
             QueueFullError: the caller is of an earlier release, and owes too many answers.
         """
-        engine, sender = self._engine, self._sender
+        engine, sender, (envelope, _, _, number, _) = self._engine, self._sender, row
         if caller == engine.me:
             return self.on_reply(caller, row)
         if engine.legacy.serves(caller):
             question, until = _LegacyReply(), max(until, sender.clock() + REPLY_RETRY_MIN_S)
-            question.owner = caller
+            question.owner, question.since = caller, sender.clock()
             self._questions.send(row, (question,), self._questions.next_number(), until)
-        elif row[0].kind == DISCARD:
+        elif envelope.kind == DISCARD:
             sender.put_answers(caller, [row])
         elif not sender.put(frozenset((caller,)), row):
-            notify = partial(sender.put_answers, caller, [discard(row[3], read=True)])
+            notify = partial(sender.put_answers, caller, [discard(number, read=True)])
             entry, until = sender.entry(row), max(until, sender.clock() + REPLY_RETRY_MIN_S)
             if not self._admission.put(caller, entry, waits, deadline=until, on_refused=notify):
                 full = sender.reaches(caller)
@@ -240,8 +241,3 @@ class Requests:
                 notify()
                 return False
         return True
-
-
-def discard(number: int, *, read: bool) -> Row:
-    """Return the message that tells a caller that no reply will come."""
-    return DISCARD_ENVELOPE, b"", NO_HEADERS, number, int(read)

@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from math import inf
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import field
+from typing import Final, Protocol
 
 from crdtpubsub.engine.effects import Report
+from crdtpubsub.links.batch import batch_in, discard
+from crdtpubsub.links.entry import Entry, publications_in
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
-from crdtpubsub.wire.messages import GAP_STEP, RESUMES
+from crdtpubsub.wire.messages import GAP_STEP, REPLY, RESUMES, Row
 
-Stamp = tuple[float, int]
-"""When a message was published, and its age limit in milliseconds (0: none)."""
-
-Entry = tuple[bytes, int, Stamp, int]
-"""A queued record, its kind, its stamp and its number of publications. A positive kind is a number
-of messages, which also counts questions and answers. All receivers share one entry."""
-
-GOSSIP, CONFIRMED_KIND, GAP = 0, -1, -2
-"""The other kinds of entries. The frames from a `GAP` on tell the receiver of a gap."""
-
-NO_STAMP: Final[Stamp] = (inf, 0)
+RESPONSES_MAX: Final = 1024
+"""Responses that are kept for a node beyond its buffer. Its other calls run into their timeouts."""
 
 
 @mutable_dataclass
@@ -32,13 +25,14 @@ class Stream:
     published: int = 0  # the number of the next message; it falls back for a resend
     sent_max: int = 0  # the highest that `published` has been
     in_flight: int = 0  # sent and not acknowledged
-    settled: int = 0  # total of publications that were acknowledged, lost or expired
+    answered: int = 0  # the highest number of a question that the node has answered
     flags: int = 0  # `RESUMES` and the count of gaps, for `Header.flags`
     gaps: int = 0
     gaps_acknowledged: int = 0
     link: int = 0  # the number of the newest connection that was bound to the node
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
+    responses: list[Row] = field(default_factory=list)  # see `keep_responses`
 
     def set_resumes(self, resumes: bool) -> None:
         self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0
@@ -46,6 +40,22 @@ class Stream:
     def flag_gap(self) -> None:
         self.gaps, self.gap_due = self.gaps + 1, False
         self.set_resumes(bool(self.flags))
+
+    def keep_responses(self, rows: Iterable[Row]) -> None:
+        """Keep responses that cannot be queued, since a gap does not end their callers' waits.
+
+        Of a reply, only the news remains that it will not come.
+        """
+        for row in rows:
+            envelope, _, _, number, _ = row
+            if envelope.kind >= REPLY and len(self.responses) < RESPONSES_MAX:
+                self.responses.append(discard(number, read=True) if envelope.kind == REPLY else row)
+
+
+class LossObserver(Protocol):
+    """A caller that waits for messages to be acknowledged."""
+
+    def on_loss(self, stream: Stream, entries: Iterable[Entry]) -> None: ...
 
 
 class SendCounters:
@@ -56,12 +66,9 @@ class SendCounters:
 
     NODE_IDS_MAX: Final = 1024
 
-    def __init__(
-        self, report: Callable[[Report], object], on_loss: Callable[[NodeId, int], object]
-    ) -> None:
+    def __init__(self, report: Callable[[Report], object]) -> None:
         self.report = report
-        self.on_refusal: Callable[[NodeId], object] = lambda _node_id: None
-        self._on_loss = on_loss
+        self.backlogs: list[LossObserver] = []
         self.dropped_gossip = self.dropped_publications = self.dropped_urgent = 0
         self.publications = 0  # sent at least once
         self.resent = 0
@@ -81,41 +88,45 @@ class SendCounters:
                 del streams[unused]
         return stream
 
-    def lose(self, stream: Stream, *, unsent: int, unknown: int, harmless: bool = False) -> None:
-        """Count publications that are given up, and report them unless that is `harmless`."""
-        if not unsent and not unknown:
-            return
-        self.unsent += unsent
-        self.dropped_publications += unsent
-        self.unknown += unknown
-        stream.settled += unsent + unknown
+    def lose(
+        self,
+        stream: Stream,
+        *,
+        unsent: Sequence[Entry] = (),
+        unknown: Sequence[Entry] = (),
+        harmless: bool = False,
+    ) -> None:
+        """Count the entries that are given up, and report them unless that is `harmless`."""
+        counts = {"lost_unsent": publications_in(unsent), "lost_unknown": publications_in(unknown)}
+        self.unsent += counts["lost_unsent"]
+        self.dropped_publications += counts["lost_unsent"]
+        self.unknown += counts["lost_unknown"]
+        for entry in (*unknown, *unsent):
+            has_room = len(stream.responses) < RESPONSES_MAX
+            if entry.has_responses and has_room and (batch := batch_in(entry)) is not None:
+                stream.keep_responses(batch.rows())
         if harmless:
             return
-        self._on_loss(stream.node_id, unsent + unknown)
-        for kind, count in (("lost_unsent", unsent), ("lost_unknown", unknown)):
+        for backlog in self.backlogs:
+            backlog.on_loss(stream, (*unknown, *unsent))
+        for kind, count in counts.items():
             if count:
                 self.report(Report(kind, stream.node_id, count))
 
-    def refuse(self, node_id: NodeId) -> None:
+    def refuse(self, node_id: NodeId, entry: Entry) -> None:
         """Count a publication that has waited in vain for room."""
         self.dropped_publications += 1
-        self.on_refusal(node_id)
+        for backlog in self.backlogs:
+            backlog.on_loss(self.stream(node_id), (entry,))
 
     def skip(self, stream: Stream, entries: Iterable[Entry], *, harmless: bool = False) -> None:
         """Give up the next entries of a stream. Its receiver can count them in any frame."""
-        position, unsent, unknown = stream.published, 0, 0
-        for _, messages, _, publications in entries:
-            if position < stream.sent_max:
-                unknown += publications
-            else:
-                unsent += publications
-            position += max(messages, 0)
+        position, unsent, unknown = stream.published, list[Entry](), list[Entry]()
+        for entry in entries:
+            (unknown if position < stream.sent_max else unsent).append(entry)
+            position += entry.messages
         if stream.flags:  # an earlier release counts only what was sent
             stream.published, stream.sent_max = position, max(stream.sent_max, position)
         elif position > stream.published:
             stream.gap_due = True
         self.lose(stream, unsent=unsent, unknown=unknown, harmless=harmless)
-
-
-def publications_in(entries: Iterable[Entry]) -> int:
-    return sum([entry[3] for entry in entries])

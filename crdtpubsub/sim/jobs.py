@@ -292,7 +292,7 @@ class Work:
         assert receipt is not None
         if not sender.running or (call.message.max_age_ms and sender.publications.expired):
             return True
-        if owner and any(audience.owner == owner for _, audience in sender.sender.replay.entries):
+        if owner in sender.sender.replay.addressed:
             return True
         if owner in sender.guessed and not call.message.owner:
             return True  # a broadcast
@@ -415,7 +415,7 @@ def _may_have_moved(call: _Call, client: str) -> bool:
     if call.attempts:
         return len(call.attempts) > 1
     moved = call.process.engine.counters["picked_again" if call.ticket else "jobs_rerouted"]
-    return bool((_GROUP_OF.get(client) or call.message.key) and (moved or call.learning))
+    return bool((_GROUP_OF.get(client) or call.message.key) and moved)
 
 
 def _owed(call: _Call, receipt: Receipt) -> list[tuple[NodeId | None, str]]:

@@ -47,6 +47,7 @@ from crdtpubsub.links.streams import SendCounters
 from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
+from crdtpubsub.support.version import VERSION
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder
 from crdtpubsub.wire.encode import Encoder
@@ -65,6 +66,7 @@ from crdtpubsub.wire.messages import (
     Envelope,
     Frame,
     Live,
+    ProcessInfo,
     RelayedAck,
     Row,
     Welcome,
@@ -217,7 +219,12 @@ class Process(NoClients):
             clients=self,
         )
         self.engine.handshake.own_capabilities = capabilities
-        self.publications = SendCounters(self.report, lambda _node_id, _count: None)
+        self.started_at = world.now
+        self.engine.handshake.process = ProcessInfo(
+            "sim", index, name, VERSION, int(1000 * world.now)
+        )
+        self.engine.cluster.discovery.start(seeds, endpoint, self.engine.handshake.process)
+        self.publications = SendCounters(self.report)
         self.sender = Sender(
             self.engine, nullcontext(), CLUSTER, world.encoder, self.clock, self.publications
         )

@@ -8,6 +8,7 @@ the main script.
 from __future__ import annotations
 
 from collections import Counter, deque
+from contextlib import suppress
 from dataclasses import dataclass
 from operator import methodcaller
 from random import Random
@@ -19,6 +20,7 @@ from crdtpubsub.crdt.marks import DECLARED, MEMBERS, mark_of
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.sharding.state import ShardedState
+from crdtpubsub.errors import QueueFullError
 from crdtpubsub.names import DECLARATION, NodeId
 
 if TYPE_CHECKING:
@@ -113,7 +115,8 @@ class Shards:
         elif roll < 0.9:
             self._publish(process, channel)
         else:
-            self._ask(process, channel, rng.choice((0.3, 3.0)))
+            with suppress(QueueFullError):
+                self._ask(process, channel, rng.choice((0.3, 3.0)))
 
     def _write(self, process: Process, channel: str, client: str, *, joins: bool) -> None:
         rng = self._rng

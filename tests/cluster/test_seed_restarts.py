@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from crdtpubsub import Node
-from crdtpubsub.engine.membership import discovery, seed_wait
+from crdtpubsub.engine.membership import discovery
 from crdtpubsub.engine.replication import join_acks
 from crdtpubsub.runtime import runtime
 from tests.support.coroutines import async_test
@@ -27,13 +27,13 @@ async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed() ->
             core_of(node).transport._links[other.endpoint].socket.get(zmq.RECONNECT_IVL_MAX)
             for node, other in ((worker, seed), (seed, worker))
         ]
-    assert 2 * quick <= 1000 * seed_wait.RETURN_S < slow
+    assert 2 * quick <= 1000 * discovery.RETURN_S < slow
 
 
 @pytest.mark.parametrize("scheme", ["tcp://127.0.0.1", "dns://localhost"])
 @async_test
 async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatch) -> None:
-    for module, name in ((discovery, "RETURN_S"), (seed_wait, "RETURN_S"), (join_acks, "HUNG_S")):
+    for module, name in ((discovery, "RETURN_S"), (join_acks, "HUNG_S")):
         monkeypatch.setattr(module, name, 4 * WAIT_S)
     port = free_port(4)
     bind, seeds = f"tcp://127.0.0.1:{port}-{port + 3}", [f"{scheme}:{port}"]
@@ -43,17 +43,16 @@ async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatc
             assert discovery.RETURNING in core_of(node).engine.awaited("default")
 
 
-@pytest.mark.parametrize(("earlier_ms", "gaps"), [(60_000, 1), (0, 0)])
+@pytest.mark.parametrize(("has_run", "gaps"), [(True, 1), (False, 0)])
 @async_test
-async def test_node_that_returns_too_late_is_a_gap(earlier_ms, gaps, monkeypatch) -> None:
+async def test_node_that_returns_too_late_is_a_gap(has_run, gaps, monkeypatch) -> None:
     seed, reported = f"tcp://127.0.0.1:{free_port()}", []
     async with (
         Node(seed, seeds=[seed]) as web,
         web.subscribe("answer", on_gap=lambda: reported.append(1)) as answer,
     ):
-        process = runtime.this_process()
-        process = replace(process, started_ms=process.started_ms - earlier_ms)
-        monkeypatch.setattr(runtime, "this_process", lambda: process)
+        if has_run:  # so it keeps no log for the nodes that it finds
+            monkeypatch.setattr(discovery.Discovery, "flags", lambda _: 0)
         async with Node(seeds=[seed]) as worker:
             await worker.wait_for("answer", timeout=WAIT_S)
             await until(lambda: core_of(web).engine.cluster.counters["gaps_signalled"] >= gaps)
@@ -64,8 +63,7 @@ async def test_node_that_returns_too_late_is_a_gap(earlier_ms, gaps, monkeypatch
 
 @async_test
 async def test_node_that_starts_after_the_seed_gets_no_earlier_message(monkeypatch) -> None:
-    for module in (discovery, seed_wait):
-        monkeypatch.setattr(module, "RETURN_S", 1.0)
+    monkeypatch.setattr(discovery, "RETURN_S", 1.0)
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     async with Node(endpoint, seeds=[endpoint]) as seed:
         await seed.publish("room", "earlier")

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from crdtpubsub.links.budget import Budget
+from crdtpubsub.links.entry import MESSAGES, Entry
 from crdtpubsub.links.outbox import Outbox
-from crdtpubsub.links.streams import GOSSIP, NO_STAMP, Entry, SendCounters
+from crdtpubsub.links.streams import SendCounters
 from crdtpubsub.names import NodeId
 
 
 def publication(record: bytes) -> Entry:
-    return record, 1, NO_STAMP, 1
+    return Entry(record, MESSAGES, messages=1, publications=1)
 
 
 def gossip(record: bytes) -> Entry:
-    return record, GOSSIP, NO_STAMP, 0
+    return Entry(record)
 
 
 def send_counters() -> SendCounters:
-    return SendCounters(lambda _report: None, lambda _node_id, _count: None)
+    return SendCounters(lambda _report: None)
 
 
 def unbound_outbox(

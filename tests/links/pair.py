@@ -116,7 +116,7 @@ class Peer:
     def unlink(self, *, visible: bool = False) -> None:
         self.linked, self.visible = False, visible
         self.sender.disconnected(self.endpoint)
-        self.sender.hold(self.id, replay=False)
+        self.sender.hold(self.id)
         self.stray += self.frames
         self.frames.clear()
 
@@ -161,4 +161,4 @@ class Peer:
         self.link()
         for _ in range(3):
             self.probe()
-        assert not self.sender.links[self.endpoint].outbox.unacknowledged
+        assert not self.sender.links[self.endpoint].outbox.has_messages

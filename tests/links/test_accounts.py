@@ -14,8 +14,9 @@ from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.accounting import ACK_LATEST_S, Inbound
+from crdtpubsub.links.entry import MESSAGES, Entry
 from crdtpubsub.links.outbox import Outbox
-from crdtpubsub.links.streams import NO_STAMP, SendCounters
+from crdtpubsub.links.streams import SendCounters
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
@@ -50,7 +51,7 @@ class Pair:
     gaps: int = 0
 
     def put(self) -> None:
-        taken = self.outbox.put((b"publication", 1, NO_STAMP, 1))
+        taken = self.outbox.put(Entry(b"publication", MESSAGES, messages=1, publications=1))
         self.queued += taken
         self.refused += not taken
 

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub.links.batch import BATCH_BYTES_MAX
+from crdtpubsub.links.entry import LEGACY, MESSAGES, Entry, publications_in
 from crdtpubsub.links.outbox import (
     URGENT_BYTES_MAX,
     URGENT_MAX,
     WINDOW_MIN_BYTES,
     Outbox,
 )
-from crdtpubsub.links.streams import CONFIRMED_KIND, NO_STAMP
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.encode import chunk
 from tests.links.helpers import gossip, publication, unbound_outbox
@@ -173,12 +173,12 @@ def test_urgent_records_are_bounded_and_counted() -> None:
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     """They have their own acknowledgement; `DrainError` would name them twice."""
     box = outbox()
-    box.put((b"asked", CONFIRMED_KIND, NO_STAMP, 0))
-    assert (box.has_messages, box.unacknowledged) == (False, 0)
+    box.put(Entry(b"asked", LEGACY))
+    assert (box.has_messages, publications_in(box.unacknowledged())) == (False, 0)
     box.put(publication(b"said"))
-    assert (box.has_messages, box.unacknowledged) == (True, 1)
+    assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
     assert box.next_frame(1000, 0.0) is not None
-    assert (box.has_messages, box.unacknowledged) == (True, 1)
+    assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
 
 
 def test_batch_is_sent_whole_when_the_window_is_large() -> None:
@@ -187,14 +187,18 @@ def test_batch_is_sent_whole_when_the_window_is_large() -> None:
     box.window_bytes = 2 * MIB
     assert box.batch_bytes(64 * 1024) == BATCH_BYTES_MAX
     box.put(publication(b"before"))
-    batch = (record, 30, NO_STAMP, 30)
+    batch = Entry(record, MESSAGES, messages=30, publications=30)
     box.add(batch)
     box.add(batch)  # an interrupt came after the first time
-    assert (box.queued_bytes, box.unacknowledged) == (6 + len(record), 31)
+    assert (box.queued_bytes, publications_in(box.unacknowledged())) == (6 + len(record), 31)
     assert box.next_frame(64 * 1024, 0.0) == (PEER, [b"before"], 0, 0)
     assert box.next_frame(64 * 1024, 0.0) == (PEER, [record], 1, 0)
     assert box.stream.published == 31
-    assert (box.queued_bytes, box.stream.in_flight, box.unacknowledged) == (0, 31, 31)
+    assert (box.queued_bytes, box.stream.in_flight, publications_in(box.unacknowledged())) == (
+        0,
+        31,
+        31,
+    )
     box.release(1, 1, 0.0)
     assert (box.sent.acknowledged, box.has_messages) == (31, False)
 
@@ -203,11 +207,11 @@ def test_batch_is_cut_when_the_link_is_slow() -> None:
     """The messages queued when the link breaks are counted one by one."""
     box = outbox()
     assert box.batch_bytes(64 * 1024) == WINDOW_MIN_BYTES // 2
-    box.add((bytes(3 * WINDOW_MIN_BYTES // 4), 30, NO_STAMP, 30))
+    box.add(Entry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30))
     drawn = box.next_frame(64 * 1024, 0.0)
     assert drawn is not None
     assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
-    assert (box.stream.published, box.unacknowledged) == (0, 30)
+    assert (box.stream.published, publications_in(box.unacknowledged())) == (0, 30)
     box.clear()
     assert (box.sent.unsent, box.sent.dropped_publications) == (30, 30)
 
@@ -223,11 +227,11 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
     for node_id, ages in ((PEER, [b"age"]), (NodeId("03" * 16), [])):
         box = unbound_outbox(MIB, MIB, age=age)
         box.bind(node_id)
-        box.put((b"new", 1, (1.0, 0), 1))
+        box.put(Entry(b"new", MESSAGES, 1.0, 0, 1, 1))
         assert box.next_frame(MIB, 1.001) == (node_id, [b"new"], 0, 0)
         assert not encoded
         for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
-            box.put((record, 1, (since, 0), 1))
+            box.put(Entry(record, MESSAGES, since, 0, 1, 1))
         box.put(gossip(b"gossip"))
         drawn = box.next_frame(MIB, 5.0)
         assert drawn == (node_id, [*ages, b"a", b"b", *ages, b"c", b"gossip"], 1, 0)
@@ -239,11 +243,11 @@ def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
 def test_expired_messages_leave_no_trace() -> None:
     box = unbound_outbox(MIB, MIB)
     box.bind(PEER)
-    box.put((b"old", 1, (1.0, 1000), 1))
-    box.put((b"asked", CONFIRMED_KIND, (1.0, 1000), 0))
-    box.put((b"kept", 1, (1.0, 0), 1))
-    assert box.unacknowledged == 2
+    box.put(Entry(b"old", MESSAGES, 1.0, 1000, 1, 1))
+    box.put(Entry(b"asked", LEGACY, 1.0, 1000))
+    box.put(Entry(b"kept", MESSAGES, 1.0, 0, 1, 1))
+    assert publications_in(box.unacknowledged()) == 2
     assert box.next_frame(MIB, 2.5) == (PEER, [b"kept"], 0, 0)
-    assert (box.unacknowledged, box.sent.expired, box.stream.settled) == (1, 1, 1)
+    assert (publications_in(box.unacknowledged()), box.sent.expired) == (1, 1)
     assert box.sent.dropped_publications == 0
     assert (box.queued_bytes, box.budget.bytes) == (0, 0)

@@ -10,6 +10,7 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.links.budget import ENTRY_BYTES
+from crdtpubsub.links.entry import MESSAGES, Entry
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.outbox import RESENDS_MAX
 from crdtpubsub.wire.assembly import Assemblies
@@ -75,7 +76,6 @@ def run_history(seed: int, *, lossy: bool) -> None:
     assert queued == sent.acknowledged + sent.unknown + sent.unsent + sent.expired
     assert sent.acknowledged <= len(numbers) <= sent.acknowledged + sent.unknown
     assert peer.lost <= sent.unknown + sent.unsent
-    assert sender.sent.stream(peer.id).settled == queued
     assert (sender.budget.bytes, sender.spare.bytes, sender.held) == (0, 0, {})
     assert sender.links[peer.endpoint].outbox.in_flight_bytes == 0
 
@@ -118,8 +118,8 @@ def test_only_unsent_entries_of_a_held_queue_can_change() -> None:
     sent, two, three, four = held.entries
     assert [*map(held.withdraw, (sent, three, three))] == [False, True, False]
     assert held.unsent() == [two, four]
-    held.replace_unsent([four])
-    assert (held.publications, held.bytes) == (3, len(sent[0] + four[0]))
+    held.replace({two: []})
+    assert (held.publications, held.bytes) == (3, len(sent.record + four.record))
     peer.settle()
     assert (peer.got, publisher.memory_bytes) == ([0, 1, 4], 0)
 
@@ -209,7 +209,7 @@ def test_idle_queues_yield_their_memory_to_a_live_peer(stalled: bool, shared: bo
 
 def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
     sent, budget = send_counters(), Publisher(Config()).sender.spare
-    held, entry = Held(sent.stream(ME), sent, budget), (b"record", 2, (0.0, 0), 2)
+    held, entry = Held(sent.stream(ME), sent, budget), Entry(b"record", MESSAGES, 0.0, 0, 2, 2)
     held.add(entry)
     held.add(entry)
     assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + ENTRY_BYTES)

@@ -72,13 +72,13 @@ def check(node: Node) -> None:
         for channel, seen in views_of(node).listed.items():
             assert seen == views_of(node)._build(channel), channel
         for line in core.sender.links.values():
-            queued = sum(len(record) for record, *_ in line.outbox._records)
+            queued = sum(len(entry.record) for entry in line.outbox._records)
             assert line.outbox.queued_bytes == queued
         for held in core.sender.held.values():
-            assert held.bytes == sum(len(record) for record, *_ in held.entries)
-            assert held.publications == sum(entry[3] for entry in held.entries)
+            assert held.bytes == sum(len(entry.record) for entry in held.entries)
+            assert held.publications == sum(entry.publications for entry in held.entries)
         replay = core.sender.replay
-        assert replay.bytes == sum(len(entry[0]) for entry, _ in replay.entries)
+        assert replay.bytes == sum(len(entry.record) for entry in replay.entries)
         mailboxes = [box for box in core.mailboxes.values() if isinstance(box, Mailbox)]
         assert core.fan_out.queued_bytes == sum(box.queued_bytes for box in mailboxes)
         for client, mailbox in core.mailboxes.items():

@@ -90,11 +90,13 @@ async def test_stats_are_an_atomic_snapshot(
                 lock.__exit__(*raised)
                 if next(releases) == fails_after_release:
                     cluster_of(core.engine).peers[there.id].state = PeerState.DOWN
+                    cluster_of(core.engine).clear_up_cache()
 
         with io_thread_busy(here), monkeypatch.context() as patched:
             patched.setattr(core, "lock", Overtaken())
             stats = here.stats()
             cluster_of(core.engine).peers[there.id].state = PeerState.ALIVE
+            cluster_of(core.engine).clear_up_cache()
         assert (stats.members, dict(stats.peers)) in [(1, {"alive": 1}), (0, {"down": 1})]
 
 

@@ -109,7 +109,7 @@ async def test_calls_wait_for_a_seed_and_send_nothing_if_they_end_before() -> No
             assert [(await message(remote)).data for _ in calls] == [1, 3]
             for client in (local, remote):
                 await nothing_before(client, new)
-            assert not new._key_gate._lines
+            assert not new._member_wait.lines
         finally:
             await new.close()
 
@@ -152,7 +152,6 @@ async def test_publish_nowait_does_not_overtake_a_call_that_waits() -> None:
 async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A list that was asked for before any node was found is complete, though it is empty."""
     async with scopes("sharded", 2, config=PATIENT) as (seed, other):
         worker = await joined(seed, "worker", "jobs")
         async with AsyncExitStack() as stack:
@@ -161,7 +160,8 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
                 async with stalled(seed.node):
                     node = Node(BIND, seeds=[seed.node.endpoint], config=PATIENT)
                     new = scope_of("sharded", await stack.enter_async_context(node))
-                    assert await new.wait_for("jobs", 0) == ()
+                    with pytest.raises(TimeoutError, match="no answer from tcp"):
+                        await new.wait_for("jobs", 0, timeout=0.01)
                     with pytest.raises(QueueFullError):
                         new.publish_nowait("jobs", "refused", key=1)
                 await until(lambda: len(node.peers()) == 2)
@@ -212,9 +212,9 @@ async def test_hung_seed_is_left_out_only_if_other_members_are_known() -> None:
             await new.client("owns no key").join("jobs", visible=False)
             waiting = asyncio.create_task(new.publish("jobs", "waits", key=1))
             await new.client("local").join("shared", queue="workers")
-            assert [*(await new.publish("shared", "missed", key=1)).groups] == ["workers"]
-            assert runtime_of(new).overdue()
-            receipt = await new.publish("shared", "missed", key=1, confirm=WAIT_S)
+            assert [*(await new.publish("shared", "late", key=1)).groups] == ["workers"]
+            assert runtime_of(new).queries.overdue()
+            receipt = await new.publish("shared", "late", key=1, confirm=WAIT_S)
             with pytest.raises(UnreachableError, match="its members are not known yet"):
                 receipt.check()
             with pytest.raises(QueueFullError, match="not known yet"):
@@ -224,7 +224,7 @@ async def test_hung_seed_is_left_out_only_if_other_members_are_known() -> None:
             assert (await waiting).members == 1
             assert (await message(worker)).data == "waits"
             await new.flush(timeout=WAIT_S)
-            await nothing_before(auditor, new)
-            assert gaps
+            assert [(await message(auditor)).data for _ in range(2)] == ["late"] * 2
+            assert not gaps
         finally:
             await new.close()

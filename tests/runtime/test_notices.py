@@ -27,6 +27,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.engine import events as ev
+from crdtpubsub.links.entry import stand_in
 from crdtpubsub.runtime.reports.notices import FEED_MAX, NoticeBoard, Tallies
 from crdtpubsub.system import monotonic
 from tests.api.test_events import next_notice
@@ -154,7 +155,9 @@ async def test_losses_are_reported_with_their_numbers() -> None:
             for _ in range(3):
                 cluster_of(core.engine).out.append(ef.Report("gap", there.id, 2))
                 core.perform()
-            core.sender.sent.lose(core.sender.sent.stream(there.id), unsent=4, unknown=5)
+            core.sender.sent.lose(
+                core.sender.sent.stream(there.id), unsent=[stand_in(4, 0)], unknown=[stand_in(5, 0)]
+            )
         reported: set[Notice] = set()
         while len(reported) < 3:
             notice = await next_notice(events)

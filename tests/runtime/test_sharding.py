@@ -107,18 +107,18 @@ async def test_first_publication_after_opening_reaches_queue_groups(owner_sharde
 
 @async_test
 async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatch) -> None:
+    receive = ShardedState.gossip_in
     monkeypatch.setattr(ShardedState, "gossip_in", lambda *_: None)
     async with nodes(2, config=Config(publish_wait_max_s=0.5)) as (a, b):
         here, client = a.scope(CHAT, sharded=True), b.scope(CHAT, sharded=True).client("ann")
         await client.join("room")
         await until(lambda: b.id in state(here).interests.unknown)
-        here.publish_nowait("room", 1)
-        await here.publish("room 0", 0)
+        await here.publish("room", 0)
         for number in range(1, 10):
             at_once(here.publish(f"room {number}", number))
         assert not state(here).follows
-        assert (await message(client)).data == 1
-        await here.close()  # or the node's `close` would wait for the marks
+        monkeypatch.setattr(ShardedState, "gossip_in", receive)
+        assert (await message(client)).data == 0
 
 
 @async_test

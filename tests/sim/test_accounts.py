@@ -17,7 +17,8 @@ def test_sent_is_received_and_reported(seed: int, earlier: bool) -> None:
     world = World(seed=seed, nodes=3, weather=weather, earlier_share=earlier)
     world.join(1, "room", "ann")
     world.run_until(lambda: world.members(0, "room") == {"ann@1"}, within=60.0)
-    world.run_until(lambda: not world.slots[0].engine.learning, within=60.0)  # or 2 gets some too
+    route = world.slots[0].engine.route
+    world.run_until(lambda: not route("default", "room").learning, within=60.0)  # or 2 gets some
     rng = world.rng
     for number in range(600):
         world.publish(0, "room", str(number).encode())

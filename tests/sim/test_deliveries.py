@@ -146,7 +146,7 @@ def test_peer_that_reconnects_after_resume_s_gets_messages_before_its_members_ar
     world.open_scope(0, "side", sharded=publisher_sharded)
     world.run_for(40.0 - opened_after_s)
     assert not publisher.engine.cluster.is_expected(subscriber.node)
-    assert not publisher.engine.learning
+    assert not publisher.engine.route("side", "hall").learning
     world.heal()
     peer, deadline = publisher.engine.cluster.peers[subscriber.node], world.now + 10.0
     while not peer.linked:  # in short steps, to publish before the first gossip arrives
@@ -155,7 +155,7 @@ def test_peer_that_reconnects_after_resume_s_gets_messages_before_its_members_ar
     world.publish(0, "hall", b"7", scope="side")
     world.run_for(5.0)
     assert numbers(subscriber) == ([] if member == "none" else [7])
-    assert not publisher.engine.learning
+    assert not publisher.engine.route("side", "hall").learning
 
 
 def test_process_that_restarts_at_a_seed_is_dialled_at_once() -> None:
@@ -339,7 +339,7 @@ def held_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 
 def unanswered_confirmation_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Confirmations, "_flag_gap", lambda *_: None)
+    patch.setattr(Confirmations, "leaves_gap", lambda *_: False)
     patch.setattr(ConfirmedSender, "_is_missed", lambda *_: False)
 
 
@@ -367,10 +367,10 @@ def test_planted_bug_breaks_a_random_world(
     assert any(finding in run_world(seed).failure for seed in range(40))
 
 
-@pytest.mark.parametrize(("cls", "name"), [(Discovery, "includes"), (Unsynced, "add")])
+@pytest.mark.parametrize(("cls", "name"), [(Discovery, "replay_since"), (Unsynced, "add")])
 def test_planted_bug_loses_a_first_message(
     cls: type, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cls, name, lambda *_: False)
+    monkeypatch.setattr(cls, name, lambda *_: float("inf"))
     with pytest.raises(Violation, match="on_gap was not called"):
         test_rolling_restarts_lose_nothing_and_signal_no_gap()

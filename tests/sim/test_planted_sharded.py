@@ -24,8 +24,10 @@ WORLDS: Final = 25
 def unknown_marks_count_as_empty(patch: pytest.MonkeyPatch) -> None:
     plain = ShardedRouter._extended
 
-    def extended(self: ShardedRouter, route: Any, marked: Any, _unknown: Any, **more: Any) -> Any:
-        return plain(self, route, marked, set(), **more)
+    def extended(
+        self: ShardedRouter, route: Any, marked: Any, _unknown: Any, _unrouted: Any
+    ) -> Any:
+        return plain(self, route, marked, set(), ())
 
     patch.setattr(ShardedRouter, "_extended", extended)
 

@@ -118,7 +118,7 @@ def _batch_sorted(patch, key):
 
 
 def withdrawn_message_still_sent(patch):
-    patch.setattr(Admission, "withdraw", lambda *_: True)
+    patch.setattr(Admission, "withdraw", lambda *_, **__: True)
 
 
 def questions_never_time_out(patch):

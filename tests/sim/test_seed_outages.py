@@ -3,12 +3,34 @@
 import pytest
 import zmq
 
+from crdtpubsub.config import Config
+from crdtpubsub.engine.membership.clock import LocalClock
+from crdtpubsub.engine.membership.discovery import (
+    REJOIN_S,
+    RETURN_S,
+    RETURNING,
+    SEED_START_S,
+    Discovery,
+)
 from crdtpubsub.engine.membership.peers import Peer
-from crdtpubsub.engine.membership.seed_wait import REJOIN_S, RETURN_S, SeedWait
 from crdtpubsub.sim import World, medium
 from crdtpubsub.transport.options import SEED_OPTIONS
-from crdtpubsub.wire.messages import NodeInfo, ProcessInfo
+from crdtpubsub.wire.messages import (
+    KNOWS_VIEW,
+    VIEW_INCOMPLETE,
+    VIEW_RETURNING,
+    NodeInfo,
+    ProcessInfo,
+    Welcome,
+)
 from tests.sim.test_subscribing import received, subscribe
+
+
+def started(**options):
+    clock = LocalClock(0)
+    discovery = Discovery(Config(), clock)
+    discovery.start(["seed"], "own", ProcessInfo("here", 1, "app", "1", 10**6), **options)
+    return discovery, clock
 
 
 class OneSeed(World):
@@ -40,10 +62,11 @@ def test_first_message_arrives_or_is_reported(outage_s, seed):
 
 def test_nothing_is_kept_once_another_seed_has_answered():
     world = World(1, nodes=3, settle=True)
+    world.run_for(SEED_START_S + 1)
     world.goodbye(0)
     publisher = world.slots[world.add_node()]
     world.run_for(0.2)
-    assert not publisher.engine.learning
+    assert publisher.engine.cluster.discovery.complete
 
 
 @pytest.mark.parametrize(
@@ -59,12 +82,12 @@ def test_nothing_is_kept_once_another_seed_has_answered():
     ],
 )
 def test_only_nodes_that_clearly_started_later_get_no_replay(host, endpoint, later_s, newer):
-    wait = SeedWait(60, 0, ProcessInfo("here", 1, "app", "1", 10**6))
-    wait.set_seeds(["seed"], "own")
-    wait.refused("seed")
+    discovery, clock = started()
+    discovery.refused("seed")
+    clock.monotonic = 30
     process = ProcessInfo(host, 2, "app", "1", 10**6 + round(1000 * later_s))
     peer = Peer("id", NodeInfo("id", "name", endpoint, 0, ()), process=process)
-    assert wait.is_newer(peer, 30) is newer
+    assert (discovery.replay_since(peer) > 0) is newer
 
 
 @pytest.mark.parametrize("outage_s", [0.3, 7.05, 23.1, 70.15])
@@ -92,16 +115,18 @@ def test_seed_does_not_wait_once_another_seed_has_introduced_it():
 
 
 @pytest.mark.parametrize(
-    ("siblings", "endpoint", "later_s", "expects"),
+    ("siblings", "flags", "later_s", "waits"),
     [
-        (True, "seed", -0.1, True),  # the workers of a web server start together
-        (True, "seed", -5, False),
-        (True, "other", -5, True),  # it has returned, and may not know the others that do
-        (False, "seed", -0.1, False),
+        (True, 0, -0.1, True),  # the workers of a web server start together
+        (True, 0, -5, False),
+        (False, 0, -0.1, False),  # an earlier release counts as complete
+        (False, KNOWS_VIEW | VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
+        (True, KNOWS_VIEW, -0.1, False),
     ],
 )
-def test_siblings_of_a_new_seed_wait_with_it(siblings, endpoint, later_s, expects):
-    wait = SeedWait(60, 0, ProcessInfo("here", 1, "app", "1", 10**6), has_siblings=siblings)
-    wait.set_seeds(["seed"], "own")
-    wait.introduced(endpoint, ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s)))
-    assert wait.expects_returns(0.1) is expects
+def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
+    discovery, _ = started(has_siblings=siblings)
+    process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
+    welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
+    discovery.on_welcome(welcome, at_once=True)
+    assert discovery.awaited() == [RETURNING] * waits

@@ -362,6 +362,7 @@ def test_declaration_is_followed_and_removed_but_attracts_no_messages() -> None:
 @pytest.mark.parametrize("full", [0, 2], ids=["sharded", "full"])
 def test_new_pattern_keeps_the_routes_of_other_channels(full: int) -> None:
     world = sharded_world(1, nodes=2, full=full)
+    world.run_for(3.0)  # the end of the start drops all routes
 
     def subscribe(user: int) -> None:
         world.slots[1].feed(lambda writer: writer.join(CHAT, f"user.{user}.*", "ann", meta=PATTERN))
@@ -545,10 +546,10 @@ def test_groups_of_full_nodes_are_known_before_the_next_gossip_round() -> None:
         process.feed(lambda writer: writer.join(CHAT, "work", "worker", "workers"))
     world.run_for(2.0)
     world.slots[0].feed(lambda writer: writer.open_scope(CHAT, sharded=True))
-    assert world.slots[0].engine.route(CHAT, "work").more_groups
+    assert world.slots[0].engine.route(CHAT, "work").unrouted
     world.run_for(0.2)
     route = world.slots[0].engine.route(CHAT, "work")
-    assert (route.more_groups, route.members) == (False, 4)
+    assert (route.unrouted, route.members) == ((), 4)
 
 
 def test_removal_by_a_full_node_is_unconfirmed_while_a_follower_lists_the_member() -> None:

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
-from crdtpubsub.engine.membership.seed_wait import RETURN_S
+from crdtpubsub.engine.membership.discovery import RETURN_S
 from crdtpubsub.engine.replication.join_acks import CHURN_S, HUNG_S, JoinAcks
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
@@ -136,6 +136,7 @@ def test_hung_peer_delays_once_and_leaves_a_gap(end, pause_s):
 
 def test_new_node_waits_once_for_a_hung_seed():
     world = World(1, 3, settle=True)
+    world.run_for(3.0)  # a seed that is new itself would replay its messages
     world.pause(0)
     new = world.add_node()
     assert subscribe(world, new, "a") >= HUNG_S - 0.001

@@ -12,7 +12,7 @@ import pytest
 
 from crdtpubsub import Node
 from tests.support import tools
-from tests.support.internals import engine_of
+from tests.support.internals import is_learning
 from tests.support.nodes import WAIT_S, until, wait_until
 from tests.support.ports import free_port
 
@@ -84,6 +84,6 @@ async def brokered(*urls, **options):
 async def linked(*nodes):
     def is_ready(node):
         peers = {peer.node for peer in node.peers() if peer.linked}
-        return peers >= {x.id for x in nodes if x is not node} and not engine_of(node).learning
+        return peers >= {x.id for x in nodes if x is not node} and not is_learning(node)
 
     await until(lambda: all(map(is_ready, nodes)), timeout=3 * WAIT_S)

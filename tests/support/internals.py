@@ -44,6 +44,13 @@ def core_of(node: Node | SyncNode) -> Core:
     return runtime_of(node).core
 
 
+def is_learning(node: Node | SyncNode) -> bool:
+    """Return whether a node may still find nodes or members that existed before it."""
+    engine = engine_of(node)
+    unsynced = any(state.unsynced.peers for state in engine.replication.scopes.values())
+    return unsynced or not engine.cluster.discovery.complete
+
+
 def engine_of(node: Node | SyncNode) -> Engine:
     """Return the protocol state machine of a node."""
     return core_of(node).engine

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import pytest
 
 from crdtpubsub import Client, Config, Exit, Message, Node
-from tests.support.internals import engine_of
+from tests.support.internals import is_learning
 from tests.support.systems import WINDOWS, count_files, count_threads
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ async def nodes(count: int, **options: Any) -> AsyncIterator[list[Node]]:
             given = {"bind": "tcp://127.0.0.1:*", **options}
             made.append(await Node(name=f"n{n}", seeds=seeds, **given).start())
         await until(lambda: all(sum(p.linked for p in n.peers()) == count - 1 for n in made))
-        await until(lambda: not any(engine_of(node).learning for node in made))
+        await until(lambda: not any(is_learning(node) for node in made))
         yield made
     finally:
         for node in made:

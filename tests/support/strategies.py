@@ -65,6 +65,7 @@ from crdtpubsub.wire.messages import (
     StatsRequest,
     Summary,
     Terms,
+    View,
     Welcome,
 )
 
@@ -241,6 +242,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     FrameAck: st.builds(FrameAck, u32s, u64s),
     Resend: st.builds(Resend, u32s, u64s, u64s),
     Silent: st.builds(Silent, _infos),
+    View: st.builds(View, st.booleans(), _infos),
     Abandoned: st.builds(Abandoned, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Rival: st.builds(Rival, names, names, st.integers(0, 2**64 - 1)),
     Summary: st.builds(Summary, names, ranges(), _packed_marks),

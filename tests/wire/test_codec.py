@@ -92,6 +92,7 @@ from crdtpubsub.wire.messages import (
     StatsRequest,
     Summary,
     Terms,
+    View,
     Welcome,
 )
 from crdtpubsub.wire.payload import pack as pack_payload
@@ -146,6 +147,7 @@ EXAMPLES: tuple[Message, ...] = (
     Rival("default", "ann", 2500),
     Resend(7, 2**39, 2**33),
     Silent((INFO,)),
+    View(True, (INFO,)),
     Abandoned((A, B)),
     Summary("default", (1, 4, 6, 9), b"\0\0\0\1\xff\0\0\0"),
     StatsRequest(7, True, 5000),

@@ -15,7 +15,7 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.effects import Learned
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.membership.discovery import patience_s
-from crdtpubsub.names import NodeId
+from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 
 
@@ -57,14 +57,17 @@ class Unsynced:
             self.add(peer)
 
     def expect(self, peer: NodeId, ranges: Ranges | None, groups: bytes | None = None) -> None:
-        """Record what a peer says of its own members."""
+        """Record what a peer says of its own members. That ends the introduction of a seed."""
+        if self._scope == DEFAULT_SCOPE:
+            self._cluster.discovery.finish(peer)
         if (expected := self.peers.get(peer)) is None:
             return
         if expected.ranges is None:
             expected.ranges = ranges
         if groups is not None:
             expected.groups = frozenset(read_marks(groups))
-            self._cluster.out.append(Learned(self._scope, peer))
+            self._on_change()
+            self._cluster.out.append(Learned())
         self.check(peer)
 
     def check(self, peer: NodeId) -> None:
@@ -75,25 +78,21 @@ class Unsynced:
 
     def finish(self, peer: NodeId) -> None:
         self.suspended.discard(peer)
+        if self._scope == DEFAULT_SCOPE:
+            self._cluster.discovery.finish(peer)
         if self.peers.pop(peer, None) is not None:
             if (known := self._cluster.peers.get(peer)) is not None:
                 known.guessed_until = self._cluster.clock.now + patience_s(self._cluster.config)
             self._on_change()
-            self._cluster.out.append(Learned(self._scope, peer))
+            self._cluster.out.append(Learned())
 
-    def has_no_groups(self, peer: NodeId) -> bool:
-        """Return whether an unsynced peer has said that no queue group of its own is unknown."""
-        return peer in self.peers and self.peers[peer].groups == frozenset()
+    def may_have_groups(self, peer: NodeId, channel: str) -> bool:
+        """Return whether an unsynced peer has yet to rule out unknown queue groups in a channel."""
+        groups = self.peers[peer].groups
+        return groups is None or (bool(groups) and mark_of(channel, GROUPS) in groups)
 
-    def awaited(self, channel: str | None = None) -> list[NodeId]:
-        """Return the peers that callers wait for; with `channel`, if they may have groups there."""
+    def is_awaited(self, peer: NodeId) -> bool:
+        """Return whether callers wait for an unsynced peer: it is linked, or may be soon."""
         cluster = self._cluster
-        young_since = cluster.clock.now - patience_s(cluster.config)
-        mark = None if channel is None else mark_of(channel, GROUPS)
-        return [
-            peer
-            for peer, expected in self.peers.items()
-            if cluster.is_visible(peer)
-            and (expected.since > young_since or cluster.link_of(peer) is not None)
-            and (mark is None or expected.groups is None or mark in expected.groups)
-        ]
+        is_young = cluster.clock.now - self.peers[peer].since < patience_s(cluster.config)
+        return cluster.is_visible(peer) and (is_young or cluster.link_of(peer) is not None)

@@ -36,7 +36,6 @@ class _Follow:
     until: float
     ask_at: dict[NodeId, float] = field(default_factory=dict)
     answered: set[NodeId] = field(default_factory=set)
-    awaited_since: dict[NodeId, float] = field(default_factory=dict)
     complete: bool = False
 
 
@@ -78,14 +77,15 @@ class Follows:
         self._follows[channel] = _Follow(now + FOLLOWED_S)
         self._ask(channel, now)
 
-    def complete(self, channel: str) -> bool:
+    def complete(self, channel: str, *, discovered: bool = True) -> bool:
         """Return whether the channel is followed, and all its owners had answered at some point.
 
         The result stays true when a new owner appears: its members arrive as ordinary changes.
+        It is false until the nodes of the start are `discovered`, because each may be an owner.
         """
         if (follow := self._follows.get(channel)) is None:
             return False
-        if not follow.complete:
+        if discovered and not follow.complete:
             follow.complete = all(map(follow.answered.__contains__, self._owners_of(channel)))
         return follow.complete
 
@@ -93,11 +93,6 @@ class Follows:
         """Return the owners whose whole member list for the channel has arrived."""
         follow = self._follows.get(channel)
         return frozenset() if follow is None else follow.answered
-
-    def awaited_s(self, channel: str, owner: NodeId, now: float) -> float:
-        """Return the seconds since a publisher first waited for this owner's list."""
-        follow = self._follows.get(channel)
-        return 0.0 if follow is None else now - follow.awaited_since.setdefault(owner, now)
 
     def fresh(self, channel: str, now: float) -> bool:
         """Return whether the follow was started or extended in the last `REPEAT_S` seconds."""
@@ -147,7 +142,6 @@ class Follows:
         follow = self._follows[channel]
         self._outdated.get(owner, {}).pop(channel, None)
         follow.answered.discard(owner)
-        follow.awaited_since.pop(owner, None)
         follow.ask_at.pop(owner, None)
 
     def take(self, message: Members, sender: NodeId, now: float) -> Change | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import replace
 
 from crdtpubsub.crdt.delta import Change
 from crdtpubsub.crdt.marks import GROUPS, PATTERNS, mark_of
@@ -11,8 +10,6 @@ from crdtpubsub.crdt.memberset import MemberSet
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.engine.messaging.queue_groups import RoundRobin
 from crdtpubsub.engine.messaging.routes import Route, Router
-from crdtpubsub.engine.replication.unsynced import Unsynced
-from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.engine.sharding.patterns import SharedPatterns
 from crdtpubsub.names import NodeId
@@ -22,7 +19,6 @@ class ShardedRouter(Router):
     """A `Router` that also uses marks, and records the channels whose local members changed."""
 
     interests: Interests  # set after construction, because the two refer to each other
-    follows: Follows
     patterns: SharedPatterns
 
     def __init__(
@@ -89,68 +85,7 @@ class ShardedRouter(Router):
             marked |= subscribed
             unknown |= pending
         # Choosing a member of a queue group needs the members, which only a follow brings.
-        grouped = {*self.interests.owners(marks[1]), *self.interests.unknown, *self._unsynced}
-        more_groups = any(map(self._is_visible, grouped - self.follows.answered(channel)))
-        if marked or unknown or self._cluster.discovering:
-            route = self._extended(route, marked, unknown)
-        return replace(route, more_groups=True) if more_groups else route
-
-
-# What a publisher in a sharded scope waits for, so that it misses no queue group.
-#
-# The publisher picks the member of each group, so sending to every possible owner is not enough.
-# It needs the marks of all peers, and then the members of the peers that may have groups.
-
-
-class GroupLookup:
-    """The questions behind `Route.more_groups`.
-
-    A peer that is not known to have a reachable group delays publishers only once, for up to
-    `publish_wait_max_s`.
-    """
-
-    def __init__(
-        self, cluster: Cluster, interests: Interests, follows: Follows, unsynced: Unsynced
-    ) -> None:
-        self._cluster = cluster
-        self._interests = interests
-        self._follows = follows
-        self._unsynced = unsynced
-        self._wait_s = cluster.config.publish_wait_max_s
-        self._awaited_since: dict[NodeId, float] = {}
-
-    def forget(self, peer: NodeId) -> None:
-        self._awaited_since.pop(peer, None)
-
-    def awaits_marks(self, now: float) -> bool:
-        """Return whether to wait for a peer's first marks, or for a full node's members."""
-        peers = self._interests.peers
-        unknown = [peer for peer in self._interests.unknown if not peers[peer].too_many]
-        awaited = [
-            peer
-            for peer in (*unknown, *self._unsynced.peers)
-            if self._cluster.is_visible(peer) and not self._unsynced.has_no_groups(peer)
-        ]
-        since = [self._awaited_since.setdefault(peer, now) for peer in awaited]
-        loading = any(peer in peers and peers[peer].loading is not None for peer in awaited)
-        return loading or any(now - at < self._wait_s for at in since)
-
-    def awaits_members(self, channel: str, now: float) -> bool:
-        """Return whether to follow the channel and wait for a peer that may have groups in it."""
-        peers = self._interests.peers
-        refused = [peer for peer in self._interests.unknown if peers[peer].too_many]
-        owners = self._unanswered(channel, refused)
-        waited_s = [self._follows.awaited_s(channel, owner, now) for owner in owners]
-        return any(seconds < self._wait_s for seconds in waited_s) or self.misses_group(channel)
-
-    def misses_group(self, channel: str) -> bool:
-        """Return whether the first member list still lacks a linked peer that has a group."""
-        linked = any(map(self._cluster.link_of, self._unanswered(channel)))
-        return linked and not self._follows.complete(channel)
-
-    def _unanswered(self, channel: str, also: Iterable[NodeId] = ()) -> list[NodeId]:
-        owners = [*self._interests.owners(mark_of(channel, GROUPS)), *also]
-        answered = self._follows.answered(channel)
-        return [
-            owner for owner in owners if owner not in answered and self._cluster.is_visible(owner)
-        ]
+        unrouted = self.unrouted_in(channel)
+        if marked or unknown or unrouted or self._cluster.discovering:
+            return self._extended(route, marked, unknown, unrouted)
+        return route

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import islice
 
 from crdtpubsub.concurrency.callers import Caller
 from crdtpubsub.crdt.delta import MemberRow
 from crdtpubsub.errors import ClosedError
-from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.clients.loops import ReadLoop, ReadLoops
 from crdtpubsub.runtime.core import Core
-from crdtpubsub.runtime.operations.flush import Missing, owed, undiscovered, with_names
+from crdtpubsub.runtime.operations.flush import Flush, Missing
 from crdtpubsub.runtime.operations.replies import Replies
 from crdtpubsub.runtime.reports.logs import log
 
@@ -26,7 +24,8 @@ class Drain:
         self._core = core
         self._replies = replies
         self._loops = loops
-        self._hidden: set[NodeId] = set()  # `close` reports what is held for them
+        self._flush: Flush | None = None  # from the start of the drain on
+        self._workers: set[str] = set()  # the clients that were in queue groups
         # Services that the accepted work may use, such as `Streams`. Each is a function that asks
         # the service to stop, without waiting. The service removes it when it has stopped.
         self.services: set[Callable[[], None]] = set()
@@ -47,9 +46,7 @@ class Drain:
         status.check()
         with core.lock:
             status.draining = True
-            if core.lost_in_drain is None:
-                core.lost_in_drain = Counter()
-                self._hidden = set(filterfalse(core.engine.is_visible, owed(core)))
+            self._flush = self._flush or Flush(core, later=True)
             listings = [
                 (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
             ]
@@ -63,6 +60,7 @@ class Drain:
 
     def _depart(self, scope: str, rows: list[MemberRow]) -> int:
         self._core.scopes[scope].depart(rows)
+        self._workers.update([client for _, client, _, (_, group, _) in rows if group])
         return self._core.leave(scope, [row[:2] for row in rows])
 
     def seal_if_idle(self) -> bool:
@@ -126,16 +124,10 @@ class Drain:
 
     def is_flushed(self) -> bool:
         """Return whether all requests are answered and all publications acknowledged."""
-        core = self._core
-        core.status.check()
-        if self._unanswered():  # first, because a reply needs an acknowledgement too
-            return False
-        with core.lock:
-            return not (
-                core.sender.has_publications
-                or core.dispatcher.questions.unanswered()
-                or undiscovered(core)
-            )
+        assert self._flush is not None
+        self._core.status.check()
+        # In this order, because a reply needs an acknowledgement too.
+        return not self._unanswered() and self._flush.is_settled()
 
     def end(self) -> None:
         """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
@@ -143,11 +135,30 @@ class Drain:
         if unanswered := self._unanswered():
             text = "%s: drain timed out, and %d received requests are unanswered"
             log.warning(text, core.status.name, unanswered)
-        with core.lock:
-            counts = owed(core)
-            for node_id in self._hidden:
-                counts.pop(node_id, None)
-            counts += undiscovered(core) + (core.lost_in_drain or Counter())
-            self.missing = with_names(core, counts)
+        assert self._flush is not None
+        self._warn_of_unread_jobs()
+        self.missing = self._flush.end()
         if self.missing:
             core.close_max_s = 0.0  # `close` must not wait for the same peers again
+
+    def _warn_of_unread_jobs(self) -> None:
+        """Warn of the jobs that no loop reads, as with `get`. Unread requests go to others."""
+        core = self._core
+
+        def query() -> dict[str, int]:
+            busy = {loop.mailbox.client for loop in self._busy_loops()}  # these have a warning
+            mailboxes = filter(None, map(core.mailbox_of, sorted(self._workers - busy)))
+            requests = self._replies.unread()
+            unread = {x.client: len(x) - requests[x] for x in mailboxes if not x.closed}
+            self._workers.clear()
+            return {client: count for client, count in unread.items() if count > 0}
+
+        if unread := core.read(query):
+            log.warning(
+                "%s: drain left %d accepted job(s) unread, for example for client %.300r, because "
+                "it waits only for `async for`, `for` and `handle`; they stay readable, but the "
+                "node can no longer publish",
+                core.status.name,
+                sum(unread.values()),
+                next(iter(unread)),
+            )

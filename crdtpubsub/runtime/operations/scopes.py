@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
-from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.core import CLOSE_MAX_S, Core
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.operations.views import M, ShardedViews, Views
 from crdtpubsub.system import monotonic
@@ -15,6 +16,7 @@ from crdtpubsub.system import monotonic
 class Scopes:
     def __init__(self, core: Core) -> None:
         self._core = core
+        self.close_wait_s = min(patience_s(core.config), CLOSE_MAX_S)
 
     def open(self, scope: str, sharded: bool | None) -> bool:
         """Open a scope unless it is open; return whether it is sharded."""
@@ -32,6 +34,18 @@ class Scopes:
     def shard(self, scope: str) -> Shard:
         return Shard(self._core, scope)
 
+    def has_unrouted(self, scope: str) -> bool:
+        """Return whether messages still need the scope's members; end their wait for more."""
+        core = self._core
+
+        def operation() -> bool:
+            if has_unrouted := core.dispatcher.late_routing.has_unrouted(scope):
+                core.dispatcher.late_routing.end_spreading(scope)
+            return has_unrouted
+
+        core.status.check()
+        return core.transaction(operation, bool)
+
     def close(self, scope: str) -> ScopeCloser | None:
         """Close a scope; or, if it has more than one batch of local members, return its closer.
 
@@ -39,14 +53,15 @@ class Scopes:
         """
         core = self._core
         core.status.check()
-        if core.dispatcher.first_jobs.waiting:  # they need the members
-            core.transaction(core.dispatcher.first_jobs.serve, lambda: None)
         with core.lock as reentrant:
             state = None if reentrant else core.engine.replication.scopes.get(scope)
             if state is not None and state.members.size(core.engine.me) > core.config.slice_births:
                 return ScopeCloser(core, scope)
-        core.write(lambda writer: writer.close_scope(scope), int)
+        self.close_at_once(scope)
         return None
+
+    def close_at_once(self, scope: str) -> None:
+        self._core.write(lambda writer: writer.close_scope(scope), int)
 
 
 class ScopeCloser:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 
 from crdtpubsub.crdt.intervals import Ranges, from_seqs
-from crdtpubsub.engine.messaging.routes import Route, Router
-from crdtpubsub.engine.sharding.router import GroupLookup
+from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import DECLARATION, NodeId, check_channel
 from crdtpubsub.runtime.core import Core
@@ -23,7 +22,6 @@ class Shard:
         self._core = core
         self._scope = scope
         self._routes: Mapping[str, Route] = {}  # the engine's cache, which it invalidates
-        self._synced: set[str] = set()  # channels whose members were complete after discovery
 
     def _state(self) -> ShardedState | None:
         """Return the state, or None if the scope was opened again without sharding."""
@@ -65,24 +63,13 @@ class Shard:
             linked = any(map(engine.link_of, self.unanswered(channel)))
             return not linked and bool(state.router.all_members(channel))
 
-    def awaited(self, channel: str, *, discovered: bool) -> set[NodeId]:
-        """Follow the channel, and return the owners whose members have not arrived yet.
-
-        `discovered` is whether peer discovery at start-up has finished. Before that, a member list
-        can look complete although nodes are missing. Owners that appear later are not waited for.
-        """
+    def awaited(self, channel: str) -> set[NodeId]:
+        """Follow the channel, and return the owners that its first complete list still lacks."""
         with self._core.lock:
             if (state := self._state()) is None:
                 return set()
             fresh = state.follows.fresh(channel, monotonic())
-            if channel in self._synced and state.follows.complete(channel):
-                owners = set()
-            elif (owners := self.unanswered(channel)) or not discovered:
-                self._synced.discard(channel)
-            else:
-                if len(self._synced) >= Router.ROUTES_MAX:
-                    self._synced.clear()
-                self._synced.add(channel)
+            owners = set() if self.is_complete(channel) else self.unanswered(channel)
         if not fresh:
             self.follow(channel)
         return owners
@@ -94,9 +81,9 @@ class Shard:
     # ---------------------------------------------------------------- queue groups
 
     def may_miss_groups(self, channel: str) -> bool:
-        """Return `Route.more_groups`, and keep following a channel that has queue groups."""
+        """Return whether a peer may have unknown queue groups, and follow a channel with any."""
         route = self._routes.get(channel) if channel.__class__ is str else None
-        if route is not None and not (route.groups or route.hidden or route.more_groups):
+        if route is not None and not (route.groups or route.hidden or route.unrouted):
             return False  # nearly always
         self._core.status.check()
         check_channel(channel)
@@ -109,25 +96,30 @@ class Shard:
             follow = (
                 state is not None
                 and not state.follows.fresh(channel, now)
-                and (route.groups or route.hidden or state.groups.awaits_members(channel, now))
+                and (route.groups or route.hidden or state.has_groups(channel))
             )
         if follow:
             self.follow(channel)
-        return route.more_groups
+        return bool(route.unrouted)
 
     def misses_group(self, channel: str) -> bool:
-        return self._ask_groups(lambda groups: groups.misses_group(channel))
-
-    def awaits_marks(self) -> bool:
-        return self._ask_groups(lambda groups: groups.awaits_marks(monotonic()))
-
-    def awaits_group_members(self, channel: str) -> bool:
-        return self._ask_groups(lambda groups: groups.awaits_members(channel, monotonic()))
-
-    def _ask_groups(self, question: Callable[[GroupLookup], bool]) -> bool:
-        self._core.status.check()
+        """Return whether the first member list still lacks a linked peer that has a queue group."""
+        if not self.may_miss_groups(channel):
+            return False
         with self._core.lock:
-            return (state := self._state()) is not None and question(state.groups)
+            if (state := self._state()) is None or self.is_complete(channel):
+                return False
+            owners = {*state.group_owners(channel)} - state.follows.answered(channel)
+            return any(map(self._core.engine.link_of, owners))
+
+    def awaits_groups(self, channel: str) -> bool:
+        """Return whether a publisher waits for a peer's queue groups: once, not behind others."""
+        core = self._core
+        if not self.may_miss_groups(channel):
+            return False
+        with core.lock:
+            peers = core.scopes[self._scope].awaited(channel)
+            return not all(map(core.dispatcher.late_routing.waits_for, peers))
 
     # ---------------------------------------------------------------- removals
 
