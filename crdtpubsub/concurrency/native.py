@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
 from crdtpubsub import system
+from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.errors import ConfigError
 
 __all__ = ["Lock", "RLock", "SimpleQueue", "socket"]  # beside the functions below
@@ -122,7 +123,7 @@ def _close_selectors_in_child() -> None:
             _selectors.pop().close()
 
 
-system.register_at_fork(after_in_child=_close_selectors_in_child)
+after_fork_in_child(_close_selectors_in_child)
 
 
 class Thread(Protocol):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from crdtpubsub.concurrency.forks import detect_fork, fork_mark
 from crdtpubsub.concurrency.native import get_ident
 from crdtpubsub.errors import ClosedError, ForkedError, WouldBlockError
 from crdtpubsub.names import NodeId
@@ -27,13 +28,12 @@ class Status:
         self.renew_id()
 
     def renew_id(self) -> None:
-        self.pid = os.getpid()
         self.id = NodeId(os.urandom(16).hex())
         self.name = self.given_name or f"node-{self.id[:8]}"
 
     def check(self) -> None:
         """Raise unless this node runs, in this process."""
-        if self.endpoint and not self.closing and not self.forked:
+        if self.endpoint and not self.closing and not self.forked and fork_mark[0]:
             return
         self.check_process()
         if self.closing:
@@ -45,6 +45,8 @@ class Status:
         )
 
     def check_process(self) -> None:
+        if not fork_mark[0]:
+            detect_fork()
         if self.forked:
             raise ForkedError(
                 f"node {self.name} was started before os.fork(); create a new one in this process"
@@ -69,6 +71,8 @@ class Status:
 
     def check_can_wait(self) -> None:
         """Raise `WouldBlockError` if waiting for this node would deadlock the calling thread."""
+        if not fork_mark[0]:
+            self.check_process()
         if why := self.cannot_wait():
             raise WouldBlockError(
                 f"nothing was done: this call must wait, and {why}; call it from another thread or "

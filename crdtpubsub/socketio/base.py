@@ -147,7 +147,7 @@ class Base(BaseManager):
     async def _join(self) -> NodeState:
         """Start the node, and listen on it."""
         node = self._given or await Node.shared(**self._options)
-        with node_lock:
+        with node_lock():
             if self._state is None or self._state.node.id != node.node.id:
                 missed = "clients of this server may have missed events"
                 on_gap = gap_warning(self.logger or log, missed) if self._listens else None

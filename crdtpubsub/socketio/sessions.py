@@ -6,18 +6,27 @@ from collections.abc import Hashable
 from json import JSONEncoder
 from typing import Any, Final
 
-from crdtpubsub import SyncClient, SyncScope, system
-from crdtpubsub.concurrency.native import cooperative_rlock
+from crdtpubsub import SyncClient, SyncScope
+from crdtpubsub.concurrency.forks import after_fork_in_child
+from crdtpubsub.concurrency.native import RLock, cooperative_rlock
 from crdtpubsub.names import quote
 
 _json: Final = JSONEncoder(ensure_ascii=False, default=repr).encode
 
-node_lock: Final = cooperative_rlock()
-"""Held for a moment, when a manager begins to use a node."""
+_node_lock = cooperative_rlock()
 
-system.register_at_fork(
-    before=node_lock.acquire, after_in_parent=node_lock.release, after_in_child=node_lock.release
-)
+
+def node_lock() -> RLock:
+    """Return the lock that is held for a moment, when a manager begins to use a node."""
+    return _node_lock
+
+
+def _replace_lock_in_child() -> None:
+    global _node_lock  # noqa: PLW0603  (a thread of the parent may hold it)
+    _node_lock = cooperative_rlock()
+
+
+after_fork_in_child(_replace_lock_in_child)
 
 
 class Sessions:
@@ -35,7 +44,7 @@ class Sessions:
 
     def open(self, scope: SyncScope) -> None:
         """List the sessions in this scope, also those that are there already."""
-        with node_lock:
+        with node_lock():
             if self._scope is None or self._scope.node.id != scope.node.id:
                 self._scope = scope
                 for session in tuple(self._clients):

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 import resource
 import signal
@@ -51,6 +52,39 @@ KILL_SIGNAL: Final[int] = signal.SIGKILL
 
 NEW_GROUP_FLAGS: Final[int] = 0
 """The `creationflags` that, with `start_new_session`, keep Ctrl-C from a child process."""
+
+_MADV_WIPEONFORK: Final = 18  # of <linux/mman.h>; Python does not name it
+
+
+def register_at_c_fork(
+    before: Callable[[], None], after_in_parent: Callable[[], None]
+) -> Callable[[], object] | None:
+    """Register handlers with the C library, as `pthread_atfork` does, for forks of C code.
+
+    Return a function that unregisters them, which must be called before the interpreter ends. Only
+    glibc can do that, with two functions of the Linux Standard Base; elsewhere, return None.
+    """
+    try:
+        import ctypes  # noqa: PLC0415  (few processes need it, and some builds lack it)
+
+        libc = ctypes.CDLL(None)
+        register, unregister = libc["__register_atfork"], libc["__cxa_finalize"]
+    except (ImportError, OSError, AttributeError):
+        return None
+    handler_type = ctypes.CFUNCTYPE(None)
+    handlers = (handler_type * 2)(handler_type(before), handler_type(after_in_parent))
+    owner = ctypes.byref(handlers)  # any unique address; it also keeps the handlers alive
+    return None if register(*handlers, None, owner) else partial(unregister, owner)
+
+
+def wiped_on_fork() -> mmap.mmap | bytearray:
+    """Return a byte of memory that is 0 in a forked child. Only Linux 4.14 and later wipe it."""
+    if _LINUX:
+        with contextlib.suppress(OSError):
+            memory = mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE)
+            memory.madvise(_MADV_WIPEONFORK)
+            return memory
+    return bytearray(1)
 
 
 def on_termination(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:

@@ -37,6 +37,16 @@ def register_at_fork(**_hooks: Callable[[], object]) -> None:
     """Do nothing: Windows has no `fork`."""
 
 
+def register_at_c_fork(
+    _before: Callable[[], None], _after_in_parent: Callable[[], None]
+) -> Callable[[], object] | None:
+    return None
+
+
+def wiped_on_fork() -> bytearray:
+    return bytearray(1)
+
+
 def on_termination(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
     """Handle Ctrl-Break, the only such request that a process can handle."""
     signal.signal(signal.SIGBREAK, lambda *_: loop.call_soon_threadsafe(callback))

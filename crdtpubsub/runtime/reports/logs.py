@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from crdtpubsub import system
+from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident, thread
 from crdtpubsub.support.text import escape
 from crdtpubsub.system import monotonic
@@ -164,11 +165,11 @@ def child_log(name: str) -> Log:
     return Log(_public.getChild(name))
 
 
-def _pause_handlers() -> None:
+def pause_handlers() -> None:
     _handling.acquire(timeout=FORK_MAX_S)
 
 
-def _resume_handlers() -> None:
+def resume_handlers() -> None:
     with suppress(RuntimeError):  # the wait timed out
         _handling.release()
 
@@ -180,6 +181,5 @@ def _forget_in_child() -> None:
 
 
 # This runs before the hook of `logging`, which takes a lock that a handler may need.
-system.register_at_fork(
-    before=_pause_handlers, after_in_parent=_resume_handlers, after_in_child=_forget_in_child
-)
+system.register_at_fork(before=pause_handlers, after_in_parent=resume_handlers)
+after_fork_in_child(_forget_in_child)

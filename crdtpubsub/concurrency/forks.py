@@ -1,0 +1,56 @@
+"""Runs the package's handlers once in each forked child, even if the fork skipped Python's hooks.
+
+uWSGI and other C programs call `fork` without `os.register_at_fork` being involved. Such a child
+runs the handlers at its first `detect_fork`, so they may run long after the fork.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import traceback
+from collections.abc import Callable
+from typing import Final
+
+from crdtpubsub import system
+
+fork_mark: Final = system.wiped_on_fork()
+"""If `fork_mark[0]` is 0, call `detect_fork`. For paths on which `os.getpid` costs too much."""
+fork_mark[0] = 1
+
+_handlers: Final[list[Callable[[], object]]] = []
+_pid = os.getpid()  # the process to which the package's state belongs
+_locks: Final[dict[int, _thread.RLock]] = {}  # by pid, because an inherited lock may be held
+_handling_in: int | None = None  # the pid, while the handlers run
+
+
+def after_fork_in_child(handler: Callable[[], object]) -> None:
+    """Register a handler. Handlers run in the order of their registration."""
+    _handlers.append(handler)
+
+
+def detect_fork() -> None:
+    """Run the handlers if this process is a child that has not run them yet. Thread-safe."""
+    global _pid, _handling_in  # noqa: PLW0603  (process-wide state)
+    if (pid := os.getpid()) == _pid and fork_mark[0]:
+        return
+    with _locks.setdefault(pid, _thread.RLock()):
+        if pid == _handling_in or (pid == _pid and fork_mark[0]):
+            return  # a handler has triggered a finalizer, or another thread was faster
+        try:
+            _handling_in = pid
+            _run_handlers()
+            _pid, fork_mark[0] = pid, 1
+        finally:
+            _handling_in = None
+
+
+def _run_handlers() -> None:
+    for handler in _handlers:
+        try:
+            handler()
+        except Exception:  # noqa: BLE001  (the others still run, as those of `os.fork` do)
+            traceback.print_exc()
+
+
+system.register_at_fork(after_in_child=detect_fork)

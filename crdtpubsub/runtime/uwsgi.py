@@ -1,0 +1,135 @@
+"""Support for uWSGI, which skips Python's fork hooks, and may keep threads from running.
+
+Its master releases the GIL, forks, and has the worker acquire the GIL. If a node's thread held or
+awaited the GIL at the fork, the worker hangs before it runs any Python code. That happened to most
+workers of a master whose node had a peer, so the nodes of a master pause during each fork.
+"""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+import operator
+import sys
+from collections.abc import Callable, Collection
+from functools import partial
+from types import ModuleType
+from typing import Final, Protocol
+
+from crdtpubsub import system
+from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
+from crdtpubsub.concurrency.native import Lock, sleep
+from crdtpubsub.runtime.reports.logs import log, pause_handlers, resume_handlers
+from crdtpubsub.runtime.status import Status
+
+PAUSE_MAX_S: Final = 2.0
+"""How long a fork waits for the I/O thread of a node."""
+
+SETTLE_S: Final = 0.002
+"""Time for the threads that cannot be paused, such as that of handshakes, to become idle."""
+
+FORK_HOOKS_OPTION: Final = "py-call-uwsgi-fork-hooks"
+"""With this option uWSGI forks as `os.fork` does."""
+
+
+class PausableNode(Protocol):
+    status: Status
+
+    def ended(self) -> bool: ...
+
+    def call_soon(self, label: str, function: Callable[[], object]) -> None: ...
+
+
+def _server() -> ModuleType | None:
+    """Return the module that uWSGI provides to its applications, or None under other programs."""
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "has_threads") else None
+
+
+class _PostForkHook:
+    """Detects the fork, and then calls the application's hook."""
+
+    def __init__(self, previous: Callable[[], object] | None) -> None:
+        self._previous = previous
+
+    def __call__(self) -> None:
+        detect_fork()
+        if self._previous is not None:
+            self._previous()
+
+
+def install_post_fork_hook() -> None:
+    """Have uWSGI's workers release the master's nodes at once.
+
+    If the application replaces the hook later, a worker does so when it first uses a node.
+    """
+    if (uwsgi := _server()) is not None:
+        hook = getattr(uwsgi, "post_fork_hook", None)
+        if not isinstance(hook, _PostForkHook):
+            vars(uwsgi)["post_fork_hook"] = _PostForkHook(hook)
+
+
+class UwsgiSupport:
+    """Pauses the nodes of uWSGI's master during forks, and warns of unsuitable options."""
+
+    def __init__(self, running: Callable[[], Collection[PausableNode]]) -> None:
+        self._running = running
+        self._gates: list[Lock] = []  # a paused I/O thread waits for each
+        self._unregister: Callable[[], object] | None = None
+        atexit.register(self._uninstall)  # uWSGI may fork after the interpreter has ended
+        after_fork_in_child(self._uninstall)
+
+    def on_start(self, node_name: str) -> None:
+        if (uwsgi := _server()) is None:
+            return
+        install_post_fork_hook()  # the application may have replaced it
+        if not uwsgi.has_threads:
+            log.warning(
+                "%s: uWSGI runs without threads, so messages are delayed or lost between "
+                "requests; start it with --enable-threads",
+                node_name,
+            )
+        if uwsgi.worker_id() == 0 and self._unregister is None:
+            self._unregister = system.register_at_c_fork(self._pause, self._resume)
+            if self._unregister is None and FORK_HOOKS_OPTION not in uwsgi.opt:
+                log.warning(
+                    "%s: started before uWSGI forks, so workers may hang; start uWSGI with "
+                    "--lazy-apps or --%s",
+                    node_name,
+                    FORK_HOOKS_OPTION,
+                )
+
+    def _uninstall(self) -> None:
+        self._gates.clear()
+        if self._unregister is not None:
+            self._unregister()
+            self._unregister = None
+
+    def _pause(self) -> None:
+        if _is_called_by_python():
+            return
+        for node in self._running():
+            if node.status.endpoint and not node.ended():
+                paused, gate = Lock(), Lock()
+                paused.acquire()
+                gate.acquire()
+                self._gates.append(gate)
+                # Both calls run in C, so the thread keeps the GIL until it blocks at the gate.
+                steps = map(operator.call, (paused.release, gate.acquire))
+                node.call_soon("fork", partial(list, steps))
+                paused.acquire(timeout=PAUSE_MAX_S)
+        pause_handlers()
+        sleep(SETTLE_S)
+
+    def _resume(self) -> None:
+        if _is_called_by_python():
+            return
+        resume_handlers()
+        while self._gates:
+            self._gates.pop().release()
+
+
+def _is_called_by_python() -> bool:
+    """Return whether the fork is that of `os.fork` or `subprocess`, which need no pause."""
+    frame = inspect.currentframe()
+    return bool(frame and frame.f_back and frame.f_back.f_back)
