@@ -1,6 +1,6 @@
 """Runs the package's handlers once in each forked child, even if the fork skipped Python's hooks.
 
-uWSGI and other C programs call `fork` without `os.register_at_fork` being involved. Such a child
+uWSGI and other C programs call `fork` without running the hooks of `os.register_at_fork`. The child
 runs the handlers at its first `detect_fork`, so they may run long after the fork.
 """
 

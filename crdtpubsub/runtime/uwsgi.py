@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import atexit
 import inspect
-import operator
 import sys
 from collections.abc import Callable, Collection
 from functools import partial
+from operator import methodcaller
 from types import ModuleType
 from typing import Final, Protocol
 
@@ -69,6 +69,19 @@ def install_post_fork_hook() -> None:
             vars(uwsgi)["post_fork_hook"] = _PostForkHook(hook)
 
 
+def pause_io_thread(node: PausableNode) -> Lock:
+    """Block the I/O thread until the returned lock is released."""
+    paused, gate = Lock(), Lock()
+    paused.acquire()
+    gate.acquire()
+    # Both calls run in C, so the thread keeps the GIL until it blocks at the gate.
+    block = partial(list, map(methodcaller("__call__"), (paused.release, gate.acquire)))
+    # One more iteration sends the open batch, to which a worker could otherwise add messages.
+    node.call_soon("fork", partial(node.call_soon, "fork", block))
+    paused.acquire(timeout=PAUSE_MAX_S)
+    return gate
+
+
 class UwsgiSupport:
     """Pauses the nodes of uWSGI's master during forks, and warns of unsuitable options."""
 
@@ -110,14 +123,7 @@ class UwsgiSupport:
             return
         for node in self._running():
             if node.status.endpoint and not node.ended():
-                paused, gate = Lock(), Lock()
-                paused.acquire()
-                gate.acquire()
-                self._gates.append(gate)
-                # Both calls run in C, so the thread keeps the GIL until it blocks at the gate.
-                steps = map(operator.call, (paused.release, gate.acquire))
-                node.call_soon("fork", partial(list, steps))
-                paused.acquire(timeout=PAUSE_MAX_S)
+                self._gates.append(pause_io_thread(node))
         pause_handlers()
         sleep(SETTLE_S)
 

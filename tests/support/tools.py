@@ -28,6 +28,7 @@ PACKAGES: Final = {
     "promtool": "apt-get download prometheus, dpkg -x it, and put its usr/bin on PATH",
     "ss": "apt-get install iproute2",
     "unshare": "apt-get install util-linux",
+    "uwsgi_python3": "apt-get install uwsgi-plugin-python3",
     "wine": "apt-get install wine wine64",
 }
 

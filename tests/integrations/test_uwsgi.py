@@ -1,0 +1,194 @@
+"""Applications under a real uWSGI, whose master loads them and forks without Python's hooks."""
+
+from __future__ import annotations
+
+import os
+import signal
+import site
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from crdtpubsub import SyncNode
+from tests.integrations.receivers import RECEIVERS, SENDERS
+from tests.support import tools
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.ports import free_port
+from tests.support.releases import ROOT
+
+pytestmark = pytest.mark.net
+
+UWSGI: Final = "uwsgi_python3"
+WORKERS: Final = 3
+
+APPLICATION: Final = """
+import os, uwsgi
+from pathlib import Path
+from crdtpubsub import ForkedError, SyncNode
+
+def started():
+    locks = [x for x in Path("/proc/self/fd").iterdir() if x.resolve().suffix == ".lock"]
+    Path(f"{{os.getpid()}}.tmp").write_text(str(len(locks)))
+    os.rename(f"{{os.getpid()}}.tmp", f"{{os.getpid()}}.worker")
+
+uwsgi.post_fork_hook = started
+{setup}
+
+def application(environ, start_response):
+    start_response("200 OK", [])
+    try:
+        eval(environ["HTTP_CALL"])
+    except ForkedError:
+        return [b"ForkedError"]
+    return [b"done"]
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _needs_uwsgi() -> None:
+    if reason := tools.missing(UWSGI):
+        pytest.skip(reason)
+    version = output_of("--python-version")
+    if version.split(".")[:2] != [str(number) for number in sys.version_info[:2]]:
+        pytest.skip(f"uWSGI embeds Python {version}, which cannot load the installed packages")
+
+
+def output_of(option: str) -> str:
+    done = subprocess.run([UWSGI, option], capture_output=True, text=True, check=False)
+    return done.stdout.strip()
+
+
+class Server:
+    def __init__(self, directory: Path, port: int, process: subprocess.Popen[bytes]) -> None:
+        self.directory, self.port, self.process = directory, port, process
+
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+    def workers(self) -> dict[int, int]:
+        """Return the number of lock files that each worker had open in the application's hook."""
+        return {int(x.stem): int(x.read_text()) for x in self.directory.glob("*.worker")}
+
+    def wait_for_workers(self, count: int) -> None:
+        def have_started() -> bool:
+            assert self.process.poll() is None, self.log()
+            return len(self.workers()) == count
+
+        wait_until(have_started, timeout=3 * WAIT_S, why=self.log)
+
+    def call(self, code: str) -> str:
+        """Have a view evaluate `code`."""
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=3 * WAIT_S)
+        try:
+            connection.request("GET", "/", headers={"Call": code})
+            with connection.getresponse() as response:
+                return response.read().decode()
+        finally:
+            connection.close()
+
+
+@contextmanager
+def uwsgi(directory: Path, setup: str, *options: str):
+    """Start a server whose application runs `setup` at import, and wait for all its workers."""
+    (directory / "shop.py").write_text(APPLICATION.format(setup=setup))
+    port = free_port()
+    command = [UWSGI, f"--http-socket=127.0.0.1:{port}", f"--processes={WORKERS}", "--module=shop"]
+    with (directory / "log").open("w") as log:
+        process = subprocess.Popen(
+            [*command, "--need-app", "--die-on-term", *options],
+            cwd=directory,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), *site.getsitepackages()])},
+            stdin=subprocess.DEVNULL,
+            stderr=log,
+            start_new_session=True,
+        )
+    try:
+        server = Server(directory, port, process)
+        server.wait_for_workers(WORKERS)
+        yield server
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+@pytest.mark.parametrize("kind", RECEIVERS)
+def test_workers_send_after_the_master_did(kind: str, tmp_path: Path) -> None:
+    setup = f"{SENDERS[kind]}\nsend(0)"
+    with RECEIVERS[kind]() as receive, uwsgi(tmp_path, setup, "--master", "-T") as server:
+        assert [server.call(f"send({number})") for number in range(1, 7)] == ["done"] * 6
+        assert sorted([receive() for _ in range(7)]) == [*range(7)]
+        server.process.terminate()
+        assert server.process.wait(3 * WAIT_S) == 0
+        assert "Traceback" not in server.log()
+        assert "crdtpubsub:" not in server.log()
+
+
+@pytest.mark.parametrize("options", ["--master", "", "--master --py-call-uwsgi-fork-hooks"])
+def test_workers_release_the_node_of_the_master_before_the_hook_of_the_application(
+    options: str, tmp_path: Path
+) -> None:
+    with uwsgi(tmp_path, "node = SyncNode.shared()", "-T", *options.split()) as server:
+        forked = {pid: n for pid, n in server.workers().items() if pid != server.process.pid}
+        assert set(forked.values()) == {0}
+
+
+def test_application_may_replace_the_hook(tmp_path: Path) -> None:
+    setup = """
+node = SyncNode.shared()
+node.publish("events", "master", confirm=10)
+for _ in range(100):
+    node.publish("events", "master")
+uwsgi.post_fork_hook = started
+"""
+    with (
+        SyncNode() as node,
+        node.subscribe("events") as events,
+        uwsgi(tmp_path, setup, "--master", "-T") as server,
+    ):
+        assert {events.get(timeout=WAIT_S).data for _ in range(101)} == {"master"}
+        assert server.call("node.publish('events', 'swallowed')") == "ForkedError"
+        assert server.call("SyncNode.shared().publish('events', 'worker')") == "done"
+        assert events.get(timeout=WAIT_S).data == "worker"
+
+
+def test_busy_node_of_the_master_does_not_hang_new_workers(tmp_path: Path) -> None:
+    setup = """
+node = SyncNode.shared()
+inbox = node.subscribe("load")
+runtime = node._node._runtime
+
+def keep_busy():
+    runtime.call_soon("load", keep_busy)
+
+keep_busy()
+"""
+    with SyncNode() as node, uwsgi(tmp_path, setup, "--master", "-T") as server:
+        for pid in server.workers():
+            os.kill(pid, signal.SIGKILL)
+        server.wait_for_workers(2 * WORKERS)
+        node.wait_for("load", timeout=WAIT_S)
+        assert node.publish("load", None, confirm=WAIT_S).complete  # the master's node runs
+
+
+def test_master_can_fork_after_its_interpreter_has_ended(tmp_path: Path) -> None:
+    options = "--master", "-T", "--exec-as-user-atexit=touch ended"
+    with uwsgi(tmp_path, "SyncNode.shared()", *options) as server:
+        server.call("None")
+        server.process.terminate()
+        assert server.process.wait(3 * WAIT_S) == 0
+    assert (tmp_path / "ended").exists()
+
+
+def test_warning_names_the_option_that_enables_threads(tmp_path: Path) -> None:
+    with uwsgi(tmp_path, "", "--master") as server:
+        if "threads support is disabled" not in server.log():
+            pytest.skip("this uWSGI always enables threads")
+        assert server.call("SyncNode.shared()") == "done"
+        (warning,) = [line for line in server.log().splitlines() if "crdtpubsub:" in line]
+        assert "--enable-threads" in warning
