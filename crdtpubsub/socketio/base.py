@@ -208,7 +208,10 @@ class Base(BaseManager):
         Raises:
             DrainError: a server has not acknowledged the event yet.
         """
-        receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S)
+        if scope.node._job_flusher is None:  # noqa: SLF001
+            receipt = await publish_and_flush(scope, EMITS, text, _FLUSH_S)
+        else:
+            receipt = await scope.publish(EMITS, text)  # in an RQ job, this waits as `close` does
         reached = receipt.owners or receipt.held or await has_receivers(scope, EMITS, WAIT_S)
         if self._reach.update(reached=reached):
             (self.logger or log).warning(

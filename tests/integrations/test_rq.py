@@ -1,0 +1,173 @@
+"""RQ ends the process of each job with `os._exit`. Its messages still arrive."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from crdtpubsub import SyncNode
+from crdtpubsub.api import rq as job_flushing
+from crdtpubsub.api.node import other_shared_nodes, shared_nodes
+from crdtpubsub.runtime import lifecycle
+from tests.integrations.receivers import RECEIVERS, SENDERS
+from tests.support.brokers import Broker
+from tests.support.internals import core_of
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.ports import free_port
+from tests.support.releases import ROOT
+
+rq = pytest.importorskip("rq", reason="rq is not installed: pip install -e '.[dev]'")
+redis = pytest.importorskip("redis")
+
+pytestmark = pytest.mark.net
+
+WORKER: Final = """
+import sys, redis, rq
+
+rq.Worker(["default"], connection=redis.from_url(sys.argv[1])).work(logging_level="WARNING")
+"""
+
+OTHER_CALLS: Final = """
+import asyncio
+from crdtpubsub import Address, Node, SyncNode
+
+preloaded = SyncNode.from_env()
+
+def to_address(address):
+    SyncNode.shared().send(Address.parse(address), "to_address")
+
+def in_scope(_):
+    SyncNode.shared().scope("shop").publish("events", "in_scope")
+
+def own_node(_):
+    preloaded.start().scope("shop").publish("events", "own_node")
+
+async def coroutine(_):
+    await (await Node.shared()).scope("shop").publish("events", "coroutine")
+"""
+
+
+@contextmanager
+def worker(broker: Broker, directory: Path, jobs: str):
+    """Start a worker that has imported `jobs`; yield a function that runs one of them."""
+    (directory / "jobs.py").write_text(jobs)
+    command = [sys.executable, "-c", f"import jobs{WORKER}", broker.url]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    log = directory / "log"
+    with (
+        log.open("w") as stderr,
+        subprocess.Popen(command, cwd=directory, env=environment, stderr=stderr) as process,
+        redis.from_url(broker.url) as connection,
+    ):
+
+        def run(name: str, argument: object) -> None:
+            job = rq.Queue(connection=connection).enqueue(f"jobs.{name}", argument)
+            wait_until(lambda: job.is_finished, timeout=3 * WAIT_S, why=log.read_text)
+
+        try:
+            yield run
+        finally:
+            process.kill()  # its own shutdown can wait a minute for its connection to Redis
+
+
+@pytest.mark.parametrize("transport", ["mesh", "broker"])
+@pytest.mark.parametrize("kind", RECEIVERS)
+def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch) -> None:
+    with Broker("redis") as broker:
+        if transport == "broker":
+            monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
+        with RECEIVERS[kind]() as receive, worker(broker, tmp_path, SENDERS[kind]) as run:
+            for number in range(3):
+                run("send", number)
+            assert [receive() for _ in range(3)] == [0, 1, 2]
+    assert "crdtpubsub" not in (tmp_path / "log").read_text()
+
+
+def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
+    with (
+        Broker("redis") as broker,
+        SyncNode() as node,
+        node.scope("shop").subscribe("events") as events,
+        worker(broker, tmp_path, OTHER_CALLS) as run,
+    ):
+        for name in ("to_address", "in_scope", "own_node", "coroutine"):
+            run(name, str(events.client.address))
+            assert events.get(timeout=WAIT_S).data == name
+
+
+@pytest.mark.parametrize("kind", ["django", "socketio"])
+def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog) -> None:
+    with RECEIVERS[kind]() as receive, other_shared_nodes():
+        sender = {}
+        exec(SENDERS[kind], sender)
+        sender["send"](0)
+        (job,) = shared_nodes()
+        (peer,) = job.peers()
+        (server,) = [node for node in lifecycle._running if node.status.id == peer.node]
+        with server.core.lock:
+            for number in range(1, 4):
+                sender["send"](number)
+        assert waits.count(2 * job.config.suspicion_min_s(1)) == 1
+        assert len(job_warnings(caplog)) == 1
+        assert [receive() for _ in range(4)] == [0, 1, 2, 3]
+
+
+@pytest.fixture
+def waits(monkeypatch) -> list[float]:
+    """Act as a job, and return the timeouts of the flushes that have failed."""
+    failed, flush = [], job_flushing.wait_until_flushed
+
+    async def recording(runtime, timeout_s):
+        failed.append(timeout_s)
+        await flush(runtime, timeout_s)
+        failed.pop()
+
+    monkeypatch.setattr(job_flushing, "wait_until_flushed", recording)
+    monkeypatch.setenv("RQ_JOB_ID", "1")
+    return failed
+
+
+def job_warnings(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if "RQ job" in record.getMessage()]
+
+
+def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, caplog) -> None:
+    with (
+        SyncNode(name="stalled") as stalled,
+        stalled.subscribe("events") as late,
+        SyncNode() as healthy,
+        healthy.subscribe("events") as events,
+        SyncNode() as job,
+    ):
+        job.wait_for("events", 2, timeout=WAIT_S)
+        patience_s = 2 * job.config.suspicion_min_s(1)
+        with core_of(stalled).lock:
+            for number in range(5):
+                job.publish("events", number)
+                assert events.client.pending == number + 1
+        assert waits.count(patience_s) == 1
+        assert sum(waits) < 2 * patience_s
+        (warning,) = job_warnings(caplog)
+        assert warning.endswith("1 for stalled")
+
+        assert [late.get(timeout=WAIT_S).data for _ in range(5)] == [*range(5)]
+        job.converged(timeout=WAIT_S)
+        job.publish("events", "again")
+        assert late.client.pending == 1
+
+
+@pytest.mark.parametrize("option", ["broker", "seeds"])
+def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog) -> None:
+    port = free_port()
+    address = f"redis://127.0.0.1:{port}" if option == "broker" else [f"tcp://127.0.0.1:{port}"]
+    with SyncNode(**{option: address}) as job:
+        for number in range(20):
+            job.publish("events", number)
+        assert sum(waits) < 3 * job.config.suspicion_min_s(1)
+        assert len(job_warnings(caplog)) <= 1
