@@ -10,7 +10,7 @@ from __future__ import annotations
 import atexit
 import inspect
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from operator import methodcaller
 from types import ModuleType
@@ -21,12 +21,13 @@ from crdtpubsub.concurrency.forks import after_fork_in_child, detect_fork
 from crdtpubsub.concurrency.native import Lock, sleep
 from crdtpubsub.runtime.reports.logs import log, pause_handlers, resume_handlers
 from crdtpubsub.runtime.status import Status
+from crdtpubsub.transport.security import zap_handlers
 
 PAUSE_MAX_S: Final = 2.0
-"""How long a fork waits for the I/O thread of a node."""
+"""How long a fork waits for each thread of a node."""
 
 SETTLE_S: Final = 0.002
-"""Time for the threads that cannot be paused, such as that of handshakes, to become idle."""
+"""Time for the threads that cannot be paused, such as those of DNS lookups, to become idle."""
 
 FORK_HOOKS_OPTION: Final = "py-call-uwsgi-fork-hooks"
 """With this option uWSGI forks as `os.fork` does."""
@@ -69,17 +70,23 @@ def install_post_fork_hook() -> None:
             vars(uwsgi)["post_fork_hook"] = _PostForkHook(hook)
 
 
-def pause_io_thread(node: PausableNode) -> Lock:
-    """Block the I/O thread until the returned lock is released."""
+def _pause_thread(call_soon: Callable[[Callable[[], object]], object]) -> Lock:
+    """Block the thread that serves `call_soon`, until the returned lock is released."""
     paused, gate = Lock(), Lock()
     paused.acquire()
     gate.acquire()
     # Both calls run in C, so the thread keeps the GIL until it blocks at the gate.
-    block = partial(list, map(methodcaller("__call__"), (paused.release, gate.acquire)))
-    # One more iteration sends the open batch, to which a worker could otherwise add messages.
-    node.call_soon("fork", partial(node.call_soon, "fork", block))
+    steps: Iterator[object] = map(methodcaller("__call__"), (paused.release, gate.acquire))
+    call_soon(partial(list, steps))
     paused.acquire(timeout=PAUSE_MAX_S)
     return gate
+
+
+def pause_io_thread(node: PausableNode) -> Lock:
+    """Block the I/O thread until the returned lock is released."""
+    call_soon = partial(node.call_soon, "fork")
+    # One more iteration sends the open batch, to which a worker could otherwise add messages.
+    return _pause_thread(lambda block: call_soon(partial(call_soon, block)))
 
 
 class UwsgiSupport:
@@ -87,7 +94,7 @@ class UwsgiSupport:
 
     def __init__(self, running: Callable[[], Collection[PausableNode]]) -> None:
         self._running = running
-        self._gates: list[Lock] = []  # a paused I/O thread waits for each
+        self._gates: list[Lock] = []  # a paused thread waits for each
         self._unregister: Callable[[], object] | None = None
         atexit.register(self._uninstall)  # uWSGI may fork after the interpreter has ended
         after_fork_in_child(self._uninstall)
@@ -124,6 +131,8 @@ class UwsgiSupport:
         for node in self._running():
             if node.status.endpoint and not node.ended():
                 self._gates.append(pause_io_thread(node))
+        for handler in zap_handlers():
+            self._gates.append(_pause_thread(handler.call_soon))
         pause_handlers()
         sleep(SETTLE_S)
 

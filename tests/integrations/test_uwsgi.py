@@ -159,19 +159,28 @@ uwsgi.post_fork_hook = started
 
 def test_busy_node_of_the_master_does_not_hang_new_workers(tmp_path: Path) -> None:
     setup = """
-node = SyncNode.shared()
+from functools import partial
+from crdtpubsub.transport.security import zap_handlers
+
+def keep_busy(call_soon):
+    sum(range(100_000))  # holds the GIL
+    if not Path("idle").exists():
+        call_soon(partial(keep_busy, call_soon))
+
+node = SyncNode.shared(secret="a secret of the shop")
 inbox = node.subscribe("load")
-runtime = node._node._runtime
-
-def keep_busy():
-    runtime.call_soon("load", keep_busy)
-
-keep_busy()
+(handler,) = zap_handlers()
+keep_busy(partial(node._node._runtime.call_soon, "load"))
+handler.call_soon(partial(keep_busy, handler._soon.append))
 """
-    with SyncNode() as node, uwsgi(tmp_path, setup, "--master", "-T") as server:
+    with (
+        SyncNode(secret="a secret of the shop") as node,
+        uwsgi(tmp_path, setup, "--master", "-T") as server,
+    ):
         for pid in server.workers():
             os.kill(pid, signal.SIGKILL)
         server.wait_for_workers(2 * WORKERS)
+        (tmp_path / "idle").touch()
         node.wait_for("load", timeout=WAIT_S)
         assert node.publish("load", None, confirm=WAIT_S).complete  # the master's node runs
 
