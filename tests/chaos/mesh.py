@@ -69,7 +69,7 @@ class _Line(Proxy):
         return len(links)
 
 
-class _Node(Process):
+class ProxiedProcess(Process):
     proxy_class = _Line
 
     def __init__(self, mesh: Mesh, name: str, flags: tuple[str, ...]) -> None:
@@ -86,7 +86,7 @@ class Mesh(Arena):
         self._change = asyncio.Event()
 
     def make(self, name: str) -> Process:
-        return _Node(self, name, self.flags)
+        return ProxiedProcess(self, name, self.flags)
 
     async def obey(self) -> None:
         self._change.set()

@@ -15,6 +15,7 @@ WITHOUT_IO: Final = (
     "tests/crdt/",
     "tests/engine/",
     "tests/fuzz/",
+    "tests/histories/",
     "tests/links/",
     "tests/sim/",
     "tests/wire/",

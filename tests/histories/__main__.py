@@ -1,0 +1,114 @@
+"""Run real processes under seeded faults, and judge their histories by docs/guarantees.md.
+
+Exit 0: every rule holds in every run. 1: one does not, and the history of that run is kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import tempfile
+import traceback
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from pathlib import Path
+
+from tests.histories import records
+from tests.histories.damage import check_judge
+from tests.histories.driver import run_plan
+from tests.histories.judge import judge
+from tests.histories.plan import BROKER_FAULTS, MESH_FAULTS, SECONDS, TRANSPORTS, Plan, make_plan
+from tests.support.network import isolate
+
+
+def main(arguments: list[str] | None = None) -> int:
+    options = _parse(arguments)
+    if options.judge:
+        return max(_judge_again(directory, options.examples) for directory in options.judge)
+    if options.tamper:
+        return _tamper(options.tamper)
+    plans = [
+        make_plan(transport, seed, options.seconds, options.faults)
+        for transport in options.transport
+        for seed in options.seeds
+    ]
+    parent = options.directory or Path(tempfile.mkdtemp(prefix="histories-"))
+    parent.mkdir(parents=True, exist_ok=True)
+    failures = 0
+    with ProcessPoolExecutor(options.jobs) as pool:
+        runs = [pool.submit(_run, plan, parent.resolve(), options.keep) for plan in plans]
+        try:
+            for run in as_completed(runs):
+                holds, line = run.result()
+                failures += not holds
+                print(line, flush=True)
+        finally:
+            pool.shutdown(cancel_futures=True)
+    print(f"{len(plans) - failures} of {len(plans)} runs passed")
+    if not any(parent.iterdir()):
+        parent.rmdir()
+    return int(failures > 0)
+
+
+def _run(plan: Plan, parent: Path, keep: bool) -> tuple[bool, str]:
+    """Return whether all rules hold, and the line to print."""
+    isolate()
+    directory = Path(tempfile.mkdtemp(prefix=f"{plan.transport}-{plan.seed}-", dir=parent))
+    try:
+        run_plan(plan, directory)
+        verdict = judge(records.load(directory))
+    except Exception:  # noqa: BLE001 - the other runs continue
+        (directory / "error.txt").write_text(traceback.format_exc())
+        return False, f"{plan.transport} seed {plan.seed}: ERROR, see {directory}/error.txt"
+    if not verdict.violations and not keep:
+        shutil.rmtree(directory)
+        return True, verdict.summary()
+    (directory / "verdict.txt").write_text(f"{verdict.summary()}\n{verdict.details(100)}\n")
+    return not verdict.violations, f"{verdict.summary()}; {directory}"
+
+
+def _judge_again(directory: Path, examples: int) -> int:
+    verdict = judge(records.load(directory))
+    print(f"{verdict.summary()}; {directory}")
+    if verdict.violations and examples:
+        print(verdict.details(examples))
+    return int(bool(verdict.violations))
+
+
+def _tamper(directory: Path) -> int:
+    results = check_judge(records.load(directory))
+    for damage, result in results.items():
+        print(f"{damage}: {result}")
+    return int("missed" in results.values())
+
+
+def _seeds(text: str) -> list[int]:
+    seeds: list[int] = []
+    for part in text.split(","):
+        first, _, last = part.partition("-")
+        seeds += range(int(first), int(last or first) + 1)
+    return seeds
+
+
+def _parse(arguments: list[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.histories", description=__doc__)
+    add, faults = parser.add_argument, sorted({*MESH_FAULTS, *BROKER_FAULTS})
+    add("--seeds", type=_seeds, default=[1], help="such as 1-20 or 3,7")
+    add("--transport", nargs="+", choices=TRANSPORTS, default=["mesh"])
+    add("--jobs", type=int, default=1, help="runs at a time")
+    add("--seconds", type=float, default=SECONDS, help="of faults")
+    add("--faults", nargs="+", choices=faults, default=(), help="default: a few for each seed")
+    add("--directory", type=Path, help="where histories are kept; default: a temporary one")
+    add("--keep", action="store_true", help="also keep the histories of runs that pass")
+    add("--judge", nargs="+", type=Path, metavar="RUN", help="judge kept histories again")
+    add("--examples", type=int, default=5, help="violations that --judge shows for each rule")
+    add("--tamper", type=Path, metavar="RUN", help="check that the judge notices damage to a run")
+    options = parser.parse_args(arguments)
+    for transport in options.transport:
+        if wrong := {*options.faults} - {*(MESH_FAULTS if transport == "mesh" else BROKER_FAULTS)}:
+            parser.error(f"--faults must exist over {transport}, got {sorted(wrong)}")
+    return options
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,407 @@
+"""Damages a history in known ways, to prove that each rule of the judge can fail.
+
+Each kind changes the last suitable records, because a run ends with a period without faults.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from copy import deepcopy
+from dataclasses import replace
+from itertools import pairwise
+from typing import Final, TypeVar
+
+from tests.histories import records
+from tests.histories.history import Call, Delivery, History, Process
+from tests.histories.judge import judge
+from tests.histories.records import DRIVER, Record, Records
+from tests.histories.settings import ALL, JOBS, NEWS, TASKS
+
+T = TypeVar("T")
+Damage = Callable[[History], None]
+DAMAGES: Final[dict[str, tuple[str, Damage]]] = {}
+"""By name: the rule that must notice the damage, and the function that changes the records."""
+MUCH_LATER_S: Final = 1000.0
+
+
+class NoPlace(Exception):
+    """The history lacks the records that this damage changes."""
+
+
+def check_judge(all_records: Records, names: Iterable[str] = DAMAGES) -> dict[str, str]:
+    """Return `noticed`, `missed` or `not applicable` for each kind of damage."""
+    before, results = judge(all_records).violations, {}
+    for name in names:
+        (rule, damage), damaged = DAMAGES[name], deepcopy(all_records)
+        try:
+            damage(History(damaged))
+        except NoPlace:
+            results[name] = "not applicable"
+        else:
+            is_noticed = len(judge(damaged).violations.get(rule, [])) > len(before.get(rule, []))
+            results[name] = "noticed" if is_noticed else "missed"
+    return results
+
+
+def noticed_by(rule: str) -> Callable[[Damage], Damage]:
+    def register(damage: Damage) -> Damage:
+        DAMAGES[damage.__name__] = (rule, damage)
+        return damage
+
+    return register
+
+
+# ---------------------------------------------------------------- deliveries
+
+
+@noticed_by("duplicate")
+def repeat_broadcast(history: History) -> None:
+    delivery = _last_delivery(history, ALL)
+    _add(history, delivery.subscription.process, replace(delivery.received))
+
+
+@noticed_by("duplicate")
+def give_job_to_two_workers(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    inboxes = [each for each in history.subscriptions() if JOBS in each.groups]
+    other = next(each for each in inboxes if each is not job.subscription)
+    _add(history, other.process, replace(job.received, subscription=other.opened.subscription))
+
+
+@noticed_by("wrong_message")
+def damage_payload(history: History) -> None:
+    _last_delivery(history, ALL).received.is_intact = False
+
+
+@noticed_by("wrong_message")
+def invent_message(history: History) -> None:
+    delivery = _last_delivery(history, ALL)
+    _add(history, delivery.subscription.process, replace(delivery.received, number=-1))
+
+
+@noticed_by("wrong_message")
+def deliver_to_other_channel(history: History) -> None:
+    _last_delivery(history, ALL).call.called.target = "elsewhere"
+
+
+@noticed_by("wrong_order")
+def swap_broadcasts(history: History) -> None:
+    _swap(*_last_pair(history, ALL, ALL))
+
+
+@noticed_by("wrong_order")
+def overtake_first_job(history: History) -> None:
+    job, broadcast = _last_pair(history, JOBS, ALL)
+    job.call.returned.owners = {}  # as on a node that knows no worker yet
+    _swap(job, broadcast)
+    _remove_faults(history)
+
+
+@noticed_by("refused_but_arrived")
+def refuse_delivered_message(history: History) -> None:
+    delivery = _last_delivery(history, ALL)
+    delivery.call.returned.owners[delivery.subscription.process.node_id] = "refused: lagging"
+
+
+@noticed_by("refused_but_arrived")
+def deny_handled_request(history: History) -> None:
+    returned = _last_success(history, "request").returned
+    returned.error, returned.text = "UnreachableError", "nothing was sent"
+
+
+@noticed_by("delivered_but_missing")
+def confirm_lost_job(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    job.call.returned.owners = {job.subscription.process.node_id: "delivered"}
+    _drop(history, job)
+
+
+# ---------------------------------------------------------------- losses
+
+
+@noticed_by("silent_loss")
+def drop_broadcast(history: History) -> None:
+    _drop(history, _last_pair(history, ALL, ALL)[0])
+
+
+@noticed_by("silent_loss")
+def drop_sharded_broadcast(history: History) -> None:
+    _drop(history, _last_delivery(history, NEWS))
+
+
+@noticed_by("silent_loss")
+def drop_message_of_script(history: History) -> None:
+    delivery = _last(
+        each
+        for each in _plain_deliveries(history)
+        if each.call.operation == "broadcast"
+        and not each.call.process.is_service
+        and each.subscription.opened.at < each.call.process.started.since
+    )
+    _drop(history, delivery)
+    _remove_all(history, delivery.subscription.process, records.GapSignalled)
+    _remove_all(history, delivery.call.process, records.Logged)
+    _remove_faults(history)
+
+
+@noticed_by("silent_loss")
+def overflow_queue_silently(history: History) -> None:
+    slow = [each for each in history.subscriptions() if each.opened.is_slow and each.gaps_at]
+    if not slow:
+        raise NoPlace
+    for subscription in slow:
+        _remove_all(history, subscription.process, records.GapSignalled)
+
+
+@noticed_by("late_gap")
+def signal_gap_after_next_message(history: History) -> None:
+    lost, following = _last_pair(history, ALL, ALL, before_s=5)
+    _replace_by_gap(history, lost, following.at + 0.001)
+
+
+@noticed_by("needless_loss")
+def lose_broadcast_with_gap(history: History) -> None:
+    lost = _last_pair(history, ALL, ALL)[0]
+    _replace_by_gap(history, lost, lost.at)
+
+
+@noticed_by("needless_gap")
+def signal_gap_without_cause(history: History) -> None:
+    inbox = _last_delivery(history, ALL).subscription
+    gap = records.GapSignalled(inbox.opened.subscription, at=history.ended_at + MUCH_LATER_S)
+    _add(history, inbox.process, gap)
+
+
+@noticed_by("silent_job_loss")
+def drop_job(history: History) -> None:
+    _drop_silently(history, _last_delivery(history, JOBS))
+
+
+@noticed_by("silent_job_loss")
+def drop_sharded_job_without_receiver(history: History) -> None:
+    job = _last_delivery(history, *TASKS.values())
+    job.call.returned.owners = {}
+    _drop_silently(history, job)
+
+
+@noticed_by("needless_job_loss")
+def lose_job_with_event(history: History) -> None:
+    job = _last_delivery(history, JOBS)
+    _drop(history, job)
+    lost = records.Event("Lost", job.subscription.process.node_id, at=job.at)
+    _add(history, job.call.process, lost)
+
+
+# ---------------------------------------------------------------- calls
+
+
+@noticed_by("hang")
+def delay_return(history: History) -> None:
+    call = _last_success(history, "broadcast")
+    call.returned.at += MUCH_LATER_S
+    _add(history, call.process, records.Closing(at=call.returned.at))
+
+
+@noticed_by("wrong_reply")
+def return_other_reply(history: History) -> None:
+    _last_success(history, "request").returned.reply[1] += 1
+
+
+@noticed_by("lost_reply")
+def drop_reply(history: History) -> None:
+    call = _last_success(history, "request", before_s=7)
+    call.returned.error, call.returned.at = "TimeoutError", call.at + 20
+    _remove_faults(history)
+
+
+@noticed_by("needless_failure")
+def fail_without_fault(history: History) -> None:
+    _last_success(history, "list").returned.error = "TimeoutError"
+    _remove_faults(history)
+
+
+@noticed_by("false_flush")
+def flush_before_arrival(history: History) -> None:
+    delivery = _last_delivery(history, ALL)
+    publisher, at = delivery.call.process, delivery.call.ended_at + 0.01
+    _add(history, publisher, records.Called(-1, "flush", 3, at=at), records.Returned(-1, at=at))
+    receiver = delivery.subscription.process
+    pause = records.Fault("pause", delivery.call.at - 0.5, receiver.name, at=at + 1)
+    history.records[DRIVER].append(pause)
+    for each in delivery.call.deliveries:
+        each.received.at = pause.at
+
+
+# ---------------------------------------------------------------- membership
+
+
+@noticed_by("divergence")
+def list_phantom_member(history: History) -> None:
+    _last_record(history, records.FinalView).online["phantom"] = 1
+
+
+@noticed_by("divergence")
+def forget_sharded_member(history: History) -> None:
+    _last_record(history, records.FinalView).sharded_members.pop()
+
+
+@noticed_by("wrong_watch")
+def repeat_leave(history: History) -> None:
+    _last_record(history, records.Watched).left += ["phantom"]
+
+
+@noticed_by("partial_list")
+def shorten_sharded_list(history: History) -> None:
+    _last_success(history, "list").returned.members.clear()
+    _remove_faults(history)
+
+
+@noticed_by("wrong_leader_count")
+def toggle_final_leader(history: History) -> None:
+    view = _last_record(history, records.FinalView)
+    view.leads = not view.leads
+
+
+@noticed_by("wrong_leader_count")
+def overlap_terms(history: History) -> None:
+    for node in history.survivors:
+        _remove_all(history, node, records.LeadChanged)
+        _add(history, node, records.LeadChanged(True, at=history.ended_at - 2))
+    _remove_faults(history)
+
+
+# ---------------------------------------------------------------- streams and logs
+
+
+@noticed_by("wrong_stream_entries")
+def skip_entry(history: History) -> None:
+    _last_record(history, records.EntryRead).index += 1
+
+
+@noticed_by("wrong_stream_entries")
+def resume_before_cursor(history: History) -> None:
+    _last_record(history, records.EntryRead).index -= 1
+
+
+@noticed_by("false_stream_end")
+def truncate_streams(history: History) -> None:
+    for _, ending in history.all(records.StreamEnding):
+        ending.entries += 1
+
+
+@noticed_by("needless_stream_error")
+def lose_finished_streams(history: History) -> None:
+    for _, ended in history.all(records.ReadEnded):
+        ended.reason = "lost"
+    _remove_faults(history)
+
+
+@noticed_by("crash")
+def log_error(history: History) -> None:
+    _add(history, history.survivors[0], records.Logged(logging.ERROR, "bug", at=history.ended_at))
+
+
+@noticed_by("needless_warning")
+def warn_without_cause(history: History) -> None:
+    warning = records.Logged(logging.WARNING, "oh", at=history.ended_at + MUCH_LATER_S)
+    _add(history, history.survivors[0], warning)
+
+
+# ---------------------------------------------------------------- finding and changing records
+
+
+def _last(candidates: Iterable[T]) -> T:
+    if (last := max(candidates, key=lambda each: each.at, default=None)) is None:
+        raise NoPlace
+    return last
+
+
+def _last_record(history: History, kind: type[T]) -> T:
+    return _last(record for _, record in history.all(kind) if record.at < history.ended_at)
+
+
+def _last_success(history: History, operation: str, before_s: float = 0) -> Call:
+    return _last(
+        call
+        for call in history.calls(operation)
+        if call.succeeded
+        and call.process in history.survivors
+        and call.at < history.ended_at - before_s
+    )
+
+
+def _plain_deliveries(history: History) -> list[Delivery]:
+    """Return the unconfirmed messages of other nodes that the survivors' inboxes received."""
+    return [
+        delivery
+        for node in history.survivors
+        for inbox in node.subscriptions.values()
+        for delivery in inbox.deliveries
+        if inbox.groups and delivery.call.process is not node and not delivery.call.wait_s
+    ]
+
+
+def _last_delivery(history: History, *channels: str) -> Delivery:
+    return _last(
+        delivery
+        for delivery in _plain_deliveries(history)
+        if delivery.call.target in channels and delivery.call.process in history.survivors
+    )
+
+
+def _last_pair(
+    history: History, channel: str, next_channel: str, before_s: float = 0
+) -> tuple[Delivery, Delivery]:
+    """Return two successive messages of one publisher in one inbox."""
+    deliveries = sorted(_plain_deliveries(history), key=lambda each: each.call.process.name)
+    following = {
+        first: second
+        for first, second in pairwise(deliveries)
+        if (first.call.target, second.call.target) == (channel, next_channel)
+        and (first.subscription, first.call.process) == (second.subscription, second.call.process)
+        and first.call.ended_at < second.call.at < history.ended_at - before_s
+    }
+    first = _last(following)
+    return first, following[first]
+
+
+def _add(history: History, process: Process, *new: Record) -> None:
+    history.records[process.name] += new
+
+
+def _remove_all(history: History, process: Process, kind: type[Record]) -> None:
+    own = history.records[process.name]
+    own[:] = [record for record in own if not isinstance(record, kind)]
+
+
+def _remove_faults(history: History) -> None:
+    """Remove the excuses for a rule that is lenient long after a fault."""
+    for own in history.records.values():
+        own[:] = [each for each in own if not isinstance(each, records.Fault | records.Stalled)]
+    for process in history.processes.values():
+        if process.was_killed:
+            _add(history, process, records.Closing(at=process.killed_at))
+
+
+def _drop(history: History, delivery: Delivery) -> None:
+    history.records[delivery.subscription.process.name].remove(delivery.received)
+
+
+def _drop_silently(history: History, job: Delivery) -> None:
+    _drop(history, job)
+    _remove_all(history, job.call.process, records.Logged)
+    _remove_all(history, job.call.process, records.Event)
+
+
+def _replace_by_gap(history: History, delivery: Delivery, at: float) -> None:
+    _drop(history, delivery)
+    subscription = delivery.subscription
+    _remove_all(history, subscription.process, records.GapSignalled)
+    _add(
+        history, subscription.process, records.GapSignalled(subscription.opened.subscription, at=at)
+    )
+
+
+def _swap(first: Delivery, second: Delivery) -> None:
+    first.received.number, second.received.number = second.received.number, first.received.number

@@ -1,0 +1,225 @@
+"""Carries out a plan on real processes, which connect through the proxies of `tests.chaos`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections import Counter
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from tests.chaos.arena import Arena
+from tests.chaos.brokered import Brokered
+from tests.chaos.mesh import Mesh, ProxiedProcess
+from tests.chaos.schedule import Step
+from tests.cluster.cluster import Gone, Process, until
+from tests.histories import records
+from tests.histories.plan import RESTART_MIN_S, SCRIPTS, Plan
+from tests.histories.settings import HOSTS, SETTLE_S, UPLINK
+
+PATIENCE_S: Final = 60.0
+"""For the answer to a command, which may have to outlast a pause."""
+AGREEMENT_S: Final = 20.0
+SECRET: Final = "a secret for this test only"
+
+
+def run_plan(plan: Plan, directory: Path) -> None:
+    """Write the records and logs of all processes to `directory`."""
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each process would compile the package
+
+    async def run() -> None:
+        hosts = (*HOSTS, *SCRIPTS, UPLINK)
+        is_mesh = plan.transport == "mesh"
+        arena = _Mesh(hosts) if is_mesh else Brokered(hosts, kind=plan.transport)
+        arena.module = "tests.histories.workload"
+        async with arena:
+            await _Driver(plan, arena, directory, journal).run()
+            if not is_mesh:
+                (directory / "broker.log").write_text(arena.broker.log())
+
+    with closing(records.Journal(directory, records.DRIVER)) as journal:
+        asyncio.run(run())
+
+
+class _RefusingProcess(ProxiedProcess):
+    """Its address refuses connections while the process loads, as it would without a proxy."""
+
+    async def address(self) -> dict[str, object]:
+        options = await super().address()
+        self.proxy.refuse()
+        return options
+
+
+class _Mesh(Mesh):
+    def make(self, name: str) -> Process:
+        return _RefusingProcess(self, name, self.flags)
+
+
+class _Driver:
+    def __init__(self, plan: Plan, arena: Arena, directory: Path, journal: records.Journal) -> None:
+        self._plan, self._arena, self._directory = plan, arena, directory
+        self._record = journal.add
+        self._hosts = arena.processes
+        self._hosts.update({host: arena.make(host) for host in HOSTS + SCRIPTS})
+        self._serials = {host: count() for host in HOSTS}
+        self._names: dict[str, str] = {}
+        """The name of the last process of each host."""
+        self._serving: set[str] = set()
+        """The hosts whose service has started, and is not about to end."""
+        self._pauses: Counter[int] = Counter()
+        self._broker_lock = asyncio.Lock()
+        self._began_at = 0.0
+
+    async def run(self) -> None:
+        plan = self._plan
+        await asyncio.gather(*map(self._load, HOSTS))
+        self._began_at = time.monotonic() + RESTART_MIN_S
+        began = records.RunBegan(plan.transport, plan.seed, [*plan.seed_hosts], at=self._began_at)
+        self._record(began)
+        async with asyncio.TaskGroup() as tasks:
+            for step in plan.steps:
+                tasks.create_task(self._perform(step))
+        # The workload continues without faults: later messages reveal the loss of earlier ones.
+        await asyncio.sleep(SETTLE_S)
+        await self._ask_all("stop_working")
+        with suppress(AssertionError):  # the judge reports how the views differ
+            await until(self._views_agree, timeout=AGREEMENT_S, poll_s=1)
+        await self._ask_all("report")
+        self._record(records.RunEnded())
+        await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
+
+    async def _views_agree(self) -> bool:
+        views = await self._ask_all("report")
+        if None in views:
+            return True  # a service has crashed, so waiting would not help
+        lists = [(view["online"], view["sharded_members"]) for view in views]
+        return lists.count(lists[0]) == len(lists) and sum(view["leads"] for view in views) == 1
+
+    # ---------------------------------------------------------------- steps
+
+    async def _perform(self, step: Step) -> None:
+        host = step.who[0]
+        if step.kind == "script":
+            await self._wait_until(step.at_s - RESTART_MIN_S)
+            await self._load(host)
+        await self._wait_until(step.at_s)
+        match step.kind:
+            case "start":
+                await self._serve(host)
+            case "script":
+                await self._hosts[host].proxy.listen()
+                await self._finish(host, "run_script")
+            case "flood" if host in self._serving:
+                await self._ask(host, "flood")
+            case "kill" | "drain" if host in self._serving:
+                await self._restart(host, step)
+            case "pause" if host in self._serving:
+                await self._pause_service(host, step.lasting_s)
+            case "cut" | "reset":
+                await self._break_network(step)
+            case "broker_pause" | "broker_restart":
+                async with self._broker_lock:
+                    await self._break_broker(step)
+
+    async def _wait_until(self, at_s: float) -> None:
+        await asyncio.sleep(self._began_at + at_s - time.monotonic())
+
+    async def _restart(self, host: str, step: Step) -> None:
+        self._serving.remove(host)
+        since, process = time.monotonic(), self._hosts[host]
+        if step.kind == "drain":
+            await self._finish(host, "drain")
+        else:
+            await process.stop()
+        self._record(records.Fault(step.kind, since, self._names[host]))
+        if step.new_port:
+            self._arena.move(process)
+        await self._load(host)
+        await self._wait_until(step.at_s + step.lasting_s)
+        await self._serve(host)
+
+    async def _pause_service(self, host: str, lasting_s: float) -> None:
+        since, process, name = time.monotonic(), self._hosts[host], self._names[host]
+        pid = process.pid
+        self._pauses[pid] += 1
+        process.signal(signal.SIGSTOP)
+        await asyncio.sleep(lasting_s)
+        self._pauses[pid] -= 1
+        if not self._pauses[pid] and process.running and process.pid == pid:
+            process.signal(signal.SIGCONT)
+        self._record(records.Fault("pause", since, name))
+
+    async def _break_network(self, step: Step) -> None:
+        since, ways = time.monotonic(), sorted(step.rules.drop)
+        if step.kind == "reset":
+            await self._arena.reset(*step.who)
+            ways = [step.who] if self._plan.seed_hosts else [(host, UPLINK) for host in step.who]
+        else:
+            handle = await self._arena.impose(step.rules)
+            await asyncio.sleep(step.lasting_s)
+            await self._arena.lift(handle)
+        self._record(records.Fault(step.kind, since, ways=[list(way) for way in ways]))
+
+    async def _break_broker(self, step: Step) -> None:
+        since, broker = time.monotonic(), self._arena.broker
+        if step.kind == "broker_pause":
+            broker.process.send_signal(signal.SIGSTOP)
+            await self._wait_until(step.at_s + step.lasting_s)
+            broker.process.send_signal(signal.SIGCONT)
+        else:
+            broker.kill()
+            await self._wait_until(step.at_s + step.lasting_s)
+            await asyncio.to_thread(broker.start)
+        self._record(records.Fault(step.kind, since))
+
+    # ---------------------------------------------------------------- processes
+
+    async def _load(self, host: str) -> None:
+        """Start the next process of a host. It creates its node, but does not start it yet."""
+        plan, process = self._plan, self._hosts[host]
+        name = self._names[host] = f"{host}-{next(self._serials[host])}" if host in HOSTS else host
+        process.errors.close()
+        process.errors = (self._directory / f"{name}.stderr").open("a+b")
+        await process.start(
+            [self._hosts[seed_host].endpoint for seed_host in plan.seed_hosts],
+            directory=str(self._directory),
+            process=name,
+            host=host,
+            seed=plan.seed,
+            is_asyncio=Random(f"{plan.seed} {name}").random() < 0.5,
+            # The proxies of a mesh have to read the node ids.
+            secret=SECRET if plan.transport != "mesh" and plan.seed % 2 else None,
+        )
+
+    async def _serve(self, host: str) -> None:
+        await self._hosts[host].proxy.listen()
+        self._serving.add(host)
+        await self._ask(host, "serve")
+
+    async def _finish(self, host: str, last_command: str) -> None:
+        """Send the last command, and record a process that does not then exit cleanly."""
+        process = self._hosts[host]
+        try:
+            await process.ask(last_command, patience_s=PATIENCE_S)
+            await process.close()
+        except (AssertionError, TimeoutError) as error:
+            self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))
+        await process.stop()
+
+    async def _ask(self, host: str, command: str) -> dict | None:
+        """Return the answer, or None if the process has ended or hangs."""
+        name = self._names[host]
+        try:
+            return await self._hosts[host].ask(command, patience_s=PATIENCE_S)
+        except (Gone, TimeoutError, ValueError) as error:  # the last: `stop` has closed stderr
+            if host in self._serving and name == self._names[host]:
+                self._record(records.Crashed(name, f"{command}: {error!r}"))
+            return None
+
+    async def _ask_all(self, command: str) -> list[dict | None]:
+        return await asyncio.gather(*[self._ask(host, command) for host in HOSTS])

@@ -1,0 +1,196 @@
+"""The records of a run, joined into the processes, calls and subscriptions that the rules read."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, TypeVar
+
+from tests.histories import records
+from tests.histories.records import DRIVER, Record, Records
+from tests.histories.settings import HOSTS, RPC
+
+R = TypeVar("R", bound=Record)
+MESSAGE_OPERATIONS: Final = ("broadcast", "job", "send", "request")
+
+
+@dataclass(eq=False)
+class Process:
+    """A process whose node has started. The time of something that never happened is `inf`."""
+
+    name: str
+    started: records.Started
+    killed_at: float
+    by_type: dict[type, list] = field(repr=False)
+    calls: dict[int, Call] = field(default_factory=dict, repr=False)
+    subscriptions: dict[int, Subscription] = field(default_factory=dict, repr=False)
+
+    def __post_init__(self) -> None:
+        self.host, self.node_id = self.started.host, self.started.node_id
+        self.is_service = self.host in HOSTS
+        self.was_killed = self.killed_at < inf
+        self.closing_at = min((closing.at for closing in self.all(records.Closing)), default=inf)
+        self.gone_at = min(self.killed_at, self.closing_at)
+        self.last_record_at = max(each[-1].at for each in self.by_type.values())
+
+    def __str__(self) -> str:
+        return self.name
+
+    def all(self, kind: type[R]) -> list[R]:
+        return self.by_type.get(kind, [])
+
+    def events(self, *names: str, about: Process | None = None) -> list[records.Event]:
+        return [
+            event
+            for event in self.all(records.Event)
+            if event.name in names and (about is None or event.node_id == about.node_id)
+        ]
+
+
+@dataclass(eq=False)
+class Call:
+    """A call and its result. If it never returned, `ended_at` is `inf`."""
+
+    process: Process
+    called: records.Called
+    returned: records.Returned
+    receiver: Process | None
+    """The target of a direct message or request."""
+    outcomes: dict[Process, str]
+    held: list[Process]
+    deliveries: list[Delivery] = field(default_factory=list, repr=False)
+
+    def __post_init__(self) -> None:
+        self.at, self.ended_at = self.called.at, self.returned.at
+        self.operation, self.target = self.called.operation, self.called.target
+        self.wait_s, self.error = self.called.wait_s, self.returned.error
+        self.succeeded = self.ended_at < inf and not self.error
+
+    def __str__(self) -> str:
+        outcomes = {process.name: outcome for process, outcome in self.outcomes.items()}
+        result = f"{outcomes} held={[process.name for process in self.held]}"
+        if self.error:
+            result = f"{self.error}: {self.returned.text}"
+        return (
+            f"{self.process}#{self.called.number} {self.operation} {self.receiver or self.target} "
+            f"wait={self.wait_s} took {self.ended_at - self.at:.2f} s {result}"
+        )
+
+    @property
+    def receivers(self) -> list[Process]:
+        return [delivery.subscription.process for delivery in self.deliveries]
+
+    @property
+    def addressees(self) -> list[Process]:
+        """The nodes that the receipt names."""
+        return [*self.outcomes, *self.held]
+
+
+@dataclass(eq=False)
+class Subscription:
+    process: Process
+    opened: records.Subscribed
+    left_at: float
+    """When it began to close, or its process did."""
+    groups: dict[str, float] = field(default_factory=dict)
+    """When it joined the queue group of each channel."""
+    gaps_at: list[float] = field(default_factory=list)
+    deliveries: list[Delivery] = field(default_factory=list, repr=False)
+
+    def __str__(self) -> str:
+        return f"{self.process}/{self.opened.subscription}"
+
+    def is_addressed_by(self, call: Call) -> bool:
+        is_inbox = RPC in self.opened.channels
+        return call.target in self.opened.channels or (is_inbox and call.receiver is self.process)
+
+
+@dataclass(eq=False)
+class Delivery:
+    received: records.Received
+    call: Call
+    subscription: Subscription
+
+    @property
+    def at(self) -> float:
+        return self.received.at
+
+
+class History:
+    def __init__(self, all_records: Records) -> None:
+        self.records = all_records
+        driver = _by_type(all_records[DRIVER])
+        (self.run,) = driver[records.RunBegan]
+        self.ended_at: float = driver[records.RunEnded][0].at
+        self.faults: list[records.Fault] = driver.get(records.Fault, [])
+        self.processes: dict[str, Process] = {}
+        killed_at = {fault.process: fault.since for fault in self.faults if fault.name == "kill"}
+        for name, own_records in all_records.items():
+            by_type = _by_type(own_records)
+            for started in by_type.get(records.Started, []):
+                self.processes[name] = Process(name, started, killed_at.get(name, inf), by_type)
+        self._by_id = {process.node_id: process for process in self.processes.values()}
+        self.invented: list[tuple[Process, records.Received]] = []
+        """Received messages that no process has sent."""
+        for process in self.processes.values():
+            self._add_calls(process)
+        for process in self.processes.values():
+            self._add_subscriptions(process)
+
+    @property
+    def survivors(self) -> list[Process]:
+        """The services that ran at the end."""
+        return [each for each in self.processes.values() if each.gone_at > self.ended_at]
+
+    def all(self, kind: type[R]) -> Iterator[tuple[str, R]]:
+        """Yield the records of a type with the name of their process, also of the driver."""
+        for name, own_records in self.records.items():
+            yield from ((name, record) for record in own_records if isinstance(record, kind))
+
+    def calls(self, *operations: str) -> Iterator[Call]:
+        for process in self.processes.values():
+            for call in process.calls.values():
+                if not operations or call.operation in operations:
+                    yield call
+
+    def subscriptions(self) -> Iterator[Subscription]:
+        for process in self.processes.values():
+            yield from process.subscriptions.values()
+
+    def _add_calls(self, process: Process) -> None:
+        results, by_id = {each.number: each for each in process.all(records.Returned)}, self._by_id
+        for called in process.all(records.Called):
+            returned = results.get(called.number) or records.Returned(called.number, at=inf)
+            outcomes = {by_id[node]: outcome for node, outcome in returned.owners.items()}
+            held = [by_id[node] for node in returned.held if node in by_id]
+            call = Call(process, called, returned, by_id.get(called.target), outcomes, held)
+            process.calls[called.number] = call
+
+    def _add_subscriptions(self, process: Process) -> None:
+        own = process.subscriptions
+        for opened in process.all(records.Subscribed):
+            own[opened.subscription] = Subscription(process, opened, process.gone_at)
+        for leaving in process.all(records.Unsubscribing):
+            own[leaving.subscription].left_at = leaving.at
+        for joined in process.all(records.JoinedGroup):
+            own[joined.subscription].groups[joined.channel] = joined.at
+        for gap in process.all(records.GapSignalled):
+            own[gap.subscription].gaps_at.append(gap.at)
+        for received in process.all(records.Received):
+            origin = self.processes.get(received.origin)
+            if origin is None or received.number not in origin.calls:
+                self.invented.append((process, received))
+                continue
+            call, subscription = origin.calls[received.number], own[received.subscription]
+            delivery = Delivery(received, call, subscription)
+            call.deliveries.append(delivery)
+            subscription.deliveries.append(delivery)
+
+
+def _by_type(own_records: list[Record]) -> dict[type, list]:
+    grouped = defaultdict(list)
+    for record in own_records:
+        grouped[type(record)].append(record)
+    return dict(grouped)

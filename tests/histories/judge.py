@@ -1,0 +1,65 @@
+"""Applies all rules to the records of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import History
+from tests.histories.outages import Outages
+from tests.histories.rules import calls, deliveries, jobs, logs, losses, membership, streams
+
+RULES: Final = {
+    rule.__name__: rule
+    for module in (deliveries, losses, jobs, calls, membership, streams, logs)
+    for rule in module.RULES
+}
+
+
+@dataclass
+class Verdict:
+    history: History
+    violations: dict[str, list[tuple[float, str]]]
+    """By the name of the rule. A rule that holds is absent."""
+    stalls: list[records.Fault]
+    """The waits for a CPU. A run with any is starved: the judge has excused more than usual."""
+
+    def summary(self) -> str:
+        history = self.history
+        counts = ", ".join(f"{rule} {len(found)}" for rule, found in self.violations.items())
+        line = f"{history.run.transport} seed {history.run.seed}: "
+        line += f"FAILED ({counts})" if counts else "ok"
+        deliveries = sum(len(each.deliveries) for each in history.subscriptions())
+        entries = len(list(history.all(records.EntryRead)))
+        line += f"; {len(history.faults)} faults, {len(history.processes)} processes, "
+        line += f"{deliveries} deliveries, {entries} stream entries"
+        if self.stalls:
+            longest_s = max(stall.at - stall.since for stall in self.stalls)
+            line += f"; STARVED of CPU {len(self.stalls)} times, for up to {longest_s:.1f} s"
+        return line
+
+    def details(self, examples: int = 5) -> str:
+        """Describe the faults, processes and violations, in seconds since the start of the run."""
+        history, zero = self.history, self.history.run.at
+        lines = [f"seed hosts: {history.run.seed_hosts}", "faults:"]
+        for fault in sorted(history.faults + self.stalls, key=lambda fault: fault.since):
+            ways = [">".join(way) for way in fault.ways if "script" not in "".join(way)]
+            period = f"{fault.since - zero:6.2f} to {fault.at - zero:5.2f}"
+            lines.append(f"  {period}  {fault.name} {fault.process or ' '.join(ways)}")
+        lines.append("processes:")
+        for process in sorted(history.processes.values(), key=lambda each: each.started.since):
+            period = f"{process.started.since - zero:6.2f} to {process.gone_at - zero:5.2f}"
+            style = "asyncio" if process.started.is_asyncio else "blocking"
+            lines.append(f"  {period}  {process} {style} {process.node_id[:8]}")
+        for rule, found in self.violations.items():
+            lines.append(f"{rule}, {len(found)} times: {' '.join(RULES[rule].__doc__.split())}")
+            lines += [f"  {at - zero:6.2f}  {text}" for at, text in sorted(found)[:examples]]
+        return "\n".join(lines)
+
+
+def judge(all_records: records.Records) -> Verdict:
+    history = History(all_records)
+    outages = Outages(history)
+    found = {name: list(rule(history, outages)) for name, rule in RULES.items()}
+    return Verdict(history, {name: each for name, each in found.items() if each}, outages.stalls)

@@ -1,0 +1,157 @@
+"""Which faults affected which nodes, and when the guarantees therefore allow a loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from math import inf
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import History, Process
+from tests.histories.records import DRIVER, Fault
+from tests.histories.settings import OUTBOX_BYTES, RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
+
+IN_FLIGHT_S: Final = 1.0
+"""A fault can affect a message that was sent this long before it."""
+HARMLESS_PAUSE_S: Final = 1.5
+"""No node is hidden, and no leader resigns, during a pause of up to this length."""
+
+
+def near(
+    faults: Iterable[Fault], since: float, until: float, after_s: float = SETTLE_S
+) -> list[Fault]:
+    """Return the faults that overlap the period, or ended at most `after_s` before it."""
+    return [fault for fault in faults if fault.since <= until and since <= fault.at + after_s]
+
+
+def is_global(fault: Fault) -> bool:
+    return fault.process is None and not fault.ways
+
+
+class Outages:
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self.endings = [fault for fault in history.faults if fault.name in ("kill", "drain")]
+        pauses = [fault for fault in history.faults if fault.name == "pause"]
+        self.stalls = [
+            Fault("stall", stall.since, None if name == DRIVER else name, at=stall.at)
+            for name, stall in history.all(records.Stalled)
+            if not any(pause.process == name for pause in near(pauses, stall.since, stall.at, 0))
+        ]
+        """Waits for a CPU. They excuse lateness, but never silence."""
+        self.all = [fault for fault in history.faults if fault not in self.endings]
+        """Everything that kept running nodes from communicating."""
+        self.all += [stall for stall in self.stalls if stall.at - stall.since > HARMLESS_PAUSE_S]
+        self._spans: dict[tuple[Process, Process], list[tuple[float, float]]] = {}
+
+    def touching(self, process: Process) -> list[Fault]:
+        """Return the faults of this process, and of its connections to any other."""
+        return [
+            fault
+            for fault in self.all
+            if fault.process == process.name or any(process.host in way for way in fault.ways)
+        ]
+
+    def between(self, one: Process, other: Process) -> list[Fault]:
+        ends = {one.host, other.host, UPLINK}
+        return [
+            fault
+            for fault in self.all
+            if is_global(fault)
+            or fault.process in (one.name, other.name)
+            or any({*way} <= ends for way in fault.ways)
+        ]
+
+    @cached_property
+    def seed_absences(self) -> list[Fault]:
+        """The periods in which a seed refused connections."""
+        absences = []
+        for host in self._history.run.seed_hosts:
+            since = self._history.run.at
+            seeds = [each for each in self._history.processes.values() if each.host == host]
+            for seed in sorted(seeds, key=lambda seed: seed.started.at):
+                absences.append(Fault("no seed", since, seed.name, at=seed.started.at))
+                since = seed.gone_at
+        return absences
+
+    def of_discovery(self, one: Process, other: Process) -> list[Fault]:
+        """Return the faults of seeds that may have kept two nodes from learning of each other."""
+        faults = [*self.seed_absences]
+        for seed in self._history.processes.values():
+            if seed.host in self._history.run.seed_hosts:
+                faults += self.between(one, seed) + self.between(other, seed)
+        until = since = max(one.started.since, other.started.since)
+        found = []
+        for fault in sorted(faults, key=lambda fault: fault.since):
+            if since <= fault.at + RECONNECT_S and fault.since <= until + IN_FLIGHT_S:
+                found.append(fault)
+                until = max(until, fault.at + IN_FLIGHT_S)
+        return found
+
+    def around(self, one: Process, other: Process, at: float) -> tuple[float, float] | None:
+        """Return the start and end of the outage that affects a message which is sent `at`.
+
+        Faults that are too close for a reconnect count as one outage.
+        """
+        if (one, other) not in self._spans:
+            faults = self.between(one, other) + self.of_discovery(one, other)
+            self._spans[one, other] = _merge(faults)
+        for since, until in self._spans[one, other]:
+            if since - IN_FLIGHT_S <= at <= until + RECONNECT_S:
+                return since, until
+        return None
+
+    def healed_at(self, one: Process, other: Process, at: float) -> float:
+        """Return `at`, or the end of the outage around it if that is later."""
+        span = self.around(one, other, at)
+        return max(at, span[1]) if span else at
+
+    def outlasts_resume(self, one: Process, other: Process, at: float) -> bool:
+        span = self.around(one, other, at)
+        return span is not None and span[1] - span[0] > RESUME_S - RECONNECT_S
+
+    def may_lose(self, sender: Process, receiver: Process, at: float) -> bool:
+        """Whether a message is beyond this promise, so that its loss only has to be reported.
+
+        "Messages survive pauses, broken connections and partitions of up to `Config.resume_s`,
+        within the buffer limits." Nothing is held for a node that has ended, or by one.
+        """
+        if sender is receiver:
+            return False
+        if self.outlasts_resume(sender, receiver, at) or self.may_overflow(sender, receiver, at):
+            return True
+        span = self.around(sender, receiver, at)
+        ends_at = min(sender.gone_at, receiver.gone_at)
+        if near(self.stalls, at, ends_at, 0) and ends_at < at + SETTLE_S:
+            return True
+        return span is not None and ends_at < span[1] + RECONNECT_S
+
+    def may_overflow(self, sender: Process, receiver: Process, at: float) -> bool:
+        """Whether the send buffer may have been full while the receiver did not empty it."""
+        span = self.around(sender, receiver, at)
+        is_new = at < max(sender.started.at, receiver.started.at) + RECONNECT_S
+        if span is None and not is_new and not near(self.stalls, at, at + RECONNECT_S, RECONNECT_S):
+            return False
+        since, until = span or (at - RECONNECT_S, at)
+        return sent_much(sender, since - 2 * IN_FLIGHT_S, until + RECONNECT_S)
+
+    def is_calm(self, since: float, until: float = inf, after_s: float = SETTLE_S) -> bool:
+        """Whether no fault of any kind was near the period."""
+        return not near(self.all + self.endings + self.stalls, since, until, after_s)
+
+
+def sent_much(sender: Process, since: float, until: float) -> bool:
+    """Whether the payloads of this period, with their overhead, could fill a send buffer."""
+    sent = sender.all(records.Called) + sender.all(records.Replying)
+    return sum(each.size_bytes for each in sent if since <= each.at <= until) > OUTBOX_BYTES * 0.8
+
+
+def _merge(faults: list[Fault]) -> list[tuple[float, float]]:
+    spans: list[tuple[float, float]] = []
+    for fault in sorted(faults, key=lambda fault: fault.since):
+        if spans and fault.since < spans[-1][1] + RECONNECT_S:
+            spans[-1] = (spans[-1][0], max(spans[-1][1], fault.at))
+        else:
+            spans.append((fault.since, fault.at))
+    return spans

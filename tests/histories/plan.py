@@ -1,0 +1,115 @@
+"""The starts, faults and scripts of a run: a pure function of the transport and the seed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from tests.chaos.schedule import Rules, Step, between
+from tests.histories.settings import HOSTS, RESUME_S, UPLINK
+
+TRANSPORTS: Final = ("mesh", "redis", "nats")
+SECONDS: Final = 45.0
+COMMON_FAULTS: Final = (
+    *("pause", "kill", "drain", "reset", "cut", "split"),
+    *("full_buffer", "cut_off_start", "cold_start"),
+)
+MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
+BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
+RESTART_MIN_S: Final = 1.5
+"""Enough to load the next process, so that it starts on time."""
+SCRIPTS: Final = tuple(f"script{number}" for number in range(12))
+
+
+@dataclass(frozen=True)
+class Plan:
+    transport: str
+    seed: int
+    seconds: float
+    seed_hosts: tuple[str, ...]
+    steps: tuple[Step, ...]
+
+
+def make_plan(
+    transport: str, seed: int, seconds: float = SECONDS, faults: Sequence[str] = ()
+) -> Plan:
+    """Without `faults`, the seed chooses a few kinds, because faults can mask each other."""
+    rng = Random(f"{transport} {seed}")
+    is_mesh = transport == "mesh"
+    kinds = rng.sample(MESH_FAULTS if is_mesh else BROKER_FAULTS, rng.randint(2, 6))
+    planner = _Planner(rng, seed_hosts=HOSTS[: rng.choice([1, 1, 2, 3])] if is_mesh else ())
+    spread_s = rng.choice([0, 0, 0.3, 2])
+    planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
+    for at_s in (rng.uniform(0, 3), *[rng.uniform(0, seconds) for _ in range(4)]):
+        planner.add_script(at_s)
+    at_s, long_share = 4.0, rng.choice([0, 0.2, 0.4])
+    while at_s < seconds - 3:
+        is_long = rng.random() < long_share
+        lasting_s = rng.uniform(RESUME_S - 2, RESUME_S + 12) if is_long else rng.uniform(0.2, 9)
+        planner.add_fault(rng.choice(faults or kinds), at_s, min(lasting_s, seconds - at_s))
+        at_s += rng.choice([0.3, 2, 5, 10, 15])
+    steps = sorted(planner.steps, key=lambda step: step.at_s)
+    return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps))
+
+
+class _Planner:
+    def __init__(self, rng: Random, seed_hosts: tuple[str, ...]) -> None:
+        self.steps: list[Step] = []
+        self.seed_hosts = seed_hosts
+        self._rng = rng
+        self._unused_scripts = list(SCRIPTS)
+
+    def add_script(self, at_s: float) -> None:
+        if self._unused_scripts:
+            self.steps.append(Step(at_s, "script", (self._unused_scripts.pop(0),), 0))
+
+    def add_fault(self, kind: str, at_s: float, lasting_s: float) -> None:
+        rng = self._rng
+        host, other = rng.sample(HOSTS, 2)
+        script_at_s = at_s + rng.uniform(0, min(lasting_s, 3))
+        match kind:
+            case "pause" | "broker_pause" | "broker_restart":
+                self.steps.append(Step(at_s, kind, (host,), lasting_s))
+            case "reset":
+                self.steps.append(Step(at_s, kind, (host, other), 0))
+            case "kill" | "drain":
+                self._restart([host], at_s, kind)
+            case "seed_restart" | "cold_start":
+                hosts = HOSTS if kind == "cold_start" else self.seed_hosts
+                back_at_s = self._restart(hosts, at_s, rng.choice(["kill", "drain"]))
+                self.add_script(back_at_s + rng.choice([0.05, 0.3]))
+            case "cut" | "one_way" | "split":
+                side = [host, other] if kind == "split" else [host]
+                only = other if kind != "split" and rng.random() < 0.5 else None
+                self._cut(kind, side, at_s, lasting_s, only)
+            case "cut_off_start":
+                back_at_s = self._restart([host], at_s, "kill")
+                self._cut("cut", [host], back_at_s - 0.2, lasting_s)
+            case "full_buffer":
+                self.steps.append(Step(at_s, "pause", (host,), lasting_s))
+                self.steps.append(Step(script_at_s, "flood", (other,), 0))
+            case _:
+                raise ValueError(f"unknown fault {kind!r}")
+        if rng.random() < 0.6:
+            self.add_script(script_at_s)
+
+    def _restart(self, hosts: Sequence[str], at_s: float, kind: str) -> float:
+        """End these services, and return the time at which they start again together."""
+        absent_s = RESTART_MIN_S + self._rng.uniform(0, 2)
+        for host in hosts:
+            moves = host not in self.seed_hosts and self._rng.random() < 0.5
+            self.steps.append(Step(at_s, kind, (host,), absent_s, new_port=moves))
+        return at_s + absent_s
+
+    def _cut(
+        self, kind: str, side: list[str], at_s: float, lasting_s: float, only: str | None = None
+    ) -> None:
+        """Cut `side` off from the broker, from the host `only`, or from all other hosts."""
+        others = [only] if only else [host for host in HOSTS + SCRIPTS if host not in side]
+        ways = between(side, others if self.seed_hosts else [UPLINK])
+        if kind == "one_way":
+            end = self._rng.randrange(2)
+            ways = frozenset(way for way in ways if way[end] in side)
+        self.steps.append(Step(at_s, "cut", tuple(side), lasting_s, Rules(drop=ways)))

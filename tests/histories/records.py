@@ -1,0 +1,294 @@
+"""The records of a run. Each process appends its own to a file of JSON lines.
+
+All times are the monotonic clock of the machine. A process has a name such as `h2-7`, or `script3`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from tests.chaos.history import as_line
+
+DRIVER: Final = "driver"
+"""The process that injects the faults, and runs the proxies."""
+TICK_S: Final = 0.1
+STALL_MIN_S: Final = 0.4
+
+
+@dataclass(kw_only=True)
+class Record:
+    at: float = field(default_factory=time.monotonic)
+
+
+Records = dict[str, list[Record]]
+"""By the name of the process."""
+
+# ---------------------------------------------------------------- the driver
+
+
+@dataclass
+class RunBegan(Record):
+    transport: str
+    seed: int
+    seed_hosts: list[str]
+
+
+@dataclass
+class Fault(Record):
+    """It lasted from `since` to `at`. A fault without `process` or `ways` affects all nodes."""
+
+    name: str
+    since: float
+    process: str | None = None
+    ways: list[list[str]] = field(default_factory=list)
+    """The directions that it blocked, as pairs of hosts."""
+
+
+@dataclass
+class Crashed(Record):
+    """A process wrote to stderr, failed, or did not exit."""
+
+    process: str
+    text: str
+
+
+@dataclass
+class RunEnded(Record):
+    """The services have recorded their final views, and will now drain."""
+
+
+# ---------------------------------------------------------------- the life of a process
+
+
+@dataclass
+class Started(Record):
+    since: float
+    node_id: str
+    host: str
+    is_asyncio: bool
+
+
+@dataclass
+class Closing(Record):
+    """The process is about to call `close` or `drain`."""
+
+
+@dataclass
+class Stalled(Record):
+    """The process did not run: it was paused, or starved of CPU."""
+
+    since: float
+
+
+@dataclass
+class Logged(Record):
+    level: int
+    text: str
+
+
+@dataclass
+class Event(Record):
+    """An item of `node.events()`. `node_id` is the peer that it is about, if any."""
+
+    name: str
+    node_id: str
+
+
+# ---------------------------------------------------------------- calls and messages
+
+
+@dataclass
+class Called(Record):
+    """The process and `number` identify the call, and its message."""
+
+    number: int
+    operation: str
+    """`broadcast`, `job`, `send`, `request`, `list`, `subscribe`, `flush`, `drain` or `close`."""
+    limit_s: float
+    """The documented maximum duration."""
+    target: str = ""
+    """A channel, or the node id of one receiver."""
+    wait_s: float | None = None
+    """`confirm`, or the `timeout` of a request."""
+    size_bytes: int = 0
+
+
+@dataclass
+class Returned(Record):
+    number: int
+    error: str = ""
+    """The name of the exception, or `cancelled`."""
+    text: str = ""
+    owners: dict[str, str] = field(default_factory=dict)
+    held: list[str] = field(default_factory=list)
+    reply: list[Any] | None = None
+    """The process and the number of the request that the reply answers."""
+    members: list[str] | None = None
+
+
+@dataclass
+class Subscribed(Record):
+    """`subscribe` has returned. The number of that call identifies the subscription."""
+
+    subscription: int
+    since: float
+    channels: list[str]
+    is_slow: bool = False
+    """Whether its queue is meant to overflow."""
+
+
+@dataclass
+class JoinedGroup(Record):
+    """The client of a subscription has joined a queue group, without waiting for the peers."""
+
+    subscription: int
+    channel: str
+
+
+@dataclass
+class Unsubscribing(Record):
+    subscription: int
+
+
+@dataclass
+class Received(Record):
+    subscription: int
+    origin: str
+    number: int
+    is_intact: bool = True
+
+
+@dataclass
+class GapSignalled(Record):
+    subscription: int
+
+
+@dataclass
+class Replying(Record):
+    origin: str
+    number: int
+    size_bytes: int = 0
+
+
+# ---------------------------------------------------------------- membership
+
+
+@dataclass
+class UserChanged(Record):
+    """A client joined or updated `ONLINE`, with a growing `meta`. None means that it left."""
+
+    user: str
+    meta: int | None
+
+
+@dataclass
+class Watched(Record):
+    """An item of the watch of `ONLINE`. A snapshot has its members in `joined`."""
+
+    is_snapshot: bool
+    joined: dict[str, int]
+    updated: dict[str, int] = field(default_factory=dict)
+    left: list[str] = field(default_factory=list)
+
+
+@dataclass
+class LeadChanged(Record):
+    leads: bool
+
+
+@dataclass
+class FinalView(Record):
+    online: dict[str, int]
+    sharded_members: list[str]
+    leads: bool
+
+
+# ---------------------------------------------------------------- streams
+
+
+@dataclass
+class StreamOpened(Record):
+    """The writer has entered its block. The data of each entry is the name and its index."""
+
+    stream: str
+
+
+@dataclass
+class StreamEnding(Record):
+    """The writer is about to leave its block: normally, or with an exception if it `fails`."""
+
+    stream: str
+    entries: int
+    fails: bool = False
+
+
+@dataclass
+class ReadBegan(Record):
+    read: int
+    stream: str
+    first_index: int
+    """The index of the entry after the cursor."""
+
+
+@dataclass
+class EntryRead(Record):
+    read: int
+    stream: str
+    index: int
+
+
+@dataclass
+class ReadEnded(Record):
+    read: int
+    reason: str
+    """`finished`, `abandoned` by the reader, or the reason of the `StreamError`."""
+
+
+# ---------------------------------------------------------------- files
+
+_TYPES: Final = {kind.__name__.lower(): kind for kind in Record.__subclasses__()}
+
+
+class Journal:
+    """Writes each record at once, from any thread, so that a killed process loses none."""
+
+    def __init__(self, directory: Path, process: str) -> None:
+        self._path = directory / f"{process}.jsonl"
+        self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._closed = threading.Event()
+        self._stall_detector = threading.Thread(target=self._record_stalls, daemon=True)
+        self._stall_detector.start()
+
+    def add(self, record: Record) -> None:
+        os.write(self._file, f"{as_line(record)}\n".encode())
+
+    def close(self) -> None:
+        self._closed.set()
+        self._stall_detector.join()
+        os.close(self._file)
+
+    def _record_stalls(self) -> None:
+        before = time.monotonic()
+        while not self._closed.wait(TICK_S):
+            now = time.monotonic()
+            if now - before > STALL_MIN_S:
+                self.add(Stalled(before, at=now))
+            before = now
+
+
+def load(directory: Path) -> Records:
+    return {
+        path.stem: [_parse(line) for line in path.read_text().splitlines()]
+        for path in sorted(directory.glob("*.jsonl"))
+    }
+
+
+def _parse(line: str) -> Record:
+    fields = json.loads(line)
+    return _TYPES[fields.pop("kind")](**fields)

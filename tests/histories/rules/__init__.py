@@ -1,0 +1,9 @@
+"""The rules. Each quotes the sentence that it enforces.
+
+A quote is from docs/guarantees.md, or from the page of docs/ that it names. A rule takes a
+`History`, and yields a time and a description for each violation.
+"""
+
+from collections.abc import Iterator
+
+Violations = Iterator[tuple[float, str]]

@@ -1,0 +1,176 @@
+"""Rules about the results and the duration of calls."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import MESSAGE_OPERATIONS, Call, History, Process
+from tests.histories.outages import IN_FLIGHT_S, Outages, is_global, near, sent_much
+from tests.histories.rules import Violations
+from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S, UPLINK
+
+LATENESS_S: Final = 3.0
+AMPLE_TIMEOUT_S: Final = 3.0
+"""A call with a shorter timeout may fail in a healthy cluster."""
+HEALTHY_OUTCOMES: Final = {"queued", "delivered", "refused: no such member"}
+INJECTION_S: Final = 0.1
+"""The driver records the start of a fault just before it takes effect."""
+
+
+def hang(history: History, outages: Outages) -> Violations:
+    """Enforces the timeout of each call, and "Backpressure is bounded."
+
+    guide/messages.md, on full buffers: "calls wait their turn, up to their timeout or `resume_s`".
+    """
+    for call in history.calls():
+        process, limit_s = call.process, call.called.limit_s
+        until = min(call.ended_at, process.killed_at, process.last_record_at)
+        if until - call.at <= limit_s + LATENESS_S:
+            continue
+        if not call.wait_s and call.target and sent_much(process, call.at - RESUME_S, call.at):
+            limit_s = RESUME_S
+        stopped_s = sum(
+            max(0, min(stall.at, until) - max(stall.since, call.at))
+            for stall in process.all(records.Stalled) + outages.stalls
+        )
+        if call.ended_at == inf:  # a process that is killed while it is paused records no stall
+            stopped_s += sum(
+                pause.at - pause.since
+                for pause in near(outages.touching(process), until, until, 0)
+                if pause.process
+            )
+        if until - call.at - stopped_s > limit_s + LATENESS_S:
+            yield call.at, str(call)
+
+
+def wrong_reply(history: History, outages: Outages) -> Violations:
+    """Enforces guide/requests.md: "`request` sends data to one member of a channel, and returns its
+    reply".
+    """
+    for call in history.calls("request"):
+        if call.succeeded and call.returned.reply != [call.process.name, call.called.number]:
+            yield call.at, f"{call} returned the reply to {call.returned.reply}"
+
+
+def lost_reply(history: History, outages: Outages) -> Violations:
+    """Enforces guide/requests.md: "Requests and replies outlast a pause of either side", and "After
+    any pause, [...] its messages are delivered."
+    """
+    for worker in history.processes.values():
+        for reply in worker.all(records.Replying):
+            caller = history.processes[reply.origin]
+            call = caller.calls[reply.number]
+            healed_at = outages.healed_at(worker, caller, reply.at)
+            if call.succeeded or outages.may_overflow(worker, caller, reply.at):
+                continue
+            if healed_at > reply.at and outages.outlasts_resume(worker, caller, reply.at):
+                continue
+            due_at = healed_at + RECONNECT_S
+            was_awaited = min(call.ended_at, caller.gone_at, worker.gone_at) > due_at
+            if was_awaited and not near(outages.stalls, reply.at, due_at, 0):
+                yield call.at, f"{worker} answered {reply.at - call.at:.2f} s after {call}"
+
+
+def needless_failure(history: History, outages: Outages) -> Violations:
+    """Enforces "Messages arrive once and in order": without a fault, no call fails."""
+    for call in history.calls(*MESSAGE_OPERATIONS, "list", "flush", "drain"):
+        failed = call.error not in ("", "cancelled", "ClosedError")
+        if not failed and {*call.outcomes.values()} <= HEALTHY_OUTCOMES:
+            continue
+        if call.called.limit_s < AMPLE_TIMEOUT_S or call.ended_at > history.ended_at:
+            continue
+        if call.receiver is None:
+            faults = outages.all + outages.endings
+        elif call.receiver.gone_at > call.ended_at:
+            faults = outages.between(call.process, call.receiver)
+        else:
+            continue
+        cluster_start = records.Fault("start", history.run.at, at=history.run.at)
+        faults = near([*faults, *outages.stalls], call.at, call.ended_at, RESUME_S)
+        if not faults and not near([cluster_start], call.at, call.at, RECONNECT_S):
+            yield call.at, str(call)
+
+
+def false_flush(history: History, outages: Outages) -> Violations:
+    """Enforces guide/messages.md: "`flush()` waits until the peers have received everything
+    published so far, in all scopes. It skips nodes that were already hidden."
+
+    "`drain` [...] If messages remain unacknowledged, it raises a `DrainError`."
+    The judge is sure that a message had not arrived only if a fault blocked its way all the time.
+    """
+    for flush in history.calls("flush", "drain"):
+        publisher = flush.process
+        faults = near(history.faults, flush.ended_at, flush.ended_at, 0) if flush.succeeded else []
+        for fault in faults:
+            earlier = [
+                call
+                for call in publisher.calls.values()
+                if call.operation in ("broadcast", "job", "send")
+                and call.succeeded
+                and fault.since + INJECTION_S < call.at <= call.ended_at < flush.at
+            ]
+            pending = [
+                f"{peer} did not have {call}"
+                for peer in history.processes.values()
+                if _blocks(fault, publisher, peer) and _must_await(flush, peer, fault)
+                for call in earlier
+                if _was_pending(call, peer, flush)
+            ]
+            if pending and flush.ended_at < fault.at - INJECTION_S:
+                yield flush.at, f"{flush}, but {pending[0]}"
+                break
+
+
+def _blocks(fault: records.Fault, sender: Process, receiver: Process) -> bool:
+    if sender is receiver:
+        return False
+    if fault.name == "pause":
+        return fault.process == receiver.name
+    ways = ([sender.host, receiver.host], [sender.host, UPLINK], [UPLINK, receiver.host])
+    return is_global(fault) or any(way in fault.ways for way in ways)
+
+
+def _must_await(flush: Call, peer: Process, fault: records.Fault) -> bool:
+    """Whether the peer was running, and not hidden at the node that flushed."""
+    node = flush.process
+    if peer.started.at > flush.at or peer.gone_at < flush.ended_at:
+        return False
+    changes = [
+        event
+        for event in node.events("PeerUp", "PeerDown", "PeerLeft", about=peer)
+        if event.at < flush.at + IN_FLIGHT_S  # the reader of the events lags
+    ]
+    if changes:
+        return changes[-1].name == "PeerUp" and changes[-1].at < flush.at
+    # A node that has never reached its broker cannot know that it has no peers.
+    lacks_broker = is_global(fault) or [node.host, UPLINK] in fault.ways
+    is_in_time = flush.ended_at < node.started.at + RESUME_S
+    return lacks_broker and fault.since + INJECTION_S < node.started.since and is_in_time
+
+
+def _was_pending(call: Call, peer: Process, flush: Call) -> bool:
+    """Whether the message was still on its way, and not refused, dropped or rerouted."""
+    if peer in call.receivers:
+        return all(
+            each.at > flush.ended_at
+            for each in call.deliveries
+            if each.subscription.process is peer
+        )
+    lost = [event for event in call.process.events("Lost", about=peer) if event.at > call.at]
+    if call.operation == "job" or any(event.at < flush.ended_at + SETTLE_S for event in lost):
+        return False
+    if call.outcomes.get(peer) == "queued":
+        return True
+    return (
+        not call.wait_s
+        and not call.process.events("PeerUp")
+        and any(
+            each.is_addressed_by(call) and each.opened.at < call.process.started.since
+            for each in peer.subscriptions.values()
+        )
+    )
+
+
+RULES: Final = (hang, wrong_reply, lost_reply, needless_failure, false_flush)

@@ -1,0 +1,119 @@
+"""Rules about the messages that arrived."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from tests.histories.history import MESSAGE_OPERATIONS, Call, Delivery, History
+from tests.histories.outages import Outages, near
+from tests.histories.rules import Violations
+from tests.histories.settings import ALL, NEWS, SETTLE_S, is_sharded
+
+NOT_SENT: Final = re.compile(
+    "nothing was sent|no member accepted|not carried out|no member was ask"
+)
+"""How the text of an error says that the message was not handled."""
+
+
+def duplicate(history: History, outages: Outages) -> Violations:
+    """Enforces "No duplicates, after any pause."
+
+    "One member of each group receives a message, never two."
+    guide/requests.md: "A request is handled at most once."
+    """
+    for call in history.calls():
+        subscriptions = {delivery.subscription for delivery in call.deliveries}
+        allowed = len(subscriptions) if call.operation == "broadcast" else 1
+        if len(call.deliveries) > allowed:
+            yield call.deliveries[-1].at, f"{', '.join(map(str, call.receivers))} received {call}"
+
+
+def wrong_message(history: History, outages: Outages) -> Violations:
+    """Enforces guide/messages.md: "`publish` broadcasts a message to the members of a channel"."""
+    for process, received in history.invented:
+        yield received.at, f"{process} received {received}, which was never sent"
+    for subscription in history.subscriptions():
+        for delivery in subscription.deliveries:
+            call = delivery.call
+            if not delivery.received.is_intact:
+                yield delivery.at, f"{subscription} received a damaged {call}"
+            elif not subscription.is_addressed_by(call) and call.target not in subscription.groups:
+                yield delivery.at, f"{subscription} is not a receiver of {call}"
+
+
+def wrong_order(history: History, outages: Outages) -> Violations:
+    """Enforces "One node's messages reach another in call order, whatever their kind, except for
+    rerouted jobs and calls that wait before they send."
+    """
+    for subscription in history.subscriptions():
+        newest: dict[str, Call] = {}
+        for delivery in subscription.deliveries:
+            call = delivery.call
+            previous = newest.setdefault(call.process.name, call)
+            if precedes(call, previous, outages) and not _may_be_rerouted(delivery, outages):
+                yield delivery.at, f"{subscription} received {call} AFTER {previous}"
+            if call.called.number > previous.called.number:
+                newest[call.process.name] = call
+
+
+def precedes(first: Call, second: Call, outages: Outages) -> bool:
+    """Whether two calls of a process have a call order.
+
+    Calls of one event loop have one even if they overlap, with this exception of guide/messages.md:
+    "calls that wait for a member list, on a new node or in a sharded scope".
+    """
+    if first.ended_at < second.at:
+        return True
+    process = first.process
+    if not process.started.is_asyncio or first.called.number >= second.called.number:
+        return False
+    start_faults = near(outages.all + outages.seed_absences, process.started.at, process.started.at)
+    new_until = max([process.started.at, *[fault.at for fault in start_faults]]) + SETTLE_S
+    return first.at > new_until and not is_sharded(first.target)
+
+
+def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
+    """guide/messages.md: "A job or request that moves to another worker joins the end of that
+    worker's queue."
+    """
+    call, worker = delivery.call, delivery.subscription.process
+    if call.operation not in ("job", "request") or call.receiver is not None:
+        return False
+    if call.addressees == [worker] and not call.wait_s:
+        return False
+    if call.addressees and worker not in call.addressees:
+        return True
+    # The receipt does not name the first choice. A fault must have affected another worker.
+    faults = near(outages.all + outages.endings, call.at, delivery.at)
+    if is_sharded(call.target):
+        faults = [fault for fault in faults if fault in outages.endings]
+    return any(fault.process != worker.name for fault in faults)
+
+
+def refused_but_arrived(history: History, outages: Outages) -> Violations:
+    """Enforces "A receipt reports whether the message was queued, held or refused for each node",
+    and "A failed request reports whether it may have been handled."
+    """
+    for call in history.calls(*MESSAGE_OPERATIONS):
+        for receiver in dict.fromkeys(call.receivers):
+            is_refused = call.outcomes.get(receiver, "").startswith("refused")
+            if is_refused or NOT_SENT.search(call.returned.text):
+                yield call.at, f"{receiver} received {call}"
+
+
+def delivered_but_missing(history: History, outages: Outages) -> Violations:
+    """Enforces guide/messages.md: "`DELIVERED`: It is in the clients' queues."."""
+    for call in history.calls(*MESSAGE_OPERATIONS):
+        if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
+            continue  # the receipt of a sharded room can count a member that has just left
+        for node, outcome in call.outcomes.items():
+            is_reading = not node.was_killed and any(
+                each.is_addressed_by(call) or call.target in each.groups
+                for each in node.subscriptions.values()
+            )
+            if outcome == "delivered" and is_reading and node not in call.receivers:
+                yield call.at, f"{node} lacks {call}"
+
+
+RULES: Final = (duplicate, wrong_message, wrong_order, refused_but_arrived, delivered_but_missing)

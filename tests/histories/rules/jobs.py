@@ -1,0 +1,98 @@
+"""Rules about the jobs of queue groups that no worker received."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tests.histories.history import Call, History, Process
+from tests.histories.outages import Outages, near
+from tests.histories.rules import Violations
+from tests.histories.rules.losses import warned_at_exit, was_hidden_at_start
+from tests.histories.settings import PROPAGATION_S, RECONNECT_S, SETTLE_S
+
+
+def silent_job_loss(history: History, outages: Outages) -> Violations:
+    """Enforces "One member of each group receives a message [...]. If all members are hidden, the
+    message is held", and "Loss is reported by events: `Lost` or `Refused` at the publisher".
+    """
+    for call, workers in _lost_jobs(history, outages):
+        if _is_reported(call):
+            continue
+        # A receipt without members is true if no worker could be reached for long.
+        if call.addressees or not all(_may_be_unknown(each, call, outages) for each in workers):
+            yield call.at, str(call)
+
+
+def needless_job_loss(history: History, outages: Outages) -> Violations:
+    """Enforces "Messages survive pauses, broken connections and partitions of up to
+    `Config.resume_s`, within the buffer limits", for jobs whose loss was reported.
+    """
+    for call, workers in _lost_jobs(history, outages):
+        if _is_reported(call) and not any(
+            outages.may_lose(call.process, worker, call.at)
+            or (not call.addressees and _may_be_unknown(worker, call, outages))
+            for worker in workers
+        ):
+            yield call.at, str(call)
+
+
+def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[Process]]]:
+    """Yield each unconfirmed job that was due and never arrived, with its possible workers.
+
+    guide/work-queues.md allows the loss if "The worker dies", or "has just left".
+    """
+    for call in history.calls("job"):
+        if call.deliveries or call.wait_s or not call.succeeded or call.process.was_killed:
+            continue
+        joined_at = {
+            subscription.process: subscription.groups[call.target]
+            for subscription in history.subscriptions()
+            if call.target in subscription.groups and subscription.left_at > call.at - SETTLE_S
+        }
+        candidates = call.addressees or [
+            worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S
+        ]
+        if any(_ends_soon(worker, call, history, outages) for worker in candidates):
+            continue
+        workers = call.addressees or [
+            worker
+            for worker in candidates
+            if _join_is_known(worker, joined_at[worker], call, outages)
+        ]
+        if workers:
+            yield call, workers
+
+
+def _ends_soon(worker: Process, call: Call, history: History, outages: Outages) -> bool:
+    healed_at = outages.healed_at(call.process, worker, call.at)
+    return worker.gone_at < min(healed_at + RECONNECT_S, history.ended_at)
+
+
+def _join_is_known(worker: Process, joined_at: float, call: Call, outages: Outages) -> bool:
+    """Not guaranteed: what was published "before its `join` reached the publisher"."""
+    if joined_at < call.process.started.since:
+        return True
+    healed_at = outages.healed_at(call.process, worker, joined_at)
+    is_delayed = outages.around(call.process, worker, joined_at) or near(
+        outages.stalls, joined_at, call.at, 0
+    )
+    return call.at > healed_at + (RECONNECT_S if is_delayed else PROPAGATION_S)
+
+
+def _may_be_unknown(worker: Process, call: Call, outages: Outages) -> bool:
+    publisher = call.process
+    return outages.outlasts_resume(publisher, worker, call.at) or was_hidden_at_start(
+        worker, publisher, call.at, outages
+    )
+
+
+def _is_reported(call: Call) -> bool:
+    publisher = call.process
+    if any(outcome.startswith("refused") for outcome in call.outcomes.values()):
+        return True
+    events = publisher.events("Lost", "Refused")
+    return any(event.at > call.at for event in events) or warned_at_exit(publisher)
+
+
+RULES: Final = (silent_job_loss, needless_job_loss)

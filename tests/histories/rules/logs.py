@@ -1,0 +1,54 @@
+"""Rules about what the processes logged, and how they exited."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import History, Process
+from tests.histories.outages import Outages, near, sent_much
+from tests.histories.rules import Violations
+from tests.histories.settings import RESUME_S
+
+REPEAT_S: Final = 60.0
+"""monitoring.md: "A warning about one client or peer is repeated at most once a minute"."""
+
+
+def crash(history: History, outages: Outages) -> Violations:
+    """Enforces monitoring.md, where an `ERROR` is "a library bug", and "never leave a hanging
+    process". An undocumented exception in the workload is recorded as an error too.
+    """
+    for _, crashed in history.all(records.Crashed):
+        yield crashed.at, f"{crashed.process}: {crashed.text[-1500:]}"
+    for name, log in history.all(records.Logged):
+        if log.level > logging.WARNING:
+            yield log.at, f"{name}: {log.text[-1500:]}"
+
+
+def needless_warning(history: History, outages: Outages) -> Violations:
+    """Enforces monitoring.md: "A healthy cluster logs no warnings, even while it starts or
+    restarts."
+    """
+    kills = [fault for fault in outages.endings if fault.name == "kill"]
+    causes = outages.all + outages.stalls + kills
+    for name, log in history.all(records.Logged):
+        if log.level != logging.WARNING or near(causes, log.at, log.at, RESUME_S + REPEAT_S):
+            continue
+        process = history.processes.get(name)
+        if process and sent_much(process, log.at - REPEAT_S, log.at):
+            continue
+        if not (process and _is_documented_at_exit(process, log, outages)):
+            yield log.at, f"{name}: {log.text}"
+
+
+def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outages) -> bool:
+    """The last node with streams warns that they are lost, and a script that it reached no seed."""
+    if log.at < process.closing_at:
+        return False
+    if process.is_service:
+        return "stream" in log.text
+    return bool(near(outages.seed_absences, process.started.since, log.at, 0))
+
+
+RULES: Final = (crash, needless_warning)

@@ -1,0 +1,222 @@
+"""Rules about the broadcasts and direct messages that did not arrive."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import Call, Delivery, History, Process, Subscription
+from tests.histories.outages import HARMLESS_PAUSE_S, IN_FLIGHT_S, Outages, near, sent_much
+from tests.histories.rules import Violations
+from tests.histories.rules.deliveries import precedes
+from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S
+
+SKIP_AFTER_S: Final = 0.45
+"""`subscribe` skips a peer that has not answered in half a second."""
+
+
+@dataclass
+class Miss:
+    """A message that was due at a subscription, and never arrived there."""
+
+    call: Call
+    subscription: Subscription
+    successors: list[Delivery]
+    """Later messages of the publisher that did arrive at this node."""
+
+    def __post_init__(self) -> None:
+        self.publisher, self.subscriber = self.call.process, self.subscription.process
+        self.publisher_knew = self.subscriber in self.call.addressees
+        self.gap_at = min(
+            (at for at in self.subscription.gaps_at if at > self.call.at), default=inf
+        )
+
+    def __str__(self) -> str:
+        age_s = self.call.at - self.subscription.opened.at
+        return f"{self.subscription}, subscribed {age_s:.2f} s earlier, lacks {self.call}"
+
+
+def silent_loss(history: History, outages: Outages) -> Violations:
+    """Enforces "What is published after `subscribe` arrives, also on a new node. A hung peer is
+    skipped, and `on_gap` is called when it answers or ends."
+
+    "A process's first message reaches every subscriber that existed before it started."
+    "Beyond that, the subscriber is notified."
+    Not guaranteed: "Delivery or `on_gap` from a publisher [...] that exits while cut off. The
+    latter logs a warning."
+    """
+    for miss in _misses(history, outages):
+        has_exited = not miss.successors and miss.publisher.gone_at < history.ended_at
+        if miss.gap_at < inf or (has_exited and warned_at_exit(miss.publisher)):
+            continue
+        if not _is_undiscoverable(miss, outages):
+            yield miss.call.at, str(miss)
+
+
+def late_gap(history: History, outages: Outages) -> Violations:
+    """Enforces "If it misses a message from a running node that knew of its join, its `on_gap` is
+    called before that node's next message."
+    """
+    for miss in _misses(history, outages):
+        subscription = miss.subscription
+        own = [each.at for each in miss.successors if each.subscription is subscription]
+        knew_of_join = miss.publisher_knew and not _may_have_skipped(miss, outages)
+        if knew_of_join and min(own, default=inf) < miss.gap_at < inf:
+            yield miss.call.at, str(miss)
+
+
+def needless_loss(history: History, outages: Outages) -> Violations:
+    """Enforces "Messages survive pauses, broken connections and partitions of up to
+    `Config.resume_s`, within the buffer limits." This rule is about losses that were reported.
+    """
+    for miss in _misses(history, outages):
+        call, publisher, subscriber = miss.call, miss.publisher, miss.subscriber
+        if miss.subscription.opened.is_slow or (
+            miss.gap_at == inf and not warned_at_exit(publisher)
+        ):
+            continue
+        # guide/messages.md, on gaps: "a confirmed broadcast timed out before it was sent"
+        reconnected_at = outages.healed_at(publisher, subscriber, call.at) + RECONNECT_S
+        timed_out = call.wait_s and call.at + call.wait_s <= min(call.ended_at, reconnected_at)
+        if not (
+            timed_out
+            or outages.may_lose(publisher, subscriber, call.at)
+            or _may_have_skipped(miss, outages)
+            or was_hidden_at_start(subscriber, publisher, call.at, outages)
+        ):
+            yield call.at, str(miss)
+
+
+def needless_gap(history: History, outages: Outages) -> Violations:
+    """Enforces guide/messages.md: "Expired messages, a broken connection to a peer, and peers that
+    start, exit or are killed cause no gap."
+
+    guide/consistency.md adds the gaps of a subscriber that skipped a peer, and of a new seed.
+    """
+    causes = outages.all + outages.stalls + outages.seed_absences + _slow_subscribes(history)
+    if not history.run.seed_hosts:  # over a broker, a killed peer seems to hang
+        causes += [fault for fault in outages.endings if fault.name == "kill"]
+    for call in history.calls("broadcast"):
+        if call.wait_s and call.ended_at >= call.at + call.wait_s:
+            causes.append(records.Fault("timeout", call.at, at=call.at + call.wait_s))
+    for subscription in history.subscriptions():
+        for at in [] if subscription.opened.is_slow else subscription.gaps_at:
+            senders = history.processes.values()
+            if not near(causes, at, at, RESUME_S + RECONNECT_S) and not any(
+                sent_much(sender, at - RECONNECT_S, at) for sender in senders
+            ):
+                yield at, f"on_gap of {subscription}"
+
+
+def warned_at_exit(process: Process) -> bool:
+    """Whether `close` logged a warning, or `drain` raised, as they do for undelivered messages."""
+    logs = process.all(records.Logged)
+    return any(log.at > process.closing_at and log.level == logging.WARNING for log in logs) or any(
+        call.operation == "drain" and call.error for call in process.calls.values()
+    )
+
+
+def was_hidden_at_start(receiver: Process, sender: Process, at: float, outages: Outages) -> bool:
+    """Whether the sender may have started without discovering the receiver, and sent `at`.
+
+    A first message reaches "each node that it discovers through its host or seeds", and "A node's
+    members appear only after it has answered". Over a broker, it reaches the connected nodes.
+    """
+    start = sender.started
+    return any(
+        at < fault.at + RECONNECT_S and (fault.ways or fault.at - fault.since > HARMLESS_PAUSE_S)
+        for fault in near(outages.touching(receiver), start.since, start.at + 1, RECONNECT_S)
+        if not _cuts_only_sender(fault, sender, receiver)
+    )
+
+
+def _cuts_only_sender(fault: records.Fault, sender: Process, receiver: Process) -> bool:
+    return bool(fault.ways) and all(
+        sender.host in way for way in fault.ways if receiver.host in way
+    )
+
+
+def _misses(history: History, outages: Outages) -> Iterator[Miss]:
+    subscriptions = list(history.subscriptions())
+    for call in history.calls("broadcast", "send"):
+        reached = {delivery.subscription for delivery in call.deliveries}
+        for subscription in subscriptions if call.succeeded else ():
+            is_open = subscription.opened.at < call.at < subscription.left_at
+            if is_open and subscription.is_addressed_by(call) and subscription not in reached:
+                miss = Miss(call, subscription, _successors(call, subscription, outages))
+                if _was_due(miss, history, outages):
+                    yield miss
+
+
+def _successors(call: Call, subscription: Subscription, outages: Outages) -> list[Delivery]:
+    """Return the deliveries that prove that the message would have arrived in time."""
+    node = subscription.process
+    # A killed process or a slow reader may not have read its queue as far as another one.
+    is_behind = node.was_killed or subscription.opened.is_slow
+    return [
+        delivery
+        for witness in ([subscription] if is_behind else node.subscriptions.values())
+        for delivery in witness.deliveries
+        if delivery.call.process is call.process
+        and delivery.at < subscription.left_at - IN_FLIGHT_S
+        and precedes(call, delivery.call, outages)
+    ]
+
+
+def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
+    call, left_at = miss.call, miss.subscription.left_at
+    if call.operation == "send" and call.outcomes.get(miss.subscriber, "queued") != "queued":
+        return False  # the receipt reports the failure
+    if miss.successors:
+        return True
+    healed_at = outages.healed_at(miss.publisher, miss.subscriber, call.at)
+    return not miss.publisher.was_killed and left_at > min(healed_at + SETTLE_S, history.ended_at)
+
+
+def _may_have_skipped(miss: Miss, outages: Outages) -> bool:
+    """Whether `subscribe` may have returned without an answer of the publisher."""
+    opened, pair = miss.subscription.opened, (miss.publisher, miss.subscriber)
+    if opened.at < miss.publisher.started.since:
+        return False
+    hangs = outages.between(*pair) + outages.of_discovery(*pair) + outages.stalls
+    hangs += _slow_subscribes_of(miss.subscriber)
+    hangs = near(hangs, opened.since, opened.at, RECONNECT_S)
+    healed_at = max([outages.healed_at(*pair, opened.at), *[fault.at for fault in hangs]])
+    return bool(hangs) and miss.call.at < healed_at + RECONNECT_S
+
+
+def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
+    """Whether neither node could know of the other, so that neither can report the loss.
+
+    "While a seed refuses connections, this excludes publishers that the node can discover only
+    through that seed." A new node "keeps its first messages for `resume_s`", and no longer.
+    """
+    if miss.publisher_knew:
+        return False
+    opened, at = miss.subscription.opened, miss.call.at
+    faults = outages.of_discovery(miss.publisher, miss.subscriber)
+    if not faults or at > max(fault.at for fault in faults) + RECONNECT_S:
+        return False
+    if outages.outlasts_resume(miss.publisher, miss.subscriber, miss.publisher.started.at):
+        return at < miss.publisher.started.at + RESUME_S and miss.publisher.started.at > opened.at
+    refusals = near(outages.seed_absences, opened.since, opened.at, 0)
+    return bool(refusals) and miss.publisher.started.since < opened.at
+
+
+def _slow_subscribes(history: History) -> list[records.Fault]:
+    return [wait for process in history.processes.values() for wait in _slow_subscribes_of(process)]
+
+
+def _slow_subscribes_of(process: Process) -> list[records.Fault]:
+    return [
+        records.Fault("skip", opened.since, at=opened.at)
+        for opened in process.all(records.Subscribed)
+        if opened.at - opened.since > SKIP_AFTER_S
+    ]
+
+
+RULES: Final = (silent_loss, late_gap, needless_loss, needless_gap)

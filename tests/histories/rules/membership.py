@@ -1,0 +1,116 @@
+"""Rules about member lists, watches and the election."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+from math import inf
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import Call, History, Process, Subscription
+from tests.histories.outages import HARMLESS_PAUSE_S, Outages, near
+from tests.histories.rules import Violations
+from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S
+
+POLLING_S: Final = 0.5
+"""A process records a change of its leadership at most this late."""
+
+
+def divergence(history: History, outages: Outages) -> Violations:
+    """Enforces "Nodes that can gossip, directly or indirectly, converge despite loss, duplication,
+    reordering and partitions", and "A restarted process [...] inherits no members".
+    """
+    survivors = history.survivors
+    metas = {each.user: each.meta for node in survivors for each in node.all(records.UserChanged)}
+    online = {user: meta for user, meta in metas.items() if meta is not None}
+    names = sorted(node.name for node in survivors)
+    views = _final_views(history)
+    if len(views) != len(HOSTS):
+        yield history.ended_at, f"only {[*map(str, views)]} have a final view"
+    for node, view in views.items():
+        if view.online != online:
+            yield view.at, f"{node} lists {view.online}, not {online}"
+        if view.sharded_members != names:
+            yield view.at, f"{node} lists {view.sharded_members} in the sharded scope, not {names}"
+
+
+def wrong_watch(history: History, outages: Outages) -> Violations:
+    """Enforces "`watch` yields a snapshot and then every change once."."""
+    views = _final_views(history)
+    for node in history.processes.values():
+        members: dict[str, int] = {}
+        for item in node.all(records.Watched):
+            if item.at > history.ended_at:
+                break
+            if item.is_snapshot:
+                members.clear()
+            wrong = [user for user in item.left if members.pop(user, None) is None]
+            wrong += [user for user in item.joined if user in members]
+            wrong += [user for user, meta in item.updated.items() if members.get(user, inf) >= meta]
+            if wrong:
+                yield item.at, f"{node}: {item} does not fit the earlier items of {wrong}"
+            members |= item.joined | item.updated
+        if node in views and members != views[node].online:
+            yield views[node].at, f"{node} watched {members}, but lists {views[node].online}"
+
+
+def partial_list(history: History, outages: Outages) -> Violations:
+    """Enforces guide/sharding.md: "Lists are never partial: `wait_for` and a new `watch` wait for
+    any live but disconnected node that may have members".
+    """
+    inboxes = [each for each in history.subscriptions() if NEWS in each.opened.channels]
+    for call in history.calls("list"):
+        if call.succeeded:
+            due = [inbox.process.name for inbox in inboxes if _must_list(call, inbox, outages)]
+            if missing := [name for name in due if name not in call.returned.members]:
+                yield call.at, f"{call} returned {call.returned.members}, without {missing}"
+
+
+def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
+    """Whether the join had reached the caller, and no fault can have hidden the member."""
+    reader, owner = call.process, inbox.process
+    known_at = inbox.opened.at + (0 if inbox.opened.at < reader.started.since else PROPAGATION_S)
+    if call.at < known_at or owner.gone_at < call.ended_at:
+        return False
+    faults = outages.between(reader, owner) + outages.touching(owner) + outages.touching(reader)
+    faults += [each for each in outages.of_discovery(reader, owner) if each.name != "no seed"]
+    hiding = [each for each in faults if each.ways or each.at - each.since > HARMLESS_PAUSE_S]
+    if near(hiding, call.at, call.ended_at, RECONNECT_S):
+        return False
+    # A node whose seed refuses connections waits for nobody, and is found a little later.
+    for absence in near(outages.seed_absences, call.at, call.at, RECONNECT_S):
+        if any(near([absence], node.started.since, node.started.at, 0) for node in (reader, owner)):
+            return False
+    return True
+
+
+def wrong_leader_count(history: History, outages: Outages) -> Violations:
+    """Enforces guide/leader-election.md: "One leads, and never two at a time", and after a
+    partition "One of the leaders steps down."
+    """
+    leaders = [node.name for node, view in _final_views(history).items() if view.leads]
+    if len(leaders) != 1:
+        yield history.ended_at, f"the leaders at the end are {leaders}"
+    partitions = [fault for fault in outages.all if fault.name != "pause"] + outages.stalls
+    for (one, since, until), (other, other_since, other_until) in combinations(_terms(history), 2):
+        at = min(until, other_until) - POLLING_S
+        pauses = outages.between(one, other)
+        if at > max(since, other_since) and not (
+            near(partitions + outages.seed_absences, at, at) or near(pauses, at, at, POLLING_S)
+        ):
+            yield at, f"{one} and {other} both lead"
+
+
+def _terms(history: History) -> Iterator[tuple[Process, float, float]]:
+    for node in history.processes.values():
+        times = [change.at for change in node.all(records.LeadChanged)] + [node.gone_at]
+        for since, until in zip(times[::2], times[1::2], strict=False):
+            yield node, since, min(until, node.gone_at)
+
+
+def _final_views(history: History) -> dict[Process, records.FinalView]:
+    return {node: view for node in history.survivors for view in node.all(records.FinalView)}
+
+
+RULES: Final = (divergence, wrong_watch, partial_list, wrong_leader_count)

@@ -1,0 +1,121 @@
+"""Builds histories without running anything, to test the judge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import count
+from typing import Final
+
+from tests.histories import records
+from tests.histories.records import DRIVER, Record, Records
+from tests.histories.settings import ALL, HOSTS, JOBS, KEYS, NEWS, RPC, TASKS
+
+END_S: Final = 100.0
+INBOX, SHARDED_INBOX, SLOW_READER = 0, 1, 2
+"""The numbers of the subscriptions."""
+
+
+class Builder:
+    """Five idle services in a mesh. Each name, such as `h1`, is also the host and the node id."""
+
+    def __init__(self) -> None:
+        self._records: Records = {DRIVER: [records.RunBegan("mesh", 0, ["h0"], at=0.0)]}
+        self._numbers = count(10)
+        for host in HOSTS:
+            self.start(host, at=0.0)
+            self.add(
+                host,
+                records.Subscribed(INBOX, 0.1, [ALL, RPC], at=0.2),
+                records.Subscribed(SHARDED_INBOX, 0.1, [NEWS], at=0.2),
+                *[records.JoinedGroup(INBOX, channel, at=0.2) for channel in (JOBS, KEYS)],
+                records.JoinedGroup(SHARDED_INBOX, TASKS[host], at=0.2),
+                *[records.Event("PeerUp", peer, at=0.1) for peer in HOSTS if peer != host],
+                records.Watched(True, {}, at=0.3),
+                records.FinalView({}, list(HOSTS), leads=host == "h0", at=END_S - 1),
+                records.Closing(at=END_S + 1),
+            )
+        self.add(DRIVER, records.RunEnded(at=END_S))
+
+    def build(self) -> Records:
+        return {name: sorted(own, key=lambda each: each.at) for name, own in self._records.items()}
+
+    def add(self, process: str, *new: Record) -> None:
+        self._records.setdefault(process, []).extend(new)
+
+    def start(self, process: str, at: float) -> None:
+        self.add(process, records.Started(at, process, process, True, at=at + 0.01))
+
+    def pause(self, process: str, since: float, until: float) -> None:
+        self.add(DRIVER, records.Fault("pause", since, process, at=until))
+
+    def call(
+        self, process: str, operation: str, at: float, called: dict | None = None, **returned
+    ) -> int:
+        number = next(self._numbers)
+        self.add(
+            process,
+            records.Called(number, operation, 10, at=at, **(called or {})),
+            records.Returned(number, at=at + 0.001, **returned),
+        )
+        return number
+
+    def send(
+        self,
+        process: str,
+        channel: str,
+        at: float,
+        *,
+        to: Iterable[str] = HOSTS,
+        lost_at: Iterable[str] = (),
+        delay_s: float = 0.01,
+        size_bytes: int = 0,
+    ) -> int:
+        """Add a broadcast or job. The receipt names `to`, except in a script."""
+        operation = "broadcast" if channel in (ALL, NEWS) else "job"
+        owners = dict.fromkeys(to, "queued") if process in HOSTS else {}
+        called = {"target": channel, "size_bytes": size_bytes}
+        number = self.call(process, operation, at, called, owners=owners)
+        inbox = INBOX if channel in (ALL, JOBS) else SHARDED_INBOX
+        for receiver in sorted({*to} - {*lost_at}):
+            self.add(receiver, records.Received(inbox, process, number, at=at + delay_s))
+        return number
+
+
+def healthy_history() -> Records:
+    """Return a history that obeys all rules, with a place for each kind of damage."""
+    builder = Builder()
+    builder.start("script0", at=20.0)
+    builder.send("script0", ALL, 20.1)
+    builder.add("script0", records.Closing(at=20.2))
+    builder.send("h1", JOBS, 30.0, to=["h2"])
+    broadcasts = [builder.send("h1", ALL, at) for at in (31.0, 32.0, 33.0)]
+    builder.add(
+        "h3",
+        records.Subscribed(SLOW_READER, 30.0, [ALL], is_slow=True, at=30.1),
+        records.GapSignalled(SLOW_READER, at=33.4),
+        records.Received(SLOW_READER, "h1", broadcasts[-1], at=33.5),
+    )
+    builder.send("h1", NEWS, 40.0)
+    builder.send("h1", TASKS["h4"], 41.0, to=["h4"])
+    builder.call("h1", "list", 42.0, {"target": NEWS}, members=list(HOSTS))
+    _add_request(builder, at=50.0)
+    _add_stream(builder, at=60.0)
+    return builder.build()
+
+
+def _add_request(builder: Builder, at: float) -> None:
+    reply = ["h1"]
+    number = builder.call("h1", "request", at, {"target": RPC, "wait_s": 20}, reply=reply)
+    reply.append(number)
+    received = records.Received(INBOX, "h1", number, at=at + 0.0003)
+    builder.add("h2", received, records.Replying("h1", number, at=at + 0.0006))
+
+
+def _add_stream(builder: Builder, at: float) -> None:
+    builder.add("h1", records.StreamOpened("s", at=at), records.StreamEnding("s", 3, at=at + 1))
+    builder.add(
+        "h2",
+        records.ReadBegan(5, "s", first_index=1, at=at + 2),
+        *[records.EntryRead(5, "s", index, at=at + 3) for index in (1, 2)],
+        records.ReadEnded(5, "finished", at=at + 4),
+    )

@@ -1,0 +1,141 @@
+"""The judge notices each kind of damage, and allows exactly the losses that the manual allows."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.history import as_line
+from tests.histories import records
+from tests.histories.__main__ import main
+from tests.histories.damage import DAMAGES, check_judge
+from tests.histories.judge import RULES, judge
+from tests.histories.records import DRIVER
+from tests.histories.settings import ALL, HOSTS, JOBS, NEWS, OUTBOX_BYTES, RESUME_S, TASKS
+from tests.histories.synthetic import INBOX, Builder, healthy_history
+
+
+def broken_rules(builder: Builder) -> set[str]:
+    return set(judge(builder.build()).violations)
+
+
+def test_healthy_history_obeys_all_rules() -> None:
+    assert judge(healthy_history()).violations == {}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damage_is_noticed(damage: str) -> None:
+    assert check_judge(healthy_history(), [damage]) == {damage: "noticed"}
+
+
+def test_each_rule_has_a_damage() -> None:
+    assert {rule for rule, _ in DAMAGES.values()} == set(RULES)
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "size_bytes", "has_gap", "expected"),
+    [
+        (5, 0, True, {"needless_loss"}),
+        (5, OUTBOX_BYTES, True, set()),
+        (5, OUTBOX_BYTES, False, {"silent_loss"}),
+        (RESUME_S + 1, 0, True, set()),
+        (RESUME_S + 1, 0, False, {"silent_loss"}),
+    ],
+)
+def test_loss_needs_a_long_outage_or_a_full_buffer_and_a_gap(
+    pause_s: float, size_bytes: int, has_gap: bool, expected: set[str]
+) -> None:
+    builder = Builder()
+    builder.pause("h2", 30, 30 + pause_s)
+    builder.send("h1", ALL, 31, lost_at=["h2"], size_bytes=size_bytes)
+    if has_gap:
+        builder.add("h2", records.GapSignalled(INBOX, at=30.1 + pause_s))
+    assert broken_rules(builder) == expected
+
+
+def test_loss_after_the_last_gap_is_silent() -> None:
+    builder = Builder()
+    builder.pause("h2", 30, 60)
+    builder.add("h2", records.GapSignalled(INBOX, at=60.1))
+    builder.send("h1", ALL, 60.2, lost_at=["h2"])
+    assert broken_rules(builder) == {"silent_loss"}
+
+
+@pytest.mark.parametrize(("warns", "expected"), [(True, set()), (False, {"silent_loss"})])
+def test_script_that_exits_while_cut_off_must_warn(warns: bool, expected: set[str]) -> None:
+    builder = Builder()
+    builder.add(DRIVER, records.Fault("cut", 30, ways=[["script0", "h2"]], at=40))
+    builder.start("script0", at=31)
+    builder.send("script0", ALL, 31.1, lost_at=["h2"])
+    builder.add("script0", records.Closing(at=31.2))
+    if warns:
+        builder.add("script0", records.Logged(logging.WARNING, "dropped 1 message", at=35))
+    assert broken_rules(builder) == expected
+
+
+def test_first_sharded_job_must_survive_a_short_pause() -> None:
+    builder = Builder()
+    builder.pause("h2", 30, 33)
+    builder.send("h1", TASKS["h2"], 30.5, to=[])
+    assert broken_rules(builder) == {"silent_job_loss"}
+
+
+@pytest.mark.parametrize(("killed", "is_allowed"), [("h1", True), ("h2", True), ("h3", False)])
+def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool) -> None:
+    builder = Builder()
+    builder.send("h1", JOBS, 30, to=["h2"], lost_at=["h2"])
+    builder.add(DRIVER, records.Fault("kill", 30.005, killed, at=30.1))
+    assert ("silent_job_loss" not in broken_rules(builder)) == is_allowed
+
+
+@pytest.mark.parametrize(("paused", "expected"), [("h3", set()), ("h2", {"wrong_order"})])
+def test_first_job_may_be_overtaken_only_if_rerouted(paused: str, expected: set[str]) -> None:
+    builder = Builder()
+    builder.pause(paused, 29, 30.4)
+    builder.start("script0", at=30)
+    builder.send("script0", JOBS, 30.1, to=["h2"], delay_s=1)
+    builder.send("script0", ALL, 30.2, delay_s=0.5)
+    builder.add("script0", records.Closing(at=30.3))
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("is_hidden", "expected"), [(True, set()), (False, {"false_flush"})])
+def test_flush_skips_only_hidden_nodes(is_hidden: bool, expected: set[str]) -> None:
+    builder = Builder()
+    builder.pause("h2", 30, 38)
+    builder.send("h1", JOBS, 31, to=["h2"], delay_s=7.1)
+    if is_hidden:
+        builder.add("h1", records.Event("PeerDown", "h2", at=34))
+    builder.call("h1", "flush", 36)
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(("pause_s", "expected"), [(8, set()), (1, {"partial_list"})])
+def test_list_omits_only_members_that_may_be_hidden(pause_s: float, expected: set[str]) -> None:
+    builder = Builder()
+    builder.pause("h4", 30, 30 + pause_s)
+    builder.call("h1", "list", 29.9 + pause_s, {"target": NEWS}, members=list(HOSTS[:4]))
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_stall_without_a_pause_is_reported_as_starvation(is_paused: bool) -> None:
+    builder = Builder()
+    builder.add("h1", records.Stalled(30, at=32))
+    if is_paused:
+        builder.pause("h1", 30, 32)
+    assert ("STARVED" in judge(builder.build()).summary()) != is_paused
+
+
+def test_command_judges_a_saved_history(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
+    history = healthy_history()
+    for process, own in history.items():
+        (tmp_path / f"{process}.jsonl").write_text("".join(f"{as_line(each)}\n" for each in own))
+    assert records.load(tmp_path) == history
+    assert main(["--judge", str(tmp_path)]) == main(["--tamper", str(tmp_path)]) == 0
+    with (tmp_path / "driver.jsonl").open("a") as file:
+        print(as_line(records.Crashed("h1", "segmentation fault", at=5)), file=file)
+    assert main(["--judge", str(tmp_path)]) == 1
+    assert "5.00  h1: segmentation fault" in capsys.readouterr().out

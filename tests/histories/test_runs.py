@@ -1,0 +1,30 @@
+"""Real runs obey all rules, and the judge notices damage to their histories too."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import scaled
+from tests.histories import records
+from tests.histories.damage import check_judge
+from tests.histories.driver import run_plan
+from tests.histories.judge import judge
+from tests.histories.plan import TRANSPORTS, make_plan
+
+pytestmark = [pytest.mark.net, pytest.mark.nightly, pytest.mark.timeout(300)]
+
+
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(2)))
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_run_obeys_all_rules(transport: str, seed: int, tmp_path: Path) -> None:
+    run_plan(make_plan(transport, seed), tmp_path)
+    verdict = judge(records.load(tmp_path))
+    assert not verdict.violations, f"{verdict.summary()}; {tmp_path}\n{verdict.details()}"
+
+
+def test_damage_to_a_real_history_is_noticed(tmp_path: Path) -> None:
+    run_plan(make_plan("mesh", seed=1, seconds=10, faults=["reset"]), tmp_path)
+    results = check_judge(records.load(tmp_path))
+    assert {name: result for name, result in results.items() if result != "noticed"} == {}

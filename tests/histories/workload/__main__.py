@@ -1,0 +1,35 @@
+"""One process of a run. It speaks the line protocol of `tests.cluster.cluster.Process`."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+
+from tests.histories.workload.actor import Actor
+from tests.histories.workload.script import run_script
+from tests.histories.workload.service import Service
+from tests.histories.workload.styles import AsyncioStyle, BlockingStyle
+
+
+async def obey(actor):
+    service = Service(actor)
+    print(json.dumps({"id": actor.node.id}), flush=True)
+    while line := await actor.style.block_on(sys.stdin.readline):
+        command = json.loads(line)
+        match command["do"]:
+            case "start":  # the node starts with the next command, at a moment of the plan
+                result = None
+            case "run_script":
+                result = await run_script(actor)
+            case name:
+                result = await getattr(service, name)()
+        print(json.dumps({"serial": command["serial"], "result": result}), flush=True)
+    if not actor.is_closing:
+        os._exit(1)  # the driver has died
+
+
+if __name__ == "__main__":
+    options = json.loads(sys.argv[1])
+    style = AsyncioStyle() if options.pop("is_asyncio") else BlockingStyle()
+    style.run(obey(Actor(style, **options)))

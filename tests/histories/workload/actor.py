@@ -1,0 +1,115 @@
+"""The node of a process, and the recording of its calls, events and logs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import traceback
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from crdtpubsub import ClosedError, Config, CrdtPubSubError, Message, Receipt
+from tests.histories import records, settings
+
+
+class Actor:
+    """The state that the parts of the workload share."""
+
+    def __init__(self, style, *, directory, process, host, seed, **node_options):
+        self.style, self.name, self.host = style, process, host
+        self.record = records.Journal(Path(directory), process).add
+        self.numbers = count()
+        self.is_working = True
+        """False once the process should begin no more work."""
+        self.is_closing = False
+        self._seed = seed
+        self._sharded = None
+        self._capture_logs(Path(directory, f"{process}.log"))
+        options = {**node_options, "name": process, "config": Config(**settings.CONFIG)}
+        self.node = style.node_class(**options)
+
+    def rng(self, purpose):
+        """Return a generator for one activity, whose choices the other threads do not change."""
+        return Random(f"{self._seed} {self.name} {purpose}")
+
+    def scope_of(self, channel):
+        """Return the scope of a channel. The sharded scope opens at its first use."""
+        if not settings.is_sharded(channel):
+            return self.node
+        if self._sharded is None:
+            self._sharded = self.node.scope("sharded", sharded=True)
+        return self._sharded
+
+    async def start(self):
+        since = time.monotonic()
+        self.spawn(self._record_events(self.node.events()))
+        await self.style.result(self.node.start())
+        self.record(records.Started(since, self.node.id, self.host, self.style.is_asyncio))
+
+    async def flush(self, timeout_s):
+        await self.call("flush", timeout_s, lambda _: self.node.flush(timeout=timeout_s))
+
+    async def drain(self):
+        self._begin_closing()
+        await self.call("drain", 5, lambda _: self.node.drain(timeout=5))
+
+    async def close(self):
+        self._begin_closing()
+        await self.call("close", 13, lambda _: self.node.close())
+
+    def _begin_closing(self):
+        self.is_working, self.is_closing = False, True
+        self.record(records.Closing())
+
+    def spawn(self, coroutine):
+        """Run a coroutine concurrently. An unexpected exception is recorded as an error."""
+        return self.style.spawn(self._guard(coroutine))
+
+    async def _guard(self, coroutine):
+        try:
+            await coroutine
+        except Exception as error:  # noqa: BLE001 - the judge reports it
+            if not (isinstance(error, ClosedError) and self.is_closing):
+                self.record(records.Logged(logging.ERROR, traceback.format_exc()))
+
+    async def call(self, operation, limit_s, function, *, cancel_after_s=None, **details):
+        """Call `function(number)`, and record the call and its result or documented error."""
+        number = next(self.numbers)
+        self.record(records.Called(number, operation, limit_s, **details))
+        try:
+            if cancel_after_s is None:
+                result = await self.style.result(function(number))
+            else:
+                async with asyncio.timeout(cancel_after_s):
+                    result = await function(number)
+        except (CrdtPubSubError, TimeoutError) as error:
+            name = type(error).__name__ if str(error) else "cancelled"
+            self.record(records.Returned(number, error=name, text=str(error)))
+        else:
+            self.record(records.Returned(number, **_describe(result)))
+
+    async def _record_events(self, events):
+        async for event in self.style.iterate(events):
+            self.record(records.Event(type(event).__name__, getattr(event, "node", "")))
+            logging.getLogger("crdtpubsub.histories").info("%r", event)
+
+    def _capture_logs(self, path):
+        """Write the whole log to `path`, and also record its warnings and errors."""
+        logging.basicConfig(filename=path, format="%(asctime)s %(levelname)s %(message)s")
+        logging.getLogger("crdtpubsub").setLevel(logging.INFO)
+        handler = logging.Handler(logging.WARNING)
+        handler.emit = lambda line: self.record(records.Logged(line.levelno, handler.format(line)))
+        logging.getLogger().addHandler(handler)
+
+
+def _describe(result):
+    match result:
+        case Receipt():
+            return {"owners": dict(result.owners), "held": list(result.held)}
+        case Message():
+            return {"reply": result.data[:2]}
+        case tuple():
+            return {"members": sorted(member.id for member in result)}
+    return {}

@@ -1,0 +1,91 @@
+"""Subscribes, records the messages and gaps, and answers requests."""
+
+from __future__ import annotations
+
+import time
+from contextlib import AsyncExitStack
+from typing import Final
+
+from tests.histories import records, settings
+from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RPC
+from tests.histories.workload.sending import padding
+
+SUBSCRIBE_LIMIT_S: Final = 5.0
+SLOW_READ_S: Final = 0.3
+
+
+class Receiver:
+    def __init__(self, actor):
+        self._actor = actor
+        self._rng = actor.rng("replies")
+        self._readers = []
+        self._open = AsyncExitStack()
+
+    async def open_inboxes(self):
+        """Open one queue in each scope, which shows the order across all kinds of messages."""
+        actor = self._actor
+        inboxes = [([ALL, RPC], [JOBS, KEYS]), ([NEWS], [settings.TASKS[actor.host]])]
+        for channels, groups in inboxes:
+            member = {"id": actor.name if NEWS in channels else f"{actor.name}.inbox"}
+            number, inbox = await self._subscribe(self._open, channels, meta=actor.host, **member)
+            for channel in groups:
+                await actor.style.result(inbox.client.join(channel, queue="workers"))
+                actor.record(records.JoinedGroup(number, channel))
+
+    async def open_slow_reader(self):
+        overflow = self._actor.rng("overflow").choice(["drop_oldest", "drop_newest"])
+        await self._subscribe(self._open, [ALL], is_slow=True, max_pending=3, overflow=overflow)
+
+    async def visit_rooms(self, rooms):
+        """Subscribe to one room after the other, sometimes by a pattern."""
+        actor, rng = self._actor, self._actor.rng(rooms)
+        while actor.is_working:
+            async with AsyncExitStack() as stack:
+                room, by_pattern = rng.choice(rooms), rng.random() < 0.2
+                number, _ = await self._subscribe(stack, [room], by_pattern=by_pattern)
+                await actor.style.sleep(rng.choice([0.3, 3, 12, 40]))
+                if actor.is_working:
+                    actor.record(records.Unsubscribing(number))
+                else:
+                    self._open.push_async_exit(stack.pop_all())
+
+    async def finish_reading(self):
+        """Wait until the queues of the closed node are empty."""
+        for reader in self._readers:
+            await self._actor.style.join(reader, timeout_s=5)
+
+    async def _subscribe(self, stack, channels, *, by_pattern=False, is_slow=False, **options):
+        actor, since = self._actor, time.monotonic()
+        number = next(actor.numbers)
+        actor.record(records.Called(number, "subscribe", SUBSCRIBE_LIMIT_S, channels[0]))
+        try:
+            subscription = actor.scope_of(channels[0]).subscribe(
+                *([] if by_pattern else channels),
+                pattern=f"{channels[0]}*" if by_pattern else None,
+                on_gap=lambda: actor.record(records.GapSignalled(number)),
+                max_pending_bytes=2**28,
+                **options,
+            )
+            await stack.enter_async_context(actor.style.enter(subscription))
+        finally:
+            actor.record(records.Returned(number))
+        actor.record(records.Subscribed(number, since, channels, is_slow))
+        self._readers.append(actor.spawn(self._read(number, subscription, is_slow)))
+        return number, subscription
+
+    async def _read(self, number, subscription, is_slow):
+        actor = self._actor
+        async for message in actor.style.iterate(subscription):
+            origin, call, size_bytes, pad = message.data
+            actor.record(records.Received(number, origin, call, pad == b"x" * size_bytes))
+            if message.wants_reply:
+                actor.spawn(self._answer(message))
+            if is_slow and actor.is_working:
+                await actor.style.sleep(SLOW_READ_S)
+
+    async def _answer(self, request):
+        actor, (origin, call, *_) = self._actor, request.data
+        await actor.style.sleep(self._rng.choice([0, 0, 0.02, 0.4]))
+        pad = padding(self._rng)
+        actor.record(records.Replying(origin, call, len(pad)))
+        await actor.style.result(request.reply([origin, call, pad]))

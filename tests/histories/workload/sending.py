@@ -1,0 +1,100 @@
+"""Sends every kind of message. The payload is `[process, number, size, padding]`."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from tests.histories import settings
+from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RPC
+
+MESSAGES_PER_S: Final = 2.5
+BURSTS: Final = (1, 1, 1, 4)
+LONG_SHARE: Final = 0.008
+LONG_BYTES: Final = (70_000, 300_000, 1_200_000)
+FLOOD_MESSAGE_BYTES: Final = 50_000
+UNCONFIRMED_LIMIT_S: Final = 10.0
+"""`publish` waits this long for the members of a key, unless a send buffer is full."""
+
+
+def padding(rng):
+    """Return no bytes, or rarely enough for several frames."""
+    return b"x" * rng.choice(LONG_BYTES) if rng.random() < LONG_SHARE else b""
+
+
+class Sender:
+    def __init__(self, actor):
+        self._actor = actor
+        self._rng = actor.rng("sender")
+        self._members = {}
+        """The last inbox that was seen on each host, even if it is hidden or dead now."""
+
+    async def keep_sending(self):
+        actor, rng = self._actor, self._rng
+        while actor.is_working:
+            for _ in range(rng.choice(BURSTS)):
+                await self.send_random(waits_s=(0.05, 1, 5, 12, 20), concurrently=True)
+            pause_s = rng.expovariate(MESSAGES_PER_S * len(BURSTS) / sum(BURSTS))
+            due_at = time.monotonic() + pause_s
+            await actor.style.sleep(pause_s)
+            if time.monotonic() > due_at + 3:  # the process was paused, and may have been hidden
+                for member in self._members.values():
+                    actor.spawn(self.send("request", member, wait_s=12))
+
+    async def flood(self):
+        """Publish twice as much as a send buffer holds."""
+        for _ in range(2 * settings.OUTBOX_BYTES // FLOOD_MESSAGE_BYTES):
+            await self.send("broadcast", ALL, pad=b"x" * FLOOD_MESSAGE_BYTES)
+
+    async def send_random(self, *, waits_s, concurrently=False):
+        actor, rng = self._actor, self._rng
+        operation, target = self._choose_target()
+        options = {"pad": padding(rng)}
+        if target == KEYS:
+            options["key"] = rng.randrange(20)
+        if operation == "request" or rng.random() < 0.25:
+            options["wait_s"] = rng.choice(waits_s)
+            if actor.style.is_asyncio and rng.random() < 0.15:
+                options["cancel_after_s"] = rng.choice([0, 0.002, 0.5])
+        if concurrently and "wait_s" in options:
+            actor.spawn(self.send(operation, target, **options))
+        else:
+            await self.send(operation, target, **options)
+
+    def _choose_target(self):
+        rng = self._rng
+        for member in self._actor.node.members(ALL):
+            if member.meta in settings.HOSTS:
+                self._members[member.meta] = member
+        choices = [
+            *[("broadcast", channel) for channel in (ALL, ALL, NEWS)],
+            ("broadcast", rng.choice(settings.ROOMS)),
+            ("broadcast", rng.choice(settings.ROOMS + settings.SHARDED_ROOMS)),
+            ("job", JOBS),
+            ("job", KEYS),
+            ("job", settings.TASKS[rng.choice(settings.HOSTS)]),
+            ("request", RPC),
+        ]
+        member = self._members.get(rng.choice(settings.HOSTS))
+        choices += [("send", member or ALL), ("request", member or RPC)]
+        operation, target = rng.choice(choices)
+        return ("broadcast" if target == ALL else operation), target
+
+    async def send(
+        self, operation, target, *, wait_s=None, pad=b"", cancel_after_s=None, **options
+    ):
+        """Send one message to a channel or a `Member`."""
+        actor = self._actor
+        is_channel = isinstance(target, str)
+        scope = actor.scope_of(target) if is_channel else actor.node
+        method = {"request": scope.request, "send": scope.send}.get(operation, scope.publish)
+        options["timeout" if operation == "request" else "confirm"] = wait_s
+        await actor.call(
+            operation,
+            wait_s or UNCONFIRMED_LIMIT_S,
+            lambda number: method(target, [actor.name, number, len(pad), pad], **options),
+            cancel_after_s=cancel_after_s,
+            target=target if is_channel else target.node,
+            wait_s=wait_s,
+            size_bytes=len(pad),
+        )

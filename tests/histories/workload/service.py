@@ -1,0 +1,68 @@
+"""A long-running process. Its public methods are the commands of the driver."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+
+from tests.histories import settings
+from tests.histories.workload import membership, streaming
+from tests.histories.workload.receiving import Receiver
+from tests.histories.workload.sending import Sender
+
+
+class Service:
+    def __init__(self, actor):
+        self._actor = actor
+        self._sender, self._receiver = Sender(actor), Receiver(actor)
+        self._stack = AsyncExitStack()
+        self._election = None
+
+    async def serve(self):
+        """Start the node and all activities, without waiting for any peer."""
+        actor, style, receiver = self._actor, self._actor.style, self._receiver
+        await actor.start()
+        sends_first = actor.rng("start").random() < 0.5
+        if sends_first:
+            actor.spawn(self._sender.keep_sending())
+        await receiver.open_inboxes()
+        if not sends_first:
+            actor.spawn(self._sender.keep_sending())
+        await receiver.open_slow_reader()
+        streams = await self._enter(style.streams_class(actor.node))
+        self._election = await self._enter(style.election_class(actor.node, "boss"))
+        for activity in (
+            receiver.visit_rooms(settings.ROOMS),
+            receiver.visit_rooms(settings.ROOMS + settings.SHARDED_ROOMS),
+            membership.change_users(actor),
+            membership.watch_users(actor),
+            membership.follow_election(actor, self._election),
+            streaming.write_streams(actor, streams),
+            streaming.read_streams(actor, streams),
+            self._flush_and_list(),
+        ):
+            actor.spawn(activity)
+
+    async def flood(self):
+        self._actor.spawn(self._sender.flood())
+
+    async def stop_working(self):
+        self._actor.is_working = False
+
+    async def report(self):
+        await self._actor.flush(timeout_s=3)
+        return await membership.record_final_view(self._actor, self._election)
+
+    async def drain(self):
+        await self._actor.drain()
+        await self._stack.aclose()
+        await self._receiver.finish_reading()
+
+    async def _enter(self, manager):
+        return await self._stack.enter_async_context(self._actor.style.enter(manager))
+
+    async def _flush_and_list(self):
+        actor, rng = self._actor, self._actor.rng("flush")
+        while actor.is_working:
+            await membership.list_sharded_members(actor)
+            await actor.flush(timeout_s=rng.choice([0.5, 3]))
+            await actor.style.sleep(rng.uniform(0.5, 4))
