@@ -20,8 +20,8 @@ from tests.histories.settings import ALL, JOBS, NEWS, TASKS
 
 T = TypeVar("T")
 Damage = Callable[[History], None]
-DAMAGES: Final[dict[str, tuple[str, Damage]]] = {}
-"""By name: the rule that must notice the damage, and the function that changes the records."""
+DAMAGES: Final[dict[str, tuple[str, Damage, bool]]] = {}
+"""By name: the rule that must notice the damage, its function, and `without_faults`."""
 MUCH_LATER_S: Final = 1000.0
 
 
@@ -31,22 +31,29 @@ class NoPlace(Exception):
 
 def check_judge(all_records: Records, names: Iterable[str] = DAMAGES) -> dict[str, str]:
     """Return `noticed`, `missed` or `not applicable` for each kind of damage."""
-    before, results = judge(all_records).violations, {}
+    results = {}
     for name in names:
-        (rule, damage), damaged = DAMAGES[name], deepcopy(all_records)
+        (rule, damage, without_faults), copy = DAMAGES[name], deepcopy(all_records)
+        if without_faults:
+            _remove_faults(History(copy))
+        count = len(judge(copy, [rule]).violations.get(rule, []))
         try:
-            damage(History(damaged))
+            damage(History(copy))
         except NoPlace:
             results[name] = "not applicable"
         else:
-            is_noticed = len(judge(damaged).violations.get(rule, [])) > len(before.get(rule, []))
+            is_noticed = len(judge(copy, [rule]).violations.get(rule, [])) > count
             results[name] = "noticed" if is_noticed else "missed"
     return results
 
 
-def noticed_by(rule: str) -> Callable[[Damage], Damage]:
+def noticed_by(rule: str, *, without_faults: bool = False) -> Callable[[Damage], Damage]:
+    """Register a damage. With `without_faults`, it applies to a history whose faults are removed,
+    because the rule excuses that damage long after a fault.
+    """
+
     def register(damage: Damage) -> Damage:
-        DAMAGES[damage.__name__] = (rule, damage)
+        DAMAGES[damage.__name__] = (rule, damage, without_faults)
         return damage
 
     return register
@@ -90,12 +97,11 @@ def swap_broadcasts(history: History) -> None:
     _swap(*_last_pair(history, ALL, ALL))
 
 
-@noticed_by("wrong_order")
+@noticed_by("wrong_order", without_faults=True)
 def overtake_first_job(history: History) -> None:
     job, broadcast = _last_pair(history, JOBS, ALL)
     job.call.returned.owners = {}  # as on a node that knows no worker yet
     _swap(job, broadcast)
-    _remove_faults(history)
 
 
 @noticed_by("refused_but_arrived")
@@ -130,7 +136,7 @@ def drop_sharded_broadcast(history: History) -> None:
     _drop(history, _last_delivery(history, NEWS))
 
 
-@noticed_by("silent_loss")
+@noticed_by("silent_loss", without_faults=True)
 def drop_message_of_script(history: History) -> None:
     delivery = _last(
         each
@@ -142,7 +148,6 @@ def drop_message_of_script(history: History) -> None:
     _drop(history, delivery)
     _remove_all(history, delivery.subscription.process, records.GapSignalled)
     _remove_all(history, delivery.call.process, records.Logged)
-    _remove_faults(history)
 
 
 @noticed_by("silent_loss")
@@ -154,13 +159,13 @@ def overflow_queue_silently(history: History) -> None:
         _remove_all(history, subscription.process, records.GapSignalled)
 
 
-@noticed_by("late_gap")
+@noticed_by("late_gap", without_faults=True)
 def signal_gap_after_next_message(history: History) -> None:
     lost, following = _last_pair(history, ALL, ALL, before_s=5)
     _replace_by_gap(history, lost, following.at + 0.001)
 
 
-@noticed_by("needless_loss")
+@noticed_by("needless_loss", without_faults=True)
 def lose_broadcast_with_gap(history: History) -> None:
     lost = _last_pair(history, ALL, ALL)[0]
     _replace_by_gap(history, lost, lost.at)
@@ -178,14 +183,14 @@ def drop_job(history: History) -> None:
     _drop_silently(history, _last_delivery(history, JOBS))
 
 
-@noticed_by("silent_job_loss")
+@noticed_by("silent_job_loss", without_faults=True)
 def drop_sharded_job_without_receiver(history: History) -> None:
     job = _last_delivery(history, *TASKS.values())
     job.call.returned.owners = {}
     _drop_silently(history, job)
 
 
-@noticed_by("needless_job_loss")
+@noticed_by("needless_job_loss", without_faults=True)
 def lose_job_with_event(history: History) -> None:
     job = _last_delivery(history, JOBS)
     _drop(history, job)
@@ -208,22 +213,20 @@ def return_other_reply(history: History) -> None:
     _last_success(history, "request").returned.reply[1] += 1
 
 
-@noticed_by("lost_reply")
+@noticed_by("lost_reply", without_faults=True)
 def drop_reply(history: History) -> None:
     call = _last_success(history, "request", before_s=7)
     call.returned.error, call.returned.at = "TimeoutError", call.at + 20
-    _remove_faults(history)
 
 
-@noticed_by("needless_failure")
+@noticed_by("needless_failure", without_faults=True)
 def fail_without_fault(history: History) -> None:
     _last_success(history, "list").returned.error = "TimeoutError"
-    _remove_faults(history)
 
 
 @noticed_by("false_flush")
 def flush_before_arrival(history: History) -> None:
-    delivery = _last_delivery(history, ALL)
+    delivery = _last_delivery(history, ALL, before_s=2)
     publisher, at = delivery.call.process, delivery.call.ended_at + 0.01
     _add(history, publisher, records.Called(-1, "flush", 3, at=at), records.Returned(-1, at=at))
     receiver = delivery.subscription.process
@@ -251,10 +254,9 @@ def repeat_leave(history: History) -> None:
     _last_record(history, records.Watched).left += ["phantom"]
 
 
-@noticed_by("partial_list")
+@noticed_by("partial_list", without_faults=True)
 def shorten_sharded_list(history: History) -> None:
     _last_success(history, "list").returned.members.clear()
-    _remove_faults(history)
 
 
 @noticed_by("wrong_leader_count")
@@ -263,12 +265,11 @@ def toggle_final_leader(history: History) -> None:
     view.leads = not view.leads
 
 
-@noticed_by("wrong_leader_count")
+@noticed_by("wrong_leader_count", without_faults=True)
 def overlap_terms(history: History) -> None:
     for node in history.survivors:
         _remove_all(history, node, records.LeadChanged)
         _add(history, node, records.LeadChanged(True, at=history.ended_at - 2))
-    _remove_faults(history)
 
 
 # ---------------------------------------------------------------- streams and logs
@@ -290,11 +291,10 @@ def truncate_streams(history: History) -> None:
         ending.entries += 1
 
 
-@noticed_by("needless_stream_error")
+@noticed_by("needless_stream_error", without_faults=True)
 def lose_finished_streams(history: History) -> None:
     for _, ended in history.all(records.ReadEnded):
         ended.reason = "lost"
-    _remove_faults(history)
 
 
 @noticed_by("crash")
@@ -342,11 +342,13 @@ def _plain_deliveries(history: History) -> list[Delivery]:
     ]
 
 
-def _last_delivery(history: History, *channels: str) -> Delivery:
+def _last_delivery(history: History, *channels: str, before_s: float = 0) -> Delivery:
     return _last(
         delivery
         for delivery in _plain_deliveries(history)
-        if delivery.call.target in channels and delivery.call.process in history.survivors
+        if delivery.call.target in channels
+        and delivery.call.process in history.survivors
+        and delivery.at < history.ended_at - before_s
     )
 
 
@@ -376,7 +378,6 @@ def _remove_all(history: History, process: Process, kind: type[Record]) -> None:
 
 
 def _remove_faults(history: History) -> None:
-    """Remove the excuses for a rule that is lenient long after a fault."""
     for own in history.records.values():
         own[:] = [each for each in own if not isinstance(each, records.Fault | records.Stalled)]
     for process in history.processes.values():

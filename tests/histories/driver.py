@@ -25,6 +25,7 @@ from tests.histories.settings import HOSTS, SETTLE_S, UPLINK
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""
 AGREEMENT_S: Final = 20.0
+SCRIPT_LOADING_S: Final = 4.0
 SECRET: Final = "a secret for this test only"
 
 
@@ -105,7 +106,7 @@ class _Driver:
     async def _perform(self, step: Step) -> None:
         host = step.who[0]
         if step.kind == "script":
-            await self._wait_until(step.at_s - RESTART_MIN_S)
+            await self._wait_until(step.at_s - SCRIPT_LOADING_S)
             await self._load(host)
         await self._wait_until(step.at_s)
         match step.kind:

@@ -123,6 +123,8 @@ class History:
         self.records = all_records
         driver = _by_type(all_records[DRIVER])
         (self.run,) = driver[records.RunBegan]
+        if records.RunEnded not in driver:
+            raise ValueError("the run has not ended, so its history cannot be judged")
         self.ended_at: float = driver[records.RunEnded][0].at
         self.faults: list[records.Fault] = driver.get(records.Fault, [])
         self.processes: dict[str, Process] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -58,8 +59,8 @@ class Verdict:
         return "\n".join(lines)
 
 
-def judge(all_records: records.Records) -> Verdict:
+def judge(all_records: records.Records, rules: Iterable[str] = RULES) -> Verdict:
     history = History(all_records)
     outages = Outages(history)
-    found = {name: list(rule(history, outages)) for name, rule in RULES.items()}
+    found = {name: list(RULES[name](history, outages)) for name in rules}
     return Verdict(history, {name: each for name, each in found.items() if each}, outages.stalls)

@@ -33,11 +33,10 @@ class Outages:
     def __init__(self, history: History) -> None:
         self._history = history
         self.endings = [fault for fault in history.faults if fault.name in ("kill", "drain")]
-        pauses = [fault for fault in history.faults if fault.name == "pause"]
         self.stalls = [
             Fault("stall", stall.since, None if name == DRIVER else name, at=stall.at)
             for name, stall in history.all(records.Stalled)
-            if not any(pause.process == name for pause in near(pauses, stall.since, stall.at, 0))
+            if _is_starvation(name, stall, history)
         ]
         """Waits for a CPU. They excuse lateness, but never silence."""
         self.all = [fault for fault in history.faults if fault not in self.endings]
@@ -145,6 +144,15 @@ def sent_much(sender: Process, since: float, until: float) -> bool:
     """Whether the payloads of this period, with their overhead, could fill a send buffer."""
     sent = sender.all(records.Called) + sender.all(records.Replying)
     return sum(each.size_bytes for each in sent if since <= each.at <= until) > OUTBOX_BYTES * 0.8
+
+
+def _is_starvation(name: str, stall: records.Stalled, history: History) -> bool:
+    """Whether the stall delayed a running node or the proxies, and was not an injected pause."""
+    if name == DRIVER:
+        return stall.at > history.run.at
+    process, faults = history.processes.get(name), near(history.faults, stall.since, stall.at, 0)
+    is_paused = any(fault.name == "pause" and fault.process == name for fault in faults)
+    return process is not None and stall.at > process.started.since and not is_paused
 
 
 def _merge(faults: list[Fault]) -> list[tuple[float, float]]:

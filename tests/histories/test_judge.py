@@ -31,7 +31,7 @@ def test_damage_is_noticed(damage: str) -> None:
 
 
 def test_each_rule_has_a_damage() -> None:
-    assert {rule for rule, _ in DAMAGES.values()} == set(RULES)
+    assert {rule for rule, *_ in DAMAGES.values()} == set(RULES)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ def silent_job_loss(history: History, outages: Outages) -> Violations:
     message is held", and "Loss is reported by events: `Lost` or `Refused` at the publisher".
     """
     for call, workers in _lost_jobs(history, outages):
-        if _is_reported(call):
+        if _is_reported(call, workers, history, outages):
             continue
         # A receipt without members is true if no worker could be reached for long.
         if call.addressees or not all(_may_be_unknown(each, call, outages) for each in workers):
@@ -29,7 +29,7 @@ def needless_job_loss(history: History, outages: Outages) -> Violations:
     `Config.resume_s`, within the buffer limits", for jobs whose loss was reported.
     """
     for call, workers in _lost_jobs(history, outages):
-        if _is_reported(call) and not any(
+        if _is_reported(call, workers, history, outages) and not any(
             outages.may_lose(call.process, worker, call.at)
             or (not call.addressees and _may_be_unknown(worker, call, outages))
             for worker in workers
@@ -87,12 +87,14 @@ def _may_be_unknown(worker: Process, call: Call, outages: Outages) -> bool:
     )
 
 
-def _is_reported(call: Call) -> bool:
-    publisher = call.process
+def _is_reported(call: Call, workers: list[Process], history: History, outages: Outages) -> bool:
     if any(outcome.startswith("refused") for outcome in call.outcomes.values()):
         return True
-    events = publisher.events("Lost", "Refused")
-    return any(event.at > call.at for event in events) or warned_at_exit(publisher)
+    return any(
+        any(event.at > call.at for event in call.process.events("Lost", "Refused", about=worker))
+        or warned_at_exit(call, worker, history, outages)
+        for worker in workers
+    )
 
 
 RULES: Final = (silent_job_loss, needless_job_loss)

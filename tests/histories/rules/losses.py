@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
@@ -50,10 +49,7 @@ def silent_loss(history: History, outages: Outages) -> Violations:
     latter logs a warning."
     """
     for miss in _misses(history, outages):
-        has_exited = not miss.successors and miss.publisher.gone_at < history.ended_at
-        if miss.gap_at < inf or (has_exited and warned_at_exit(miss.publisher)):
-            continue
-        if not _is_undiscoverable(miss, outages):
+        if not _is_reported(miss, history, outages) and not _is_undiscoverable(miss, outages):
             yield miss.call.at, str(miss)
 
 
@@ -75,9 +71,7 @@ def needless_loss(history: History, outages: Outages) -> Violations:
     """
     for miss in _misses(history, outages):
         call, publisher, subscriber = miss.call, miss.publisher, miss.subscriber
-        if miss.subscription.opened.is_slow or (
-            miss.gap_at == inf and not warned_at_exit(publisher)
-        ):
+        if miss.subscription.opened.is_slow or not _is_reported(miss, history, outages):
             continue
         # guide/messages.md, on gaps: "a confirmed broadcast timed out before it was sent"
         reconnected_at = outages.healed_at(publisher, subscriber, call.at) + RECONNECT_S
@@ -112,12 +106,24 @@ def needless_gap(history: History, outages: Outages) -> Violations:
                 yield at, f"on_gap of {subscription}"
 
 
-def warned_at_exit(process: Process) -> bool:
-    """Whether `close` logged a warning, or `drain` raised, as they do for undelivered messages."""
-    logs = process.all(records.Logged)
-    return any(log.at > process.closing_at and log.level == logging.WARNING for log in logs) or any(
-        call.operation == "drain" and call.error for call in process.calls.values()
-    )
+def warned_at_exit(call: Call, receiver: Process, history: History, outages: Outages) -> bool:
+    """Whether the sender exited before it could deliver the message, and reported a loss.
+
+    `close` then logs a warning, and `drain` raises.
+    """
+    sender = call.process
+    healed_at = outages.healed_at(sender, receiver, call.at)
+    if sender.closing_at > min(healed_at + SETTLE_S, history.ended_at):
+        return False
+    logs = [log for log in sender.all(records.Logged) if log.at > sender.closing_at]
+    drains = [each for each in sender.calls.values() if each.operation == "drain"]
+    return any("stream" not in log.text for log in logs) or any(each.error for each in drains)
+
+
+def _is_reported(miss: Miss, history: History, outages: Outages) -> bool:
+    if miss.gap_at < inf:
+        return True
+    return not miss.successors and warned_at_exit(miss.call, miss.subscriber, history, outages)
 
 
 def was_hidden_at_start(receiver: Process, sender: Process, at: float, outages: Outages) -> bool:
@@ -201,10 +207,11 @@ def _is_undiscoverable(miss: Miss, outages: Outages) -> bool:
     faults = outages.of_discovery(miss.publisher, miss.subscriber)
     if not faults or at > max(fault.at for fault in faults) + RECONNECT_S:
         return False
-    if outages.outlasts_resume(miss.publisher, miss.subscriber, miss.publisher.started.at):
-        return at < miss.publisher.started.at + RESUME_S and miss.publisher.started.at > opened.at
-    refusals = near(outages.seed_absences, opened.since, opened.at, 0)
-    return bool(refusals) and miss.publisher.started.since < opened.at
+    if miss.publisher.started.since < opened.at:
+        return bool(near(outages.seed_absences, opened.since, opened.at, 0))
+    if any(fault.process == miss.subscriber.name for fault in faults):
+        return False  # a node signals a gap after its own pause
+    return outages.outlasts_resume(miss.publisher, miss.subscriber, miss.publisher.started.at)
 
 
 def _slow_subscribes(history: History) -> list[records.Fault]:
