@@ -104,6 +104,9 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     add("--examples", type=int, default=5, help="violations that --judge shows for each rule")
     add("--tamper", type=Path, metavar="RUN", help="check that the judge notices damage to a run")
     options = parser.parse_args(arguments)
+    for directory in filter(None, [*(options.judge or ()), options.tamper]):
+        if not (directory / f"{records.DRIVER}.jsonl").exists():
+            parser.error(f"RUN must be the directory of a kept run, got {str(directory)!r}")
     for transport in options.transport:
         if wrong := {*options.faults} - {*(MESH_FAULTS if transport == "mesh" else BROKER_FAULTS)}:
             parser.error(f"--faults must exist over {transport}, got {sorted(wrong)}")

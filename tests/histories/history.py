@@ -87,6 +87,18 @@ class Call:
         """The nodes that the receipt names."""
         return [*self.outcomes, *self.held]
 
+    @property
+    def chosen_workers(self) -> list[Process]:
+        """The addressees of a job that are members of its queue group.
+
+        In a sharded scope, a job is also sent to the nodes whose announcements are missing.
+        """
+        return [
+            node
+            for node in self.addressees
+            if any(joined.channel == self.target for joined in node.all(records.JoinedGroup))
+        ]
+
 
 @dataclass(eq=False)
 class Subscription:

@@ -82,6 +82,13 @@ def test_first_sharded_job_must_survive_a_short_pause() -> None:
     assert broken_rules(builder) == {"silent_job_loss"}
 
 
+def test_sharded_job_is_not_due_at_a_node_without_workers() -> None:
+    builder = Builder()
+    builder.add(DRIVER, records.Fault("kill", 30.005, "h2", at=30.1))
+    builder.send("h1", TASKS["h2"], 30, to=["h3"], lost_at=["h3"])
+    assert "silent_job_loss" not in broken_rules(builder)
+
+
 @pytest.mark.parametrize(("killed", "is_allowed"), [("h1", True), ("h2", True), ("h3", False)])
 def test_job_may_die_with_its_publisher_or_worker(killed: str, is_allowed: bool) -> None:
     builder = Builder()

@@ -80,9 +80,9 @@ def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:
     call, worker = delivery.call, delivery.subscription.process
     if call.operation not in ("job", "request") or call.receiver is not None:
         return False
-    if call.addressees == [worker] and not call.wait_s:
+    if call.chosen_workers == [worker] and not call.wait_s:
         return False
-    if call.addressees and worker not in call.addressees:
+    if call.chosen_workers and worker not in call.chosen_workers:
         return True
     # The receipt does not name the first choice. A fault must have affected another worker.
     faults = near(outages.all + outages.endings, call.at, delivery.at)
@@ -103,7 +103,7 @@ def refused_but_arrived(history: History, outages: Outages) -> Violations:
 
 
 def delivered_but_missing(history: History, outages: Outages) -> Violations:
-    """Enforces guide/messages.md: "`DELIVERED`: It is in the clients' queues."."""
+    """Enforces guide/messages.md: "`DELIVERED`: It is in the clients' queues"."""
     for call in history.calls(*MESSAGE_OPERATIONS):
         if call.operation == "broadcast" and call.target not in (ALL, NEWS) and not call.wait_s:
             continue  # the receipt of a sharded room can count a member that has just left

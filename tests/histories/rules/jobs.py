@@ -20,7 +20,7 @@ def silent_job_loss(history: History, outages: Outages) -> Violations:
         if _is_reported(call, workers, history, outages):
             continue
         # A receipt without members is true if no worker could be reached for long.
-        if call.addressees or not all(_may_be_unknown(each, call, outages) for each in workers):
+        if call.chosen_workers or not all(_may_be_unknown(each, call, outages) for each in workers):
             yield call.at, str(call)
 
 
@@ -31,7 +31,7 @@ def needless_job_loss(history: History, outages: Outages) -> Violations:
     for call, workers in _lost_jobs(history, outages):
         if _is_reported(call, workers, history, outages) and not any(
             outages.may_lose(call.process, worker, call.at)
-            or (not call.addressees and _may_be_unknown(worker, call, outages))
+            or (not call.chosen_workers and _may_be_unknown(worker, call, outages))
             for worker in workers
         ):
             yield call.at, str(call)
@@ -50,12 +50,12 @@ def _lost_jobs(history: History, outages: Outages) -> Iterator[tuple[Call, list[
             for subscription in history.subscriptions()
             if call.target in subscription.groups and subscription.left_at > call.at - SETTLE_S
         }
-        candidates = call.addressees or [
+        candidates = call.chosen_workers or [
             worker for worker, at in joined_at.items() if at < call.at + RECONNECT_S
         ]
         if any(_ends_soon(worker, call, history, outages) for worker in candidates):
             continue
-        workers = call.addressees or [
+        workers = call.chosen_workers or [
             worker
             for worker in candidates
             if _join_is_known(worker, joined_at[worker], call, outages)
@@ -88,7 +88,7 @@ def _may_be_unknown(worker: Process, call: Call, outages: Outages) -> bool:
 
 
 def _is_reported(call: Call, workers: list[Process], history: History, outages: Outages) -> bool:
-    if any(outcome.startswith("refused") for outcome in call.outcomes.values()):
+    if any(call.outcomes.get(worker, "").startswith("refused") for worker in workers):
         return True
     return any(
         any(event.at > call.at for event in call.process.events("Lost", "Refused", about=worker))

@@ -36,7 +36,7 @@ def divergence(history: History, outages: Outages) -> Violations:
 
 
 def wrong_watch(history: History, outages: Outages) -> Violations:
-    """Enforces "`watch` yields a snapshot and then every change once."."""
+    """Enforces "`watch` yields a snapshot and then every change once"."""
     views = _final_views(history)
     for node in history.processes.values():
         members: dict[str, int] = {}

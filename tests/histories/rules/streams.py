@@ -32,7 +32,7 @@ class Read:
 
 
 def wrong_stream_entries(history: History, outages: Outages) -> Violations:
-    """Enforces "A reader gets every entry after its cursor, once and in order, or an error."."""
+    """Enforces "A reader gets every entry after its cursor, once and in order, or an error"."""
     for read in _reads(history):
         stream, first = read.began.stream, read.began.first_index
         expected = [(stream, first + offset) for offset in range(len(read.entries))]
@@ -41,7 +41,7 @@ def wrong_stream_entries(history: History, outages: Outages) -> Violations:
 
 
 def false_stream_end(history: History, outages: Outages) -> Violations:
-    """Enforces guide/streams.md: "An incomplete stream never looks finished."."""
+    """Enforces guide/streams.md: "An incomplete stream never looks finished"."""
     for read in _reads(history):
         if read.ended and read.ended.reason == "finished":
             ending, count = read.ending, read.began.first_index + len(read.entries)
