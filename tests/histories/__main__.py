@@ -6,6 +6,7 @@ Exit 0: every rule holds in every run. 1: one does not, and the history of that 
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import sys
 import tempfile
@@ -59,7 +60,8 @@ def _run(plan: Plan, parent: Path, keep: bool) -> tuple[bool, str]:
         verdict = judge(records.load(directory))
     except Exception:  # noqa: BLE001 - the other runs continue
         (directory / "error.txt").write_text(traceback.format_exc())
-        return False, f"{plan.transport} seed {plan.seed}: ERROR, see {directory}/error.txt"
+        load = f"the load average is {os.getloadavg()[0]:.0f}"  # a starved process may not start
+        return False, f"{plan.transport} seed {plan.seed}: ERROR; {load}; {directory}/error.txt"
     if not verdict.violations and not keep:
         shutil.rmtree(directory)
         return True, verdict.summary()

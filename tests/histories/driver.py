@@ -207,6 +207,7 @@ class _Driver:
         process = self._hosts[host]
         try:
             await process.ask(last_command, patience_s=PATIENCE_S)
+            process.proxy.refuse()  # as the closed node does, although its process still runs
             await process.close()
         except (AssertionError, TimeoutError) as error:
             self._record(records.Crashed(self._names[host], str(error) or "it does not exit"))
