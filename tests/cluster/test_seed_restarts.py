@@ -67,6 +67,7 @@ async def test_node_that_starts_after_the_seed_gets_no_earlier_message(monkeypat
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     async with Node(endpoint, seeds=[endpoint]) as seed:
         await seed.publish("room", "earlier")
+        await seed.flush()  # a message gets its time when its batch is sealed
         process = runtime.this_process()
         process = replace(process, started_ms=process.started_ms + 1)
         monkeypatch.setattr(runtime, "this_process", lambda: process)

@@ -106,6 +106,26 @@ def test_restarted_seed_misses_nothing_after_subscribe_or_publish(outage_s, monk
     assert [slot.gaps_at for slot in world.slots] == [[], [], []]
 
 
+@pytest.mark.parametrize("alone", [True, False])
+@pytest.mark.parametrize("cut_s", [4, 30])
+def test_first_message_of_a_seed_that_restarts_behind_a_partition(cut_s, alone):
+    world = OneSeed(1, nodes=2, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.goodbye(0)
+    world.run_for(1)
+    world.restart(0)
+    world.partition([0] if alone else [0, world.add_node()])
+    world.run_for(3)
+    world.publish(0, "news", b"first")
+    world.run_for(cut_s - 3)
+    world.heal()
+    world.run_for(20)
+    seed, subscriber = world.slots[:2]
+    outcome = received(world, 1), subscriber.gaps_at, seed.losses
+    assert outcome == (([b"first"], [], []) if alone else ([], [0], [subscriber.engine.me]))
+
+
 def test_seed_does_not_wait_once_another_seed_has_introduced_it():
     world = World(1, nodes=3, settle=True)
     world.goodbye(0)
