@@ -302,6 +302,20 @@ async def test_loop_that_publishes_until_closed_leaves_time_for_the_flush(caplog
     assert "1 loop(s) still worked, with 2 unread message(s)" in caplog.text
 
 
+@pytest.mark.parametrize("read", [0, 2, 5])
+@async_test
+async def test_jobs_that_get_has_not_read_are_logged_and_stay_readable(read, caplog):
+    async with backlog(5) as (_, _, worker, jobs):
+        for job in range(read):
+            assert (await jobs.get(timeout=WAIT_S)).data == job
+        await worker.drain(timeout=FOR_EVER_S)
+        assert [(await jobs.get()).data for _ in range(read, 5)] == [*range(read, 5)]
+        with pytest.raises(ClosedError):
+            await jobs.get()
+    warnings = [text.partition(",")[0] for text in caplog.messages if "unread" in text]
+    assert warnings == ([f"n1: drain left {5 - read} accepted job(s) unread"] if read < 5 else [])
+
+
 @async_test
 async def test_drain_in_the_background_can_be_repeated_and_awaited():
     async def work():

@@ -1,0 +1,113 @@
+"""What a node reports and delivers when it starts, publishes or ends without its broker."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from crdtpubsub import DrainError, Node, Outcome
+from tests.support.brokers import brokered
+from tests.support.coroutines import async_test
+from tests.support.lines import Line
+from tests.support.nodes import WAIT_S, joined, until
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.net
+
+ENDS = pytest.mark.parametrize("end", ["flush", "drain"])
+
+
+@asynccontextmanager
+async def cut_off(broker):
+    """Yield a new node, and its line to the broker, which refuses connections until `listen`."""
+    line = Line(broker.port)
+    line.port = free_port()
+    try:
+        async with Node(broker=f"{broker.kind}://127.0.0.1:{line.port}") as node:
+            yield node, line
+    finally:
+        await line.close()
+
+
+@ENDS
+@async_test
+async def test_wait_for_delivery_fails_until_the_broker_is_reached(broker, end):
+    async with brokered(broker.url) as (reader,):
+        client = await joined(reader, "reader", "room")
+        async with cut_off(broker) as (script, line):
+            await script.flush(timeout=0.1)  # nothing is owed yet
+            for number in range(2):
+                await script.publish("room", number)
+            with pytest.raises(DrainError) as raised:
+                await getattr(script, end)(timeout=0.3)
+            ((name, count),) = raised.value.publications.values()
+            assert (str(line.port) in name, count, client.pending) == (True, 2, 0)
+            if end == "flush":
+                await line.listen()
+                await script.flush(timeout=3 * WAIT_S)
+                assert [x.data for x in await client.get_many(timeout=0)] == [0, 1]
+
+
+@ENDS
+@async_test
+async def test_wait_for_delivery_includes_a_message_whose_confirmation_timed_out(broker, end):
+    async with brokered(broker.url, broker.url) as (node, reader):
+        client = await joined(reader, "reader", "room")
+        broker.kill()
+        await until(lambda: not node.connected)
+        receipt = await node.publish("room", "paid", confirm=0.1)
+        assert receipt.owners == {reader.id: Outcome.UNKNOWN}
+        with pytest.raises(DrainError) as raised:
+            await getattr(node, end)(timeout=0.3)
+        assert raised.value.publications == {reader.id: (reader.name, 1)}
+        if end == "flush":
+            broker.start()
+            await node.flush(timeout=3 * WAIT_S)
+            assert [x.data for x in await client.get_many(timeout=0)] == ["paid"]
+            await node.drain(timeout=WAIT_S)
+
+
+@async_test
+async def test_jobs_expire_during_an_outage(broker):
+    async with (
+        brokered(broker.url, broker.url) as (node, worker),
+        worker.subscribe("jobs", queue="workers") as jobs,
+    ):
+        await node.wait_for("jobs", timeout=WAIT_S)
+        for _ in range(2):  # a probe may be the first frame of an outage, instead of a job
+            await node.flush()
+            broker.kill()
+            await until(lambda: not node.connected)
+            for job in range(3):
+                await node.publish("jobs", job, max_age_s=0.1)
+            await node.publish("jobs", "durable", max_age_s=600)
+            await asyncio.sleep(0.3)
+            broker.start()
+            job = await jobs.get(timeout=3 * WAIT_S)
+            assert (job.data, job.age_s >= 0.25) == ("durable", True)
+
+
+@async_test
+async def test_node_that_started_without_its_broker_loses_nothing_after_its_last_gap(broker):
+    sent, gaps, received = [], [], []
+
+    async def publish():
+        while not (gaps and len(received) > 20):
+            sent.append(len(sent))
+            await publisher.publish("room", sent[-1])
+            await asyncio.sleep(0.001)
+        await publisher.publish("room", "end")
+
+    async with (
+        brokered(broker.url, broker.url) as (publisher, _),
+        cut_off(broker) as (node, line),
+        node.subscribe("room", on_gap=lambda: gaps.append(len(sent))) as room,
+        asyncio.timeout(3 * WAIT_S),
+        asyncio.TaskGroup() as tasks,
+    ):
+        tasks.create_task(publish())
+        await line.listen()
+        while (data := (await room.get()).data) != "end":
+            received.append(data)
+    assert received == sent[received[0] :]
+    assert received[0] <= gaps[-1]
