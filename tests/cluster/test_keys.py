@@ -63,22 +63,22 @@ def test_commands_send_to_the_owner() -> None:
 def test_workers_of_earlier_releases_get_their_keys(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    releases = [unpack_release(commit, tmp_path_factory) for commit in RELEASES]
     with ExitStack() as stack:
         processes, seeds = {}, []
-        for name, package in zip("xyz", releases, strict=True):
+        for name in RELEASES:
+            package = unpack_release(name, tmp_path_factory)
             processes[name] = Worker(package, port := free_port(), name, seeds, WORKERS)
             stack.callback(processes[name].kill)
             assert processes[name].answer() == "ready"
             seeds.append(f"tcp://127.0.0.1:{port}")
         node = stack.enter_context(SyncNode(BIND, seeds=seeds))
-        for key in range(90):
+        for key in range(200):
             node.publish("jobs", key, key=key)
         members = node.members("jobs")
-        assert len(members) == 6
+        assert len(members) == 2 * len(RELEASES)
         for member in members:
-            process = processes[member.id[0]]
-            keys = [key for key in range(90) if owner(node, "jobs", key) == member]
+            process = processes[member.id.partition("-")[0]]
+            keys = [key for key in range(200) if owner(node, "jobs", key) == member]
             assert process.ask(member.id, len(keys)) == keys
             process.send_command(member.id, 1)
             assert node.request("jobs", 0, key=keys[0], timeout=WAIT_S).data == member.id

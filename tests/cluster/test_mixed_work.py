@@ -2,94 +2,90 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Final
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 
-from tests.cluster.test_upgrade import Worker
+from tests.cluster.remote import Remote, network
+from tests.support.brokers import KINDS
 from tests.support.nodes import wait_until
-from tests.support.ports import free_port
-from tests.support.releases import RELEASES, RELEASES_0_1, ROOT, unpack_release
+from tests.support.releases import (
+    RELEASES,
+    RELEASES_0_1,
+    RELEASES_WITH_BROKERS,
+    ROOT,
+    unpack_release,
+)
 
 pytestmark = pytest.mark.net
 
-PROGRAM: Final = """
-import json, sys
-from contextlib import ExitStack
-import crdtpubsub
-from crdtpubsub import *
+SUPPORTED: Final = {"seeds": RELEASES, **dict.fromkeys(KINDS, RELEASES_WITH_BROKERS)}
+"""The releases that support each kind of network."""
 
-def join(channel, **options):
-    clients[channel] = node.client(f"{name}-{channel}", max_pending=100)
-    clients[channel].join(channel, **options)
+LATEST: Final = RELEASES[-1]
 
-def get(channel):
-    return clients[channel].get(timeout=30)
-
-def queued(channel):
-    return [get(channel).data for _ in range(clients[channel].pending)]
-
-def elect(title, **options):
-    elections[title] = running.enter_context(SyncElection(node, title, **options))
-
-port, name, seeds = json.loads(sys.argv[1])
-clients, elections = {}, {}
-if hasattr(crdtpubsub, "RemoteError"):  # since 0.2.0
-    from crdtpubsub.coordination import SyncElection, owner, request_all
-with SyncNode(f"tcp://127.0.0.1:{port}", name=name, seeds=seeds) as node, ExitStack() as running:
-    print(json.dumps(crdtpubsub.__file__), flush=True)
-    for line in sys.stdin:
-        try:
-            result = eval(*json.loads(line))
-        except CrdtPubSubError as error:
-            result = f"{type(error).__name__}: {error}"
-        print(json.dumps(result), flush=True)
-"""
-"""Evaluates each command, and prints its value."""
-
-Pair = tuple[Worker, Worker]
+Pair = tuple[Remote, Remote]
+Clusters = Callable[[str], tuple[dict[str, Remote], dict[str, Any]]]
 
 
 @pytest.fixture(scope="module")
-def processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Worker]]:
-    """One cluster with a node of each release, and one of this code."""
-    packages = {commit: unpack_release(commit, tmp_path_factory) for commit in RELEASES}
-    packages["current"] = ROOT
-    ports = {name: free_port() for name in packages}
-    seeds = [f"tcp://127.0.0.1:{port}" for port in ports.values()]
-    with ExitStack() as stack:
-        started = {}
-        for name, package in packages.items():
-            started[name] = Worker(package, ports[name], name, seeds, PROGRAM)
-            stack.callback(started[name].kill)
-        for name, package in packages.items():
-            assert started[name].answer() == str(package / "crdtpubsub" / "__init__.py")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    released = {commit: unpack_release(commit, tmp_path_factory) for commit in RELEASES}
+    return {**released, "current": ROOT}
+
+
+@pytest.fixture(scope="module")
+def cluster(packages: dict[str, Path]) -> Iterator[Clusters]:
+    """One cluster for each kind of network, with a node of each release and one of this code."""
+
+    @cache
+    def start(kind: str) -> tuple[dict[str, Remote], dict[str, Any]]:
+        first, others = stack.enter_context(network(kind))
+        names = (*SUPPORTED[kind], "current")
+        started = {name: stack.enter_context(Remote(name, packages[name])) for name in names}
+        for name, process in started.items():
+            process.start(**(first if name == names[0] else others))
         linked = "sum(peer.linked for peer in node.peers())"
-        wait_until(lambda: {x.ask(linked) for x in started.values()} == {len(RELEASES)}, timeout=60)
-        yield started
+        wait_until(
+            lambda: {x.ask(linked) for x in started.values()} == {len(names) - 1}, timeout=60
+        )
+        return started, others
+
+    with ExitStack() as stack:
+        yield start
 
 
 @pytest.fixture
-def pair(request: pytest.FixtureRequest, processes: dict[str, Worker]) -> Pair:
+def pair(request: pytest.FixtureRequest, cluster: Clusters) -> Pair:
     """Two processes, whose variable `channel` is a name that no other test uses."""
-    sender, receiver = (processes[name] for name in request.param)
+    kind, *names = request.param
+    processes, _ = cluster(kind)
+    sender, receiver = (processes[name] for name in names)
     for process in (sender, receiver):
         process.ask(f"(channel := {request.node.name!r})")
     return sender, receiver
 
 
 def both_directions(releases: tuple[str, ...]) -> pytest.MarkDecorator:
-    pairs = [pair for old in releases for pair in ((old, "current"), ("current", old))]
-    return pytest.mark.parametrize("pair", pairs, ids="-to-".join, indirect=True)
+    pairs = [
+        pytest.param((kind, sender, receiver), id=f"{kind}-{sender}-to-{receiver}")
+        for kind, supported in SUPPORTED.items()
+        for old in releases
+        if old in supported
+        for sender, receiver in ((old, "current"), ("current", old))
+    ]
+    return pytest.mark.parametrize("pair", pairs, indirect=True)
 
 
 all_releases: Final = both_directions(RELEASES)
 since_0_2: Final = both_directions(RELEASES[len(RELEASES_0_1) :])
 
 
-def join(pair: Pair, *members: Worker, queue: str | None = None) -> None:
+def join(pair: Pair, *members: Remote, queue: str | None = None) -> None:
     for member in members:
         assert member.ask(f"join(channel, queue={queue!r})") is None
     count = len(members)
@@ -184,7 +180,7 @@ def test_keys_go_to_the_owner_that_the_other_version_computes(pair: Pair) -> Non
 
 @since_0_2
 def test_leadership_passes_to_the_other_version(pair: Pair) -> None:
-    def follows(follower: Worker, leader: Worker) -> None:
+    def follows(follower: Remote, leader: Remote) -> None:
         assert leader.ask("elections[channel].won(timeout=30)") is None
         assert follower.ask("elect(channel)") is None
         seen = "getattr(elections[channel].leader, 'node', None)"
@@ -203,3 +199,73 @@ def test_quorum_counts_the_vote_of_the_other_version(pair: Pair) -> None:
     for process in pair:
         assert process.ask("elect(channel, quorum=2)") is None
     wait_until(lambda: {x.ask("elections[channel].is_leader") for x in pair} == {0, 1}, timeout=30)
+
+
+# ---------------------------------------------------------------- nodes that have just started
+
+CALLS: Final = {
+    "broadcast": "node.publish('room', 'broadcast')",
+    "job": "node.publish('jobs', 'job')",
+    "keyed job": "node.publish('jobs', 'keyed job', key=1)",
+    "request": "node.request('jobs', 'request', timeout=30)",
+}
+
+each_seed: Final = pytest.mark.parametrize(
+    ("kind", "seed"), [("seeds", LATEST), ("seeds", "current"), *[(x, None) for x in KINDS]]
+)
+
+
+@each_seed
+@pytest.mark.parametrize(("sender", "receiver"), [(LATEST, "current"), ("current", LATEST)])
+def test_first_messages_of_a_script_arrive(
+    kind: str,
+    seed: str | None,
+    sender: str,
+    receiver: str,
+    cluster: Clusters,
+    packages: dict[str, Path],
+) -> None:
+    """Each kind of message is the first once."""
+    processes, options = cluster(kind)
+    worker, names = processes[receiver], [*CALLS]
+    if seed:
+        options = {**options, "seeds": [processes[seed].ask("node.endpoint")]}
+    worker.run("work(node)")
+    try:
+        with Remote("script", packages[sender]) as script:
+            for first in range(len(names)):
+                sent = names[first:] + names[:first]
+                calls = ", ".join([CALLS[name] for name in sent])
+                script.send_command(f"[start(**{options}), {calls}, node.flush(), stop()][-1]")
+                received = worker.read(len(sent))
+                assert (script.answer(), worker.ask("worker.pending")) == (None, 0)
+                if sender == "9c7f0c5":  # its first broadcasts may overtake its first jobs
+                    received.sort(key=sent.index)
+                assert received == sent
+    finally:
+        worker.run("worker.close()")
+
+
+@each_seed
+def test_releases_that_start_together_form_one_cluster(
+    kind: str, seed: str | None, packages: dict[str, Path]
+) -> None:
+    names = [*SUPPORTED[kind], "current"]
+    with network(kind) as (first, others), ExitStack() as stack:
+        processes = [stack.enter_context(Remote(name, packages[name])) for name in names]
+        for process in processes:
+            options = first if process.name == seed else others
+            process.send_command(f"start(**{options}) or join('all')")
+        for process in processes:
+            assert process.answer() is None
+            process.send_command(f"len(node.wait_for('all', {len(names)}, timeout=30))")
+        assert [process.answer() for process in processes] == [len(names)] * len(names)
+        for process in processes:
+            assert process.ask("node.publish('all', name, confirm=30).members") == len(names)
+        assert [process.ask("queued('all')") for process in processes] == [names] * len(names)
+        latest = processes[-2:]
+        for sender, worker in (latest, latest[::-1]):
+            worker.run("work(node)")
+            sender.send_command(f"[{', '.join(CALLS.values())}, node.flush()][-1]")
+            assert (worker.read(len(CALLS)), sender.answer()) == ([*CALLS], None)
+            worker.run("worker.close() or node.synced(timeout=30)")

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from decimal import Decimal
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
 from tests.support.internals import engine_of
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES, unpack_release
+from tests.support.releases import RELEASES, RELEASES_0_1, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -132,7 +133,14 @@ def seeds(released: Path, workers: list[Worker]) -> list[str]:
 @pytest.mark.parametrize(
     "back", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["upgrade", "downgrade"]
 )
-@pytest.mark.parametrize("commit", [RELEASES[0], RELEASES[-1]])
+@pytest.mark.parametrize(
+    "commit",
+    [
+        RELEASES[0],
+        *[pytest.param(x, marks=pytest.mark.nightly) for x in RELEASES[2:-1]],
+        RELEASES[-1],
+    ],
+)
 def test_a_rolling_upgrade_loses_no_member_and_no_message(
     commit: str, workers: list[Worker], back: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -361,7 +369,11 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
 
 @pytest.mark.parametrize(
     ("upgraded", "commit"),
-    [("sharded", "87ef7b9"), ("full", "a6a80e1"), ("sharded", "c2cf8e1"), ("full", "c2cf8e1")],
+    [
+        ("sharded", "87ef7b9"),
+        ("full", "a6a80e1"),
+        *product(["sharded", "full"], RELEASES[len(RELEASES_0_1) :]),
+    ],
 )
 def test_full_node_deletes_a_channel_on_sharded_nodes(
     upgraded: str, commit: str, workers: list[Worker], tmp_path_factory: pytest.TempPathFactory

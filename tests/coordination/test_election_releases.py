@@ -9,15 +9,14 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.cluster.test_mixed_work import PROGRAM
-from tests.cluster.test_upgrade import Worker
+from tests.cluster.remote import Remote
 from tests.support.nodes import wait_until
 from tests.support.ports import free_port
 from tests.support.releases import ROOT, unpack_release
 
 pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
-Start = Callable[[str], Worker]
+Start = Callable[[str], Remote]
 LEADS = "elections['cron'].is_leader"
 ROLES = "sorted(member.meta[0] for member in node.members('election:cron'))"
 
@@ -28,12 +27,11 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
     packages = {"old": unpack_release("c2cf8e1", tmp_path_factory), "new": ROOT}
     seeds: list[str] = []
 
-    def start(version: str) -> Worker:
+    def start(version: str) -> Remote:
         port = free_port()
         seeds.append(f"tcp://127.0.0.1:{port}")
-        worker = Worker(packages[version], port, f"{version}-{port}", seeds, PROGRAM)
-        stack.callback(worker.kill)
-        assert worker.answer() == str(packages[version] / "crdtpubsub" / "__init__.py")
+        worker = stack.enter_context(Remote(f"{version}-{port}", packages[version]))
+        worker.start(bind=seeds[-1], seeds=seeds)
         assert worker.ask("elect('cron'" + (", grace_s=600)" if version == "new" else ")")) is None
         return worker
 
@@ -41,8 +39,8 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
         yield start
 
 
-def start_in_turn(start: Start, *versions: str) -> list[Worker]:
-    workers: list[Worker] = []
+def start_in_turn(start: Start, *versions: str) -> list[Remote]:
+    workers: list[Remote] = []
     for version in versions:
         workers.append(start(version))
         roles = ["leading"] + ["standby"] * (len(workers) - 1)

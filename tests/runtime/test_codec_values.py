@@ -22,7 +22,7 @@ from hypothesis.extra import numpy as arrays
 
 from crdtpubsub import Codec, PayloadError, SyncNode
 from crdtpubsub.wire.payload import pack, unpack
-from tests.support.releases import unpack_release
+from tests.support.releases import RELEASES, unpack_release
 from tests.support.strategies import plain_data
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -318,7 +318,7 @@ def test_merged_metadata_keeps_typed_values_and_plain_dicts_apart() -> None:
         assert client.meta("room") == {"day": day, "plain": plain, "more": [day, plain]}
 
 
-@pytest.mark.parametrize("commit", ["a6a80e1", "c2cf8e1"])
+@pytest.mark.parametrize("commit", RELEASES[1:])
 def test_release_and_this_code_read_each_other(commit, tmp_path_factory, monkeypatch) -> None:
     path = unpack_release(commit, tmp_path_factory) / "crdtpubsub" / "codec.py"
     spec = importlib.util.spec_from_file_location("released_codec", path)

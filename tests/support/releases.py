@@ -11,7 +11,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES_0_1 = ("87ef7b9", "a6a80e1")
-RELEASES = (*RELEASES_0_1, "c2cf8e1")
+RELEASES_WITH_BROKERS = ("9c7f0c5",)
+RELEASES = (*RELEASES_0_1, "c2cf8e1", *RELEASES_WITH_BROKERS)
 
 
 def unpack_release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
