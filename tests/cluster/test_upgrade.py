@@ -133,14 +133,7 @@ def seeds(released: Path, workers: list[Worker]) -> list[str]:
 @pytest.mark.parametrize(
     "back", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["upgrade", "downgrade"]
 )
-@pytest.mark.parametrize(
-    "commit",
-    [
-        RELEASES[0],
-        *[pytest.param(x, marks=pytest.mark.nightly) for x in RELEASES[2:-1]],
-        RELEASES[-1],
-    ],
-)
+@pytest.mark.parametrize("commit", [RELEASES[0], *RELEASES[len(RELEASES_0_1) :]])
 def test_a_rolling_upgrade_loses_no_member_and_no_message(
     commit: str, workers: list[Worker], back: bool, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
