@@ -181,6 +181,7 @@ class Process(NoClients):
         self.links: dict[str, Link] = {}
         self.answered: set[NodeId] = set()  # peers that answered, directly or through a relay
         self.delivered: list[tuple[str, str, bytes]] = []  # (client, channel, payload)
+        self.ages: dict[bytes, tuple[float, int]] = {}  # by payload: arrival time, and age in ms
         self.routed: list[tuple[Envelope, bytes, tuple[str, ...]]] = []  # unconfirmed, and to whom
         self.replies: list[tuple[int, bytes]] = []  # with the length of `delivered` at the time
         self.losses: list[NodeId] = []  # the receiver of each publication reported as lost
@@ -542,15 +543,16 @@ class Process(NoClients):
                     self.world.close(gone)
 
     def deliver(self, sender: NodeId, batch: Batch, segment: Segment, age_ms: int) -> None:
-        del sender, age_ms
+        del sender
         envelope, start, end, clients = segment
         for payload in batch.payloads[start:end]:
+            self.ages[payload] = self.world.now, age_ms
             self._record(envelope.channel, envelope.group, clients, payload)
 
     def offer(
         self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
     ) -> tuple[int, int]:
-        del age_ms
+        self.ages[row[1]] = self.world.now, age_ms
         envelope, free = row[0], tuple([client for client in clients if client not in self.full])
         if free and envelope.kind == REQUEST:
             self.asked.append((sender, row))
