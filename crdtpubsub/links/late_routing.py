@@ -10,7 +10,7 @@ That covers the replay log, a scope that was just opened, and a new channel in a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from math import inf
 from typing import Final
@@ -130,11 +130,14 @@ class LateRouting:
         return [*takewhile(is_routable, held.unrouted)]
 
     def _groups_due(self, entry: Unrouted, node_ids: Iterable[NodeId]) -> list[str]:
-        audience, groups = entry.audience, {*entry.audience.promised}
+        return sorted((self._groups_of(entry, node_ids) | entry.audience.promised) - entry.served)
+
+    def _groups_of(self, entry: Unrouted, node_ids: Iterable[NodeId]) -> set[str]:
+        audience, groups = entry.audience, set[str]()
         if (state := self._scopes.get(audience.scope)) is not None:
             for node_id in node_ids:
                 groups.update(state.members.grouped(node_id, audience.channel).values())
-        return sorted(groups - entry.served)
+        return groups
 
     def _route(self, routable: dict[NodeId, list[Unrouted]]) -> None:
         """Replace these entries. Each job goes to a node that has the entry, if possible."""
@@ -143,8 +146,11 @@ class LateRouting:
             for entry in entries:
                 receivers.setdefault(entry, []).append(node_id)
         successors: dict[NodeId, dict[Entry, list[Entry]]] = {x: {} for x in routable}
+        blocked = self._blocked(routable)
         for entry in sorted(receivers, key=lambda entry: entry.since):
-            for node_id, routed in self._successors(entry, receivers[entry]):
+            for node_id, routed in self._successors(
+                entry, receivers[entry], blocked.get(entry, ())
+            ):
                 successors[node_id][entry] = routed
         for node_id, replaced in successors.items():
             held = self._sender.held[node_id]
@@ -153,10 +159,22 @@ class LateRouting:
             if replaced or (held.linked and not held.unrouted):
                 self._sender.resume(node_id)
 
+    def _blocked(self, routable: dict[NodeId, list[Unrouted]]) -> dict[Unrouted, list[NodeId]]:
+        """Return the visible nodes that keep an entry with promised jobs, while others route it."""
+        entries = [entry for entries in routable.values() for entry in entries]
+        blocked: dict[Unrouted, list[NodeId]] = {x: [] for x in entries if x.audience.promised}
+        for node_id in filter(self._engine.is_visible, routable) if blocked else ():
+            staying = {*self._sender.held[node_id].unrouted}.difference(routable[node_id])
+            for entry in staying & blocked.keys():
+                blocked[entry].append(node_id)
+        return blocked
+
     def _successors(
-        self, entry: Unrouted, node_ids: list[NodeId]
+        self, entry: Unrouted, node_ids: list[NodeId], blocked: Sequence[NodeId]
     ) -> Iterator[tuple[NodeId, list[Entry]]]:
-        groups = self._groups_due(entry, node_ids)
+        # A job that went to a blocked worker now would join the end of its queue, out of order.
+        later = self._groups_of(entry, blocked) - self._groups_of(entry, node_ids)
+        groups = [group for group in self._groups_due(entry, node_ids) if group not in later]
         entry.served = entry.served.union(groups)
         is_closed = entry.audience.scope not in self._scopes
         if groups and not is_closed:
@@ -186,9 +204,9 @@ class LateRouting:
                 members = [*jobs.candidates(job_row, group)]
                 if member := next((member for member in members if member[1] in rows), None):
                     rows[member[1]].append(jobs.assign(job_row, group, member))
-                elif not jobs.forward(job_row, group, entry.since, batch.after) and (
-                    members or group in audience.promised
-                ):
+                elif jobs.forward(job_row, group, entry.since, batch.after):
+                    self._engine.counters["jobs_rerouted"] += 1
+                elif members or group in audience.promised:
                     stream = self._sender.sent.stream(node_ids[0])
                     self._sender.sent.lose(stream, unsent=[stand_in(1, entry.since)])
         for node_id, theirs in rows.items():

@@ -1,0 +1,63 @@
+"""What a new node may conclude while it has not heard from all others."""
+
+from operator import methodcaller
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.broker import BrokerWorld
+from tests.sim.test_subscribing import begin, received
+
+
+class OneSeed(World):
+    seed_index = 0
+
+    def _seeds(self):
+        return (self._endpoint(self.seed_index),)
+
+
+def list_when_complete(world, i):
+    """Follow a room in a sharded scope, and return the first list that counts as complete."""
+    world.open_scope(i, "chat", sharded=True)
+    world.slots[i].feed(methodcaller("follow", "chat", "room"))
+    until = world.now + 20
+    while not world.slots[i].engine.replication.followed("chat", "room"):
+        assert world.now < until
+        world.run_for(0.0002)
+    return world.members(i, "room", scope="chat")
+
+
+def with_member(world):
+    world.open_scope(0, "chat")
+    world.join(0, "room", scope="chat")
+    world.run_for(3.0)
+    return world
+
+
+def flush_lasts_until_node_0_resumes(world, new):
+    world.publish(new, "news", b"first")
+    backlog = world.slots[new].dispatcher.backlog(later=False)
+    for _ in range(12):
+        world.run_for(0.5)
+        assert not backlog.is_settled()
+    world.resume(0)
+    world.run_until(backlog.is_settled, within=3.0)
+    assert (received(world, 0), backlog.missing()) == ([b"first"], {})
+
+
+def test_node_without_workers_does_not_release_a_job_out_of_order():
+    world = OneSeed(1, nodes=2)
+    world.join(0, "jobs", group="pack")
+    world.join(0, "both", group="pack")
+    world.join(0, "both", "reader")
+    world.pause(1)
+    world.run_for(0.01)
+    publisher = world.slots[world.add_node()]
+    publisher.publish(Outgoing("default", "jobs", b"0"))
+    world.run_for(0.05)
+    publisher.publish(Outgoing("default", "jobs", b"1"), Outgoing("default", "both", b"2"))
+    world.resume(1)
+    world.run_for(3.0)
+    assert received(world, 0) == [b"0", b"1", b"2", b"2"]
