@@ -36,6 +36,11 @@ def with_member(world):
     return world
 
 
+def test_sharded_list_waits_for_the_members_of_a_full_node():
+    world = with_member(BrokerWorld(1, 1))
+    assert list_when_complete(world, world.add_node()) == {"client-0@0"}
+
+
 def flush_lasts_until_node_0_resumes(world, new):
     world.publish(new, "news", b"first")
     backlog = world.slots[new].dispatcher.backlog(later=False)
