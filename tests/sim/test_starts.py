@@ -52,6 +52,14 @@ def flush_lasts_until_node_0_resumes(world, new):
     assert (received(world, 0), backlog.missing()) == ([b"first"], {})
 
 
+def test_flush_waits_for_a_paused_node_of_the_roll():
+    world = BrokerWorld(1, 2)
+    world.join(0, "news")
+    world.run_for(3.0)
+    world.pause(0)
+    flush_lasts_until_node_0_resumes(world, world.add_node())
+
+
 def test_node_without_workers_does_not_release_a_job_out_of_order():
     world = OneSeed(1, nodes=2)
     world.join(0, "jobs", group="pack")
