@@ -41,6 +41,13 @@ def test_sharded_list_waits_for_the_members_of_a_full_node():
     assert list_when_complete(world, world.add_node()) == {"client-0@0"}
 
 
+def test_sharded_list_waits_for_the_roll_of_a_broker_that_is_reached_after_resume_s():
+    world = with_member(BrokerWorld(1, 1, config=Config(resume_s=5)))
+    world.evict(new := world.add_node(), 9.0)
+    world.run_for(8.0)
+    assert list_when_complete(world, new) == {"client-0@0"}
+
+
 def flush_lasts_until_node_0_resumes(world, new):
     world.publish(new, "news", b"first")
     backlog = world.slots[new].dispatcher.backlog(later=False)
