@@ -67,6 +67,18 @@ def test_flush_waits_for_a_paused_node_of_the_roll():
     flush_lasts_until_node_0_resumes(world, world.add_node())
 
 
+@pytest.mark.parametrize("chain", [1, 2])
+def test_flush_waits_while_the_seed_waits_for_its_own_seed(chain):
+    world = OneSeed(1, nodes=1)
+    world.join(0, "news")
+    world.run_for(3.0)
+    world.pause(0)
+    for _ in range(chain):
+        world.seed_index = world.add_node()
+        world.run_for(0.6)
+    flush_lasts_until_node_0_resumes(world, world.add_node())
+
+
 def test_node_without_workers_does_not_release_a_job_out_of_order():
     world = OneSeed(1, nodes=2)
     world.join(0, "jobs", group="pack")
