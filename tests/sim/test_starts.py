@@ -36,6 +36,17 @@ def with_member(world):
     return world
 
 
+@pytest.mark.parametrize("start_s", [0.1, 0.15, 0.2, 0.25, 0.3])
+def test_peer_that_is_found_late_in_a_round_is_not_taken_for_hung(start_s):
+    world = OneSeed(1, nodes=2, weather=Weather(delay_s=0.05))
+    waiting = begin(world, 1, "news")
+    world.run_for(start_s)
+    world.add_node()
+    world.run_for(2.0)
+    assert waiting.done
+    assert not world.slots[1].gaps_at
+
+
 def test_sharded_list_waits_for_the_members_of_a_full_node():
     world = with_member(BrokerWorld(1, 1))
     assert list_when_complete(world, world.add_node()) == {"client-0@0"}
