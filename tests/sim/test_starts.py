@@ -104,3 +104,20 @@ def test_node_without_workers_does_not_release_a_job_out_of_order():
     world.resume(1)
     world.run_for(3.0)
     assert received(world, 0) == [b"0", b"1", b"2", b"2"]
+
+
+def test_age_includes_a_pause_if_the_sender_was_met_right_after_an_earlier_one():
+    world = World(1, nodes=1)
+    world.join(0, "jobs")
+    world.run_for(3.0)
+    world.pause(0)
+    publisher = world.slots[world.add_node()]
+    world.run_for(2.0)
+    world.resume(0)
+    world.run_for(1.0)
+    world.pause(0)
+    publisher.publish(Outgoing("default", "jobs", b"late", max_age_ms=500))
+    world.run_for(2.0)
+    world.resume(0)
+    _, age_ms = world.slots[0].ages[b"late"]
+    assert age_ms == pytest.approx(2000, abs=50)
