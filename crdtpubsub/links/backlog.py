@@ -79,7 +79,9 @@ class Backlog:
         return counts
 
     def _is_owed(self, entry: Unrouted, node_id: NodeId) -> bool:
-        return self._engine.is_visible(node_id) or entry.is_owed(node_id)
+        """A node that went down during the wait may have a queue group that lacks the job."""
+        was_up = self._engine.is_visible(node_id) or node_id not in self._down
+        return was_up or entry.is_owed(node_id)
 
     def _unfound(self) -> list[str]:
         """Return the nodes that messages are kept for, and that have not answered yet."""

@@ -121,3 +121,17 @@ def test_age_includes_a_pause_if_the_sender_was_met_right_after_an_earlier_one()
     world.resume(0)
     _, age_ms = world.slots[0].ages[b"late"]
     assert age_ms == pytest.approx(2000, abs=50)
+
+
+def test_flush_fails_if_a_worker_with_unknown_groups_goes_down_meanwhile():
+    world = World(1, nodes=3)
+    for i, group in enumerate(("pack", "ship", None)):
+        world.open_scope(i, "work", sharded=True)
+        if group:
+            world.slots[i].feed(methodcaller("join", "work", "jobs", "worker", group))
+    world.run_for(3.0)
+    world.pause(1)
+    world.publish(2, "jobs", b"job", scope="work")
+    backlog = world.slots[2].dispatcher.backlog(later=False)
+    world.run_until(backlog.is_settled, within=20.0)
+    assert (received(world, 0), backlog.missing()) == ([b"job"], {world.slots[1].node: 1})
