@@ -6,14 +6,14 @@ can demand delivery where the worlds of `sim/script.py` must accept a reported l
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from itertools import permutations
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from crdtpubsub.config import Config
+from crdtpubsub.names import NodeId
 from crdtpubsub.sim.broker import BrokerWorld
-from crdtpubsub.sim.faults import Weather
-from crdtpubsub.sim.history import History
+from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import Link, Process
 from crdtpubsub.sim.programs import Programs
 from crdtpubsub.sim.world import World
@@ -31,6 +31,14 @@ class _Mesh(World):
 
     def _seeds(self) -> tuple[str, ...]:
         return (self._endpoint(self.seed_index),)
+
+    def _create(self, index: int, node: NodeId, **options: Any) -> Process:
+        process = super()._create(index, node, **options)
+        if self.now > 1.0:  # after the cold start, each node may become the seed of the next
+            engine = process.engine
+            known = options["seeds"], process.endpoint, engine.handshake.process
+            engine.cluster.discovery.start(*known, fixed_address=True)
+        return process
 
     def dial_later(self, link: Link, seconds: float) -> None:
         is_seed = link.endpoint in link.owner.engine.cluster.seeds
@@ -58,9 +66,10 @@ class _Script:
 
     def episode(self) -> None:
         world, rng = self._world, self._rng
-        self._programs.history = history = History(world, world.now)
+        self._programs.begin_episode()
+        history = self._programs.history
         special = self._stop_broker if isinstance(world, BrokerWorld) else self._restart_seed
-        faults: list[Callable[[], float]] = [self._pause, self._pause, self._kill, special, special]
+        faults = [self._pause, self._pause, self._disconnect, self._kill, special, special]
         history.has_fault = rng.random() < 0.85
         seconds = rng.choice(faults)() if history.has_fault else 0.0
         history.exceeds_resume_s = seconds + _RECONNECT_S > world.config.resume_s
@@ -69,23 +78,31 @@ class _Script:
 
     def _act(self, seconds: float, newcomers: int) -> None:
         """Start nodes and programs at random times, half of them at once."""
-        world, rng = self._world, self._rng
+        world, rng, history = self._world, self._rng, self._programs.history
         for action in [self._add_node] * newcomers + [self._run_program] * 8:
             world.later(rng.random() * rng.choice((0.05, seconds)), action)
+        answering = rng.choice((0.02, 0.3))
         for _ in range(int(seconds / 0.25) + 1):
             world.run_for(0.25)
-            self._programs.answer()
+            self._programs.answer(answering)
+            history.were_hidden |= history.hidden()
 
     def _settle(self) -> None:
         world, programs = self._world, self._programs
-        for step in range(60):
+        steps_left = 4  # for late calls of `on_gap`
+        for _ in range(60):
             world.run_for(0.5)
-            programs.answer()
-            is_starting = any(x.engine.cluster.discovering for x in world.running())
-            if step > 2 and not (programs.active or is_starting or programs.history.unfinished()):
+            programs.answer(1.0)
+            steps_left -= self._is_formed() and not programs.active
+            if steps_left <= 0 and not programs.history.unfinished():
                 break
         world.run_until_quiet()
         programs.history.check()
+
+    def _is_formed(self) -> bool:
+        running = self._world.running()
+        is_linked = all(a.engine.link_of(b.node) for a, b in permutations(running, 2))
+        return is_linked and not any(x.engine.cluster.discovering for x in running)
 
     # ---------------------------------------------------------------- nodes and programs
 
@@ -108,8 +125,10 @@ class _Script:
             old = {x for x in world.running() if x not in history.new}
             if world.now < world.down_until or old - {*world.subscribed.values()}:
                 history.cut_off.add(process)
-        elif not world.slots[0].running or world.slots[_seed_of(world)] in history.cut_off:
-            history.cut_off.add(process)
+        elif isinstance(world, _Mesh):
+            seed = world.slots[world.seed_index]
+            if not seed.running or seed in history.cut_off:
+                history.cut_off.add(process)
         # `subscribe` does not cover the publishers behind a seed that refuses connections.
         is_covered = isinstance(world, BrokerWorld) or process not in history.cut_off
         self._programs.start(process, lambda: is_covered or not process.engine.cluster.discovering)
@@ -118,13 +137,13 @@ class _Script:
 
     def _pause(self) -> float:
         world, rng, programs = self._world, self._rng, self._programs
-        running, seconds = world.running(), rng.choice((0.3, 3.0, 9.0, 16.0))
+        running, seconds = world.running(), rng.choice((0.3, 3.0, 9.0, 16.0, 16.0))
         paused = rng.choice((running, *[rng.sample(running, 1)] * 2))
 
         def resume(process: Process) -> None:
-            world.resume(process.index, frames_first=rng.random() < 0.5)
-            for _ in range(3):
+            for _ in range(3):  # a caller's thread may run before the I/O thread
                 programs.ask(process)
+            world.resume(process.index, frames_first=rng.random() < 0.5)
 
         for process in paused:
             programs.ask(process)
@@ -132,13 +151,22 @@ class _Script:
             world.later(seconds, resume, process)
         return seconds
 
+    def _disconnect(self) -> float:
+        world, seconds = self._world, self._rng.choice((0.2, 1.0, 9.0))
+        index = self._rng.choice(world.running()).index
+        if isinstance(world, BrokerWorld):
+            world.evict(index, seconds)
+        else:
+            world.partition(index, mode=CutMode.BREAK)
+            world.later(seconds, world.heal)
+        return seconds
+
     def _kill(self) -> float:
         world, rng = self._world, self._rng
         if len(running := world.running()) > 2:
             self._programs.history.has_kill = True
             world.crash(rng.choice(running[1:]).index)
-            if rng.random() < 0.5:
-                self._programs.run(running[0], self._programs.update_users(running[0]))
+            self._programs.run(running[0], self._programs.update_users(running[0]))
         return 0.0
 
     def _restart_seed(self) -> float:
@@ -162,10 +190,6 @@ class _Script:
         return seconds
 
 
-def _seed_of(world: World) -> int:
-    return world.seed_index if isinstance(world, _Mesh) else 0
-
-
 def run_edges(seed: int, *, trace: bool = False) -> World:
     """Run a random simulation: in a mesh for an even seed, and behind a broker for an odd one.
 
@@ -173,9 +197,10 @@ def run_edges(seed: int, *, trace: bool = False) -> World:
         Violation: a guarantee was broken.
     """
     rng = Random(f"edges {seed}")
-    drawn = Weather.draw(rng)
-    weather = Weather(drawn.delay_s, drawn.jitter_s)
-    config = Config(resume_s=rng.choice((5.0, 60.0, 60.0)))
+    # Frames take up to 50 ms. On slower links, a new node's `subscribe` skips healthy peers.
+    drawn, hops = Weather.draw(rng), 1 + seed % 2
+    weather = Weather(drawn.delay_s / hops, drawn.jitter_s / hops)
+    config = Config(resume_s=rng.choice((5.0, 60.0)))
     world = (_Mesh, _Brokered)[seed % 2](seed, 0, weather=weather, config=config, trace=trace)
     script = _Script(world, rng)
     script.cold_start()

@@ -30,9 +30,10 @@ class Call:
     message: Outgoing
     at: float
     audience: list[Subscription]  # whose `subscribe` had returned
+    down: set[Process]
     losses: int  # that the node had reported before
     result: Receipt | Ticket | PendingRequest | None = None
-    abandoned: bool = False  # its scope was closed before all workers had answered
+    abandoned: bool = False  # its scope was closed before all nodes had answered
 
     def __str__(self) -> str:
         return f"{self.message.payload.decode()} of node {self.process.index}"
@@ -65,6 +66,7 @@ class History:
     exceeds_resume_s: bool = False  # messages may be lost, but not silently
     has_kill: bool = False  # jobs may be lost with their worker, but not silently
     new: set[Process] = field(default_factory=set)  # these may skip a peer in `subscribe`
+    were_hidden: set[Process] = field(default_factory=set)
     cut_off: set[Process] = field(default_factory=set)  # started without their seed or broker
 
     def _fail(self, text: str) -> NoReturn:
@@ -85,6 +87,17 @@ class History:
         running, hidden = self.world.running(), self.world.checks.hidden
         return {x for x in running if any(x.node in hidden[other.node] for other in running)}
 
+    def is_misled(self, process: Process) -> bool:
+        """Return whether a new node may take itself for the first of its cluster.
+
+        It waits neither for a seed that refuses, nor for nodes that the broker has lost, and for
+        silent ones only for `resume_s`. But it knows whether it has reached its broker.
+        """
+        if process in self.cut_off:
+            return process.engine.brokered.has_roll or not process.engine.cluster.broker
+        is_overdue = self.world.now - self.since > self.world.config.resume_s
+        return process in self.new and is_overdue
+
     def check_flushed(self, calls: list[Call], down: set[Process]) -> None:
         """Check a flush that has succeeded. `down` are the nodes that were down as it began."""
         for call in calls:
@@ -92,16 +105,19 @@ class History:
                 continue
             for share in call.shares():
                 nodes = {member.process for member in share}
-                if nodes & down or (self.has_fault and nodes & self.new) or call.is_refused(share):
+                if nodes & (down | call.down | self._unknown_to(call.process)) or call.is_refused(
+                    share
+                ):
                     continue
-                if not (self._arrivals(call, share) or (share[0].group and self.has_kill)):
+                if not (self._arrivals(call, share) or self._is_with_dead(call, share)):
                     self._fail(f"flush succeeded, and {call} has not reached {_name(share)}")
 
     def check_list(self, reader: Process, members: list[Subscription]) -> None:
         """Check a member list that its node calls complete."""
+        self.were_hidden |= self.hidden()  # their members arrive later, as changes
         for process, scope, channel, client, _ in members:
             listed = {row[:2] for row in reader.engine.members(scope, channel)}
-            if (process.node, client) not in listed and process not in self.hidden():
+            if (process.node, client) not in listed and process not in self.were_hidden:
                 self._fail(f"the complete list of node {reader.index} lacks node {process.index}")
 
     # ---------------------------------------------------------------- at the end
@@ -118,7 +134,7 @@ class History:
     def unfinished(self) -> str | None:
         """Describe a call that still lacks an arrival, a report or an answer."""
         for call in self.calls.values():
-            if isinstance(call.result, Ticket | PendingRequest) and not call.result.ready:
+            if isinstance(call.result, Ticket | PendingRequest) and self._waits_in_vain(call):
                 return f"{call} still waits for an answer"
             for share in call.shares():
                 if (count := self._arrivals(call, share)) > 1:
@@ -127,24 +143,38 @@ class History:
                     return f"{call} is lost for {_name(share)}"
         return None
 
+    def _unknown_to(self, sender: Process) -> set[Process]:
+        """Return the nodes whose subscriptions a fault may hide from a publisher."""
+        # A seed names only the nodes that are up, whereas a broker names all.
+        has_seed = sender in self.new and not sender.engine.cluster.broker
+        unknown = self.new | self.were_hidden if has_seed else self.new
+        return unknown if self.has_fault else set()
+
+    def _waits_in_vain(self, call: Call) -> bool:
+        assert isinstance(call.result, Ticket | PendingRequest)
+        return not (call.result.ready or self._holds_for_dead(call.process))
+
+    def _holds_for_dead(self, sender: Process) -> bool:
+        """Behind a broker, a killed node may only have lost its connection."""
+        return any(not x.running and x.node in sender.sender.held for x in self.world.processes)
+
+    def _is_with_dead(self, call: Call, share: list[Subscription]) -> bool:
+        """Return whether a job may be held for a killed worker, or its ticket has named that."""
+        is_known = self._holds_for_dead(call.process) or isinstance(call.result, Ticket)
+        return bool(share[0].group) and self.has_kill and is_known
+
     def _may_be_lost(self, call: Call, share: list[Subscription]) -> bool:
         sender, nodes, is_job = call.process, {x.process for x in share}, bool(share[0].group)
         if call.is_refused(share):
             return self.has_fault or sender in self.new or not isinstance(call.result, Receipt)
-        if call.message.max_age_ms and sender.publications.expired:
+        if call.message.max_age_ms and (self.has_fault or sender.publications.expired):
             return True
-        if not self.has_fault:
-            return False
-        is_reported = bool(sender.losses[call.losses :])
-        if is_job and self.has_kill:
-            is_held = any(not x.running and x.node in sender.sender.held for x in self.world.lives)
-            if is_reported or is_held or isinstance(call.result, Ticket):
-                return True
-        if is_job and is_reported and (self.exceeds_resume_s or call.abandoned):
+        is_at_risk = is_job and (self.has_kill or self.exceeds_resume_s or call.abandoned)
+        if (is_at_risk and sender.losses[call.losses :]) or self._is_with_dead(call, share):
             return True
         has_gap = any(at >= call.at for x in nodes for at in x.gap_times[-1:])
-        is_exposed = self.exceeds_resume_s or sender in self.cut_off or bool(nodes & self.new)
-        return has_gap and is_exposed
+        is_unknown = sender in self.cut_off or bool(nodes & self._unknown_to(sender))
+        return has_gap and (self.exceeds_resume_s or is_unknown)
 
     def _check_order(self, receiver: Process) -> None:
         numbers = {payload: number for number, payload in enumerate(self.calls)}
@@ -154,7 +184,8 @@ class History:
             if (call := self.calls.get(payload)) is None or call.process is receiver:
                 continue
             counters = call.process.engine.counters
-            if payload in jobs and (counters["jobs_rerouted"] or counters["picked_again"]):
+            has_moved = counters["jobs_rerouted"] or counters["picked_again"]
+            if payload in jobs and has_moved and self.has_fault:
                 continue
             if numbers[payload] < latest.get(call.process, 0):
                 self._fail(f"{call} arrived out of order on node {receiver.index}")

@@ -35,6 +35,7 @@ from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.errors import WireError
 from crdtpubsub.links.admission import Waits
+from crdtpubsub.links.batch import discard
 from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.links.driver import Waiter
 from crdtpubsub.links.outgoing import Outgoing
@@ -506,14 +507,16 @@ class Process(NoClients):
 
     def reply(self, caller: NodeId, request: Row, payload: bytes) -> bool:
         envelope, _, _, number, within_ms = request
-        if not self.engine.cluster.is_expected(caller):
-            return False
         row: Row = REPLY_ENVELOPE, payload, {}, number, 0
+        if not (is_awaited := self.engine.cluster.is_expected(caller)):
+            if not (caller in self.engine.cluster.peers and self.engine.knows(caller, KNOWS_BATCH)):
+                return False
+            row = discard(number, read=True)
         queued = self.dispatcher.reply(
             envelope.scope, caller, row, self.clock() + within_ms / 1000, []
         )
         self._end_call()
-        return queued
+        return queued and is_awaited
 
     def drain(self, scope: str) -> None:
         """End the local memberships of a scope as `Node.drain` does."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from operator import methodcaller
 from random import Random
 from typing import Final
 
 from crdtpubsub.engine.membership.discovery import patience_s
+from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim.history import Call, History, Subscription
 from crdtpubsub.sim.process import Process
@@ -30,7 +32,6 @@ _USERS: Final = 600  # their updates do not fit into one token
 
 class Programs:
     def __init__(self, world: World, rng: Random) -> None:
-        self.history = History(world, world.now)
         self.active = 0
         self._world = world
         self._rng = rng
@@ -38,6 +39,15 @@ class Programs:
         self._subscriptions: list[Subscription] = []
         self._answered: dict[Process, int] = {}
         self._count = 0
+        self.begin_episode()
+
+    def begin_episode(self) -> None:
+        """Start a new history, and choose a mix of calls: one kind may hide the bugs of another."""
+        rng = self._rng
+        self.history = History(self._world, self._world.now)
+        self._channels = rng.choice((_JOBS + _NEWS, _JOBS + _NEWS, _JOBS[:-1]))
+        self._confirmed_share = rng.choice((0.0, 0.25, 0.25, 1.0))
+        self._expiring_share = rng.choice((0.0, 0.4))
 
     def run(self, process: Process, program: Program) -> None:
         """Run a program, but not while its process is paused."""
@@ -76,7 +86,7 @@ class Programs:
             self.run_any(process)
 
     def run_any(self, process: Process) -> None:
-        programs = (self._publish, self._publish, self._flush, self._visit, self._list)
+        programs = (self._publish, self._flush, self._flush, self._visit, self._list)
         self.run(process, self._rng.choice(programs)(process))
 
     def _subscribe(self, process: Process, scope: str, may_rely: Callable[[], bool]) -> Program:
@@ -99,7 +109,7 @@ class Programs:
 
     def _flush(self, process: Process) -> Program:
         yield from self._publish(process)
-        yield self._rng.choice((0.0, 0.0, 0.5))
+        yield self._rng.choice((0.0, 0.5))
         history = self.history
         calls, down = [x for x in history.calls.values() if x.process is process], history.hidden()
         backlog = process.dispatcher.backlog(later=False)
@@ -107,14 +117,8 @@ class Programs:
         process.perform()
         yield from self._wait(backlog.is_settled, 10.0)
         backlog.close()
-        if backlog.is_settled() and not backlog.missing() and not self._is_misled(process):
+        if backlog.is_settled() and not backlog.missing() and not history.is_misled(process):
             history.check_flushed(calls, down)
-
-    def _is_misled(self, process: Process) -> bool:
-        """Calls wait neither for a seed that refuses, nor for nodes that the broker has lost."""
-        engine = process.engine
-        is_alone = bool(engine.cluster.broker) and not engine.brokered.has_roll
-        return process in self.history.cut_off and not is_alone
 
     def _visit(self, process: Process) -> Program:
         """Open a scope, publish, and close it."""
@@ -129,7 +133,7 @@ class Programs:
             process.perform()
         yield from self._wait(lambda: not routing.has_unrouted(_TENANT), patience_s(process.config))
         for call in calls:
-            call.abandoned = True
+            call.abandoned = self.history.has_fault
         process.feed(methodcaller("close_scope", _TENANT))
 
     def _list(self, process: Process) -> Program:
@@ -140,7 +144,7 @@ class Programs:
         process.feed(methodcaller("follow", _MAIN, "news"))
         is_complete = methodcaller("followed", _MAIN, "news")
         yield from self._wait(lambda: is_complete(process.engine.replication), 10.0)
-        if is_complete(process.engine.replication) and not self._is_misled(process):
+        if is_complete(process.engine.replication) and not history.is_misled(process):
             history.check_list(process, members)
 
     def update_users(self, process: Process) -> Program:
@@ -148,17 +152,16 @@ class Programs:
         if process.engine.sharded_state(_MAIN) is not None:
             return
         for meta in (None, b"%f" % self._world.now):
-            users = [methodcaller("join", _MAIN, "online", f"u{n}", "", meta) for n in range(_USERS)]
-            process.feed(lambda writer: [join(writer) for join in users])  # noqa: B023
+            process.feed(partial(_join_users, meta))
         has_token = process.engine.replication.scopes[_MAIN].token
         yield from self._wait(has_token, 20.0)
         if not has_token():
             self._world.checks.fail(f"node {process.index} has had no token for 20 s")
 
-    def answer(self) -> None:
-        """Let the members reply to some of their requests."""
+    def answer(self, probability: float) -> None:
+        """Let each node reply to its requests with this probability."""
         for process in self._world.running():
-            if not process.paused and self._rng.random() < 0.3:
+            if not process.paused and self._rng.random() < probability:
                 for caller, row in process.asked[self._answered.get(process, 0) :]:
                     process.reply(caller, row, b"done")
                 self._answered[process] = len(process.asked)
@@ -174,13 +177,14 @@ class Programs:
 
     def _call(self, process: Process, scope: str) -> None:
         rng, readers = self._rng, self._subscribed(scope, "news")
-        channel = rng.choice((*_JOBS, *_NEWS))
+        channel = rng.choice(self._channels)
         to = rng.choice(readers) if readers and rng.random() < 0.2 else None
         call = self._record(process, scope, "" if to else channel, to)
-        if rng.random() < 0.2:
+        if rng.random() < self._expiring_share:
             call.message = replace(call.message, max_age_ms=500)
-        if rng.random() < 0.25 and not process.engine.missing(scope, channel):
-            call.result = process.confirm(call.message, rng.choice((0.3, _FOREVER_S)))
+        if rng.random() < self._confirmed_share and not process.engine.missing(scope, channel):
+            confirm_s = call.message.max_age_ms / 1000 or rng.choice((0.3, 0.3, _FOREVER_S))
+            call.result = process.confirm(call.message, confirm_s)
         else:
             (call.result,) = process.publish(call.message)
 
@@ -190,6 +194,12 @@ class Programs:
         if to is not None:
             message = replace(message, owner=to.process.node, client=to.client)
         audience = [to] if to else self._subscribed(scope, channel)
-        call = Call(process, message, self._world.now, audience, len(process.losses))
+        down, losses = self.history.hidden(), len(process.losses)
+        call = Call(process, message, self._world.now, audience, down, losses)
         self.history.calls[message.payload] = call
         return call
+
+
+def _join_users(meta: bytes | None, writer: Replication) -> None:
+    for number in range(_USERS):
+        writer.join(_MAIN, "online", f"user-{number}", "", meta)
