@@ -60,7 +60,7 @@ class _Script:
     def cold_start(self) -> None:
         for _ in range(self._rng.randint(2, 4)):
             self._add_node()
-            self._world.run_for(self._rng.choice((0.0, 0.0, 0.002, 0.05)))
+            self._world.run_for(self._rng.choice((0.0, 0.0, 0.002, 0.05, 0.45)))
         self._act(0.5, newcomers=0)
         self._settle()
 
@@ -73,7 +73,11 @@ class _Script:
         history.has_fault = rng.random() < 0.85
         seconds = rng.choice(faults)() if history.has_fault else 0.0
         history.exceeds_resume_s = seconds + _RECONNECT_S > world.config.resume_s
-        self._act(seconds + 0.5, newcomers=rng.choice((0, 1, 2, 2)))
+        is_idle = all(process.paused for process in world.running())
+        if is_idle:  # two new nodes find only each other
+            self._add_node()
+            world.later(rng.random() * seconds, self._add_node)
+        self._act(seconds + 0.5, newcomers=0 if is_idle else rng.choice((0, 1, 2, 2)))
         self._settle()
 
     def _act(self, seconds: float, newcomers: int) -> None:

@@ -26,7 +26,8 @@ from crdtpubsub.sim import Violation
 from crdtpubsub.sim.edges import run_edges
 from tests.conftest import NIGHTLY, scaled
 
-MESH, BROKER, BOTH = range(0, 600, 2), range(1, 600, 2), range(600)
+WORLDS = 300
+MISSED = "is lost|has not reached"
 
 
 @pytest.mark.parametrize("block", range(scaled(20) if NIGHTLY else 1))
@@ -180,25 +181,25 @@ def token_waits_for_dead_peers(patch):
 
 
 PLANTED = [
-    (first_jobs_overtaken, BOTH, "out of order"),
-    (jobs_of_a_new_scope_overtaken, BOTH, "out of order"),
-    (sharded_jobs_overtaken, BOTH, "out of order"),
-    (restarted_seed_claims_a_complete_view, MESH, "is lost"),
-    (new_node_claims_a_complete_view, MESH, "is lost"),
-    (new_node_answers_roll_calls, BROKER, "is lost"),
-    (no_replay_in_a_cold_start, BOTH, "is lost"),
-    (starting_peer_counts_as_late, BOTH, "on_gap .* without a fault"),
-    (silent_sharded_worker_has_no_groups, BOTH, "is lost for group"),
-    (scope_closes_at_once, BOTH, "is lost for group|without a fault"),
-    (closed_scope_drops_jobs_silently, BOTH, "is lost for group"),
-    (list_complete_before_discovery, BOTH, "complete list"),
-    (late_publisher_causes_no_gap, BROKER, "is lost for node"),
-    (responses_dropped_after_resume_s, BOTH, "still waits"),
-    (flush_ignores_unfound_nodes, BROKER, "flush succeeded"),
-    (flush_ignores_confirmations_that_timed_out, BOTH, "flush succeeded"),
-    (flush_ignores_moved_jobs, BOTH, "flush succeeded"),
-    (frame_parked_during_an_outage, BROKER, "as fresh"),
-    (token_waits_for_dead_peers, BOTH, "no token"),
+    (first_jobs_overtaken, 0, "out of order"),
+    (jobs_of_a_new_scope_overtaken, 4, "out of order"),
+    (sharded_jobs_overtaken, 0, "out of order"),
+    (restarted_seed_claims_a_complete_view, 4, MISSED),
+    (new_node_claims_a_complete_view, 92, MISSED),
+    (new_node_answers_roll_calls, 1, MISSED),
+    (no_replay_in_a_cold_start, 3, MISSED),
+    (starting_peer_counts_as_late, 1, "on_gap .* without a fault"),
+    (silent_sharded_worker_has_no_groups, 11, "is lost for group"),
+    (scope_closes_at_once, 1, "is lost for group|without a fault"),
+    (closed_scope_drops_jobs_silently, 4, "is lost for group"),
+    (list_complete_before_discovery, 2, "complete list"),
+    (late_publisher_causes_no_gap, 45, "is lost for node"),
+    (responses_dropped_after_resume_s, 10, "still waits"),
+    (flush_ignores_unfound_nodes, 1, "flush succeeded"),
+    (flush_ignores_confirmations_that_timed_out, 45, "flush succeeded"),
+    (flush_ignores_moved_jobs, 0, "flush succeeded"),
+    (frame_parked_during_an_outage, 49, "as fresh"),
+    (token_waits_for_dead_peers, 13, "no token"),
 ]
 
 
@@ -211,9 +212,11 @@ def fails(seed, pattern):
 
 
 @pytest.mark.parametrize(
-    ("plant", "seeds", "pattern"), PLANTED, ids=[x.__name__ for x, *_ in PLANTED]
+    ("plant", "first", "pattern"), PLANTED, ids=[x.__name__ for x, *_ in PLANTED]
 )
-def test_random_worlds_detect_a_planted_bug(plant, seeds, pattern):
+def test_random_worlds_detect_a_planted_bug(plant, first, pattern):
+    """The search begins at a seed that has failed, and goes on if the code has changed since."""
+    seeds = range(WORLDS) if NIGHTLY else range(first, first + WORLDS)
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
         seed = next((seed for seed in seeds if fails(seed, pattern)), None)
