@@ -54,7 +54,7 @@ class ReplayLog:
         self, node_id: NodeId, scopes: Container[str], since: float
     ) -> tuple[list[Entry], list[Entry]]:
         """Return what is lost and what is left for a node that started at `since`."""
-        if node_id in self._replayed or not self.entries:
+        if node_id in self._replayed:
             return [], []
         self._replayed.add(node_id)
         self.addressed.discard(node_id)

@@ -135,3 +135,15 @@ def test_flush_fails_if_a_worker_with_unknown_groups_goes_down_meanwhile():
     backlog = world.slots[2].dispatcher.backlog(later=False)
     world.run_until(backlog.is_settled, within=20.0)
     assert (received(world, 0), backlog.missing()) == ([b"job"], {world.slots[1].node: 1})
+
+
+def test_node_that_was_found_before_the_first_message_gets_no_replay_after_a_purge():
+    world = OneSeed(1, nodes=2)
+    world.join(0, "news")
+    world.run_for(0.1)
+    world.publish(1, "news", b"first")
+    world.run_for(0.1)
+    log = world.slots[1].sender.replay
+    assert log.entries
+    assert received(world, 0) == [b"first"]
+    assert log.replay(world.slots[0].node, ["default"], since=0.0) == ([], [])
