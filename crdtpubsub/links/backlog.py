@@ -35,6 +35,7 @@ class Backlog:
         self._until = inf if later else queues.clock()
         self._lost: Counter[NodeId] = Counter()
         self._down = {x for x, peer in engine.cluster.peers.items() if not peer.up}
+        self._down_dials = engine.cluster.discovery.went_down()
         queues.sent.backlogs.append(self)
 
     def close(self) -> None:
@@ -94,7 +95,8 @@ class Backlog:
 
     def unfound(self) -> Counter[NodeId]:
         """Count the messages for each of the nodes that have not answered yet."""
-        if not (unfound := self._unfound()):
+        went_down = self._engine.cluster.discovery.went_down() - self._down_dials
+        if not (unfound := [*self._unfound(), *sorted(went_down)]):
             return Counter()
         log = self._queues.replay
         kept = log.dropped + sum([x.publications for x in log.entries if x.since <= self._until])

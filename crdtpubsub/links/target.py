@@ -8,6 +8,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
 from crdtpubsub.engine.messaging.routes import Route, Router
 from crdtpubsub.links.batch import ROW_BYTES, Receivers
+from crdtpubsub.links.entry import Audience
 from crdtpubsub.links.jobs import Pick
 from crdtpubsub.links.receipt import Receipt, receipt_of
 from crdtpubsub.names import NodeId
@@ -28,6 +29,7 @@ class Target:
         "_in_turn",
         "_workers",
         "asked",
+        "audiences",
         "broadcast",
         "envelope",
         "groups",
@@ -48,6 +50,7 @@ class Target:
         self.groups = route.group_names if route.groups or route.hidden else ()
         self.receipt = receipt_of(me, route, {}, None)  # while every link has room
         self.receipts: dict[tuple[Pick, ...], Receipt] = {}
+        self.audiences: dict[tuple[Receivers, bool], Audience] = {}  # shared by logged messages
         self.broadcast: Destination | None = None
         self.only_group = None if self.groups or route.learning else NO_GROUP
         """Set if a message with a key has one receiver: a member of this group."""

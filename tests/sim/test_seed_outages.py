@@ -28,7 +28,7 @@ from tests.sim.test_subscribing import received, subscribe
 
 def started(**options):
     clock = LocalClock(0)
-    discovery = Discovery(Config(), clock)
+    discovery = Discovery(Config(), clock, lambda: 0)
     discovery.start(["seed"], "own", ProcessInfo("here", 1, "app", "1", 10**6), **options)
     return discovery, clock
 

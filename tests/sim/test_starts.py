@@ -5,10 +5,11 @@ from operator import methodcaller
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.engine.membership import discovery
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.broker import BrokerWorld
-from tests.sim.test_subscribing import begin, received
+from tests.sim.test_subscribing import begin, received, subscribe
 
 
 class OneSeed(World):
@@ -66,7 +67,7 @@ def flush_lasts_until_node_0_resumes(world, new):
         world.run_for(0.5)
         assert not backlog.is_settled()
     world.resume(0)
-    world.run_until(backlog.is_settled, within=3.0)
+    world.run_until(backlog.is_settled, within=3.0 + discovery.SEED_START_S)
     assert (received(world, 0), backlog.missing()) == ([b"first"], {})
 
 
@@ -88,6 +89,56 @@ def test_flush_waits_while_the_seed_waits_for_its_own_seed(chain):
         world.seed_index = world.add_node()
         world.run_for(0.6)
     flush_lasts_until_node_0_resumes(world, world.add_node())
+
+
+def test_node_that_hangs_at_a_start_fails_only_the_flush_during_which_it_is_hidden():
+    world = OneSeed(1, nodes=3)
+    world.join(1, "news")
+    world.run_for(6.0)
+    world.pause(1)
+    publisher = world.slots[world.add_node()]
+    world.publish(3, "news", b"first")
+    during = publisher.dispatcher.backlog(later=False)
+    world.run_until(during.is_settled, within=15.0)
+    assert during.missing() == {world.slots[1].endpoint: 1}
+    after = publisher.dispatcher.backlog(later=False)
+    assert (after.is_settled(), after.missing()) == (True, {})
+    assert not publisher.engine.missing("default")
+    world.resume(1)
+    world.run_for(5.0)
+    assert received(world, 1) == [b"first"]
+
+
+def test_peer_that_is_admitted_through_a_relay_gets_the_log_and_no_gap():
+    world = OneSeed(1, nodes=2)
+    subscribe(world, 1, "news")
+    world.run_for(6.0)
+    publisher = world.slots[new := world.add_node()]
+    world.partition([new], [1])
+    world.publish(new, "news", b"first")
+    world.run_until(lambda: world.slots[1].node in publisher.engine.cluster.peers, within=4.0)
+    world.run_until(lambda: publisher.engine.cluster.discovery.complete, within=1.0)
+    world.heal()
+    world.run_for(8.0)
+    assert (received(world, 1), world.slots[1].gaps_at) == ([b"first"], [])
+
+
+def test_lone_seed_stops_logging_when_it_is_busy(monkeypatch):
+    monkeypatch.setattr(discovery, "SEED_MESSAGES_MAX", 10)
+    world = OneSeed(1, nodes=1)
+    world.run_for(5.0)
+    for number in range(10):
+        assert len(world.slots[0].sender.replay.entries) == number
+        world.publish(0, "news", b"%d" % number)
+        world.run_for(1.0)
+    assert not world.slots[0].sender.replay.entries
+
+
+def test_lone_seed_refuses_a_message_for_an_unknown_node():
+    world = OneSeed(1, nodes=1)
+    world.run_for(1.0)
+    message = Outgoing("default", "", b"hi", owner="0" * 32, client="ann")
+    assert world.slots[0].dispatcher.send(message, None).members == 0
 
 
 def test_node_without_workers_does_not_release_a_job_out_of_order():
