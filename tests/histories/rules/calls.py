@@ -152,13 +152,14 @@ def _must_await(flush: Call, peer: Process, fault: records.Fault) -> bool:
 
 def _was_pending(call: Call, peer: Process, flush: Call) -> bool:
     """Whether the message was still on its way, and not refused, dropped or rerouted."""
+    lost = [event for event in call.process.events("Lost", about=peer) if event.at > call.at]
     if peer in call.receivers:
-        return all(
+        # `Lost` with the reason `unknown`: "they were in flight and may have arrived".
+        return all(event.at > flush.at for event in lost) and all(
             each.at > flush.ended_at
             for each in call.deliveries
             if each.subscription.process is peer
         )
-    lost = [event for event in call.process.events("Lost", about=peer) if event.at > call.at]
     if call.operation == "job" or any(event.at < flush.ended_at + SETTLE_S for event in lost):
         return False
     if call.outcomes.get(peer) == "queued":
