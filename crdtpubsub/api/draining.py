@@ -48,7 +48,7 @@ async def wait_until_drained(runtime: Runtime, timeout_s: float) -> None:
         with suppress(TimeoutError):
             left_s = began_at + timeout_s - monotonic()
             await wait_until(runtime.bell, drain.is_flushed, timeout_s=left_s, again_s=POLL_S)
-        drain.end()
+        drain.end(began_at + timeout_s)
     except ClosedError:
         if drain.missing is None:
             raise

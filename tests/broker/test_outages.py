@@ -6,10 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import DrainError, Node, Outcome
+from crdtpubsub.runtime.core import CLOSE_MAX_S
 from tests.support.brokers import brokered
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
-from tests.support.nodes import WAIT_S, joined, until
+from tests.support.nodes import PATIENT, WAIT_S, joined, until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -65,6 +66,16 @@ async def test_wait_for_delivery_includes_a_message_whose_confirmation_timed_out
             await node.flush(timeout=3 * WAIT_S)
             assert [x.data for x in await client.get_many(timeout=0)] == ["paid"]
             await node.drain(timeout=WAIT_S)
+
+
+@async_test
+async def test_drain_keeps_its_timeout_if_only_its_leaves_are_unsent(broker):
+    async with brokered(broker.url, broker.url, config=PATIENT) as (node, _):
+        await joined(node, "worker", "jobs")
+        broker.kill()
+        await until(lambda: not node.connected)
+        async with asyncio.timeout(CLOSE_MAX_S - 1):
+            await node.drain(timeout=0.3)
 
 
 @async_test

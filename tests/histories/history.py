@@ -91,12 +91,16 @@ class Call:
     def chosen_workers(self) -> list[Process]:
         """The addressees of a job that are members of its queue group.
 
-        In a sharded scope, a job is also sent to the nodes whose announcements are missing.
+        A job is also sent to the nodes whose members are not known yet. A client that joins there
+        later "misses what was published before it subscribed".
         """
         return [
             node
             for node in self.addressees
-            if any(joined.channel == self.target for joined in node.all(records.JoinedGroup))
+            if any(
+                joined.channel == self.target and joined.at < self.ended_at
+                for joined in node.all(records.JoinedGroup)
+            )
         ]
 
 

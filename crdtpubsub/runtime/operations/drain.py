@@ -129,7 +129,7 @@ class Drain:
         # In this order, because a reply needs an acknowledgement too.
         return not self._unanswered() and self._flush.is_settled()
 
-    def end(self) -> None:
+    def end(self, deadline: float) -> None:
         """Record in `missing` the publications that are unacknowledged, or were lost meanwhile."""
         core = self._core
         if unanswered := self._unanswered():
@@ -137,7 +137,7 @@ class Drain:
             log.warning(text, core.status.name, unanswered)
         assert self._flush is not None
         self._warn_of_unread_jobs()
-        self.missing = self._flush.end()
+        self.missing, core.drain_deadline = self._flush.end(), deadline
         if self.missing:
             core.close_max_s = 0.0  # `close` must not wait for the same peers again
 
