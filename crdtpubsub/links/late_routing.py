@@ -33,7 +33,7 @@ LOOKAHEAD: Final = 64
 
 
 class LateRouting:
-    """All methods require the lock. Only the I/O thread routes, so no interrupt can lose a job."""
+    """All methods require the lock. The I/O thread routes, so that no interrupt can lose a job."""
 
     def __init__(self, engine: Engine, sender: Sender, jobs: Jobs) -> None:
         self.spreading = False  # jobs wait for more workers, although one is known
@@ -94,6 +94,13 @@ class LateRouting:
                 sender.give_up(node_id)  # an earlier release has lost its link
             self._request_groups(islice(held.unrouted, LOOKAHEAD))
         engine.set_alarm(sender.clock() + CHECK_INTERVAL_S)
+
+    def route_for_earlier_releases(self) -> None:
+        """Route in the caller's thread, because their confirmed messages bypass the held ones."""
+        peers, queues = self._engine.cluster.peers, self._sender.held
+        waiting = [x for x, held in queues.items() if held.linked and held.unrouted]
+        if any(x in peers and not peers[x].batches for x in waiting):
+            self.tick()
 
     def abandon(self) -> None:
         """Before a goodbye: send the broadcasts, and a gap for the groups that stay unknown."""

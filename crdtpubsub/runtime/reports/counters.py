@@ -32,6 +32,7 @@ _EVENTS: Final = (
 )  # fmt: skip
 
 _STEPS: Final = (
+    "fork",
     "answers", "assemblies", "close", "dial", "drain", "end", "fan_out", "frame", "hosts", "lead",
     "link", "names", "notes", "notices", "overflowed", "poll", "requests", "seeds", "send", "taken",
     "tick", "transport", "wake",
