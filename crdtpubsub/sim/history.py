@@ -51,7 +51,8 @@ class Call:
         if not isinstance(result, Receipt | Ticket):
             return True  # a request has a check of its own
         owners = result.ungrouped or result.owners if isinstance(result, Ticket) else result.owners
-        outcome = result.groups.get(group) if group else owners.get(owner)
+        # In a sharded scope, the publisher may not know the groups of a node that it cannot reach.
+        outcome = result.groups.get(group) or owners.get(owner)
         return outcome is not None and outcome.refused
 
 

@@ -414,7 +414,10 @@ class Work:
 def _may_have_moved(call: _Call, client: str) -> bool:
     if call.attempts:
         return len(call.attempts) > 1
-    moved = call.process.engine.counters["picked_again" if call.ticket else "jobs_rerouted"]
+    counters = call.process.engine.counters
+    moved = counters["picked_again" if call.ticket else "jobs_rerouted"]
+    if call.learning:  # a group that is found later gets even a confirmed message from the log
+        moved += counters["jobs_rerouted"]
     return bool((_GROUP_OF.get(client) or call.message.key) and moved)
 
 

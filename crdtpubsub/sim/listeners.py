@@ -8,6 +8,7 @@ from random import Random
 from typing import Final
 
 from crdtpubsub.crdt.intervals import contains
+from crdtpubsub.errors import QueueFullError
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.process import Process
@@ -65,7 +66,11 @@ class Listeners:
 
     def _confirm(self, process: Process) -> None:
         payload = self._owe(process, 0, confirmed=True)
-        self._world.ask(process.index, CHANNEL, payload, confirm_s=0.5, scope=SCOPE)
+        try:
+            self._world.ask(process.index, CHANNEL, payload, confirm_s=0.5, scope=SCOPE)
+        except QueueFullError:  # nothing was sent
+            for owed in self._owed.values():
+                owed[:] = [x for x in owed if x.payload != payload]
 
     def _owe(self, publisher: Process, size_bytes: int, *, confirmed: bool) -> bytes:
         self._count += 1
