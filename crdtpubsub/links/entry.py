@@ -8,7 +8,10 @@ from typing import Final, NamedTuple
 
 from crdtpubsub.names import NodeId
 
-GOSSIP, MESSAGES, LEGACY, GAP = range(4)
+GOSSIP: Final = 0
+MESSAGES: Final = 1
+LEGACY: Final = 2
+GAP: Final = 3
 """The kinds of entries. Only `MESSAGES` take numbers in a peer's sequence. `LEGACY` is a confirmed
 message that `engine/legacy` resends. The frames from a `GAP` on tell the receiver of a gap."""
 
