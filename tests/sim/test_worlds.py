@@ -92,6 +92,11 @@ def test_holes_in_both_directions_cause_no_storm():
     assert summary.converged, summary.failure
 
 
+def test_messages_for_a_purged_sharded_peer_do_not_wait_for_anti_entropy():
+    summary = run_world(124, work=True)
+    assert summary.converged, summary.failure
+
+
 def test_messages_that_overtake_a_welcome_are_resent():
     summary = run_world(36, work=True)
     assert summary.converged, summary.failure
