@@ -69,6 +69,8 @@ class History:
     new: set[Process] = field(default_factory=set)  # these may skip a peer in `subscribe`
     were_hidden: set[Process] = field(default_factory=set)
     cut_off: set[Process] = field(default_factory=set)  # started without their seed or broker
+    known_at_close: list[set[str]] = field(default_factory=list)
+    """The peers of each node that closed a scope during its start. The others may get a gap."""
 
     def _fail(self, text: str) -> NoReturn:
         self.world.checks.fail(text)
@@ -127,7 +129,8 @@ class History:
         for process in self.world.running():
             self._check_order(process)
             self._check_ages(process)
-            if not self.has_fault and any(at >= self.since for at in process.gap_times):
+            may_gap = self.has_fault or any(process.node not in x for x in self.known_at_close)
+            if not may_gap and any(at >= self.since for at in process.gap_times):
                 self._fail(f"on_gap on node {process.index} without a fault")
         if wrong := self.unfinished():
             self._fail(wrong)
