@@ -91,6 +91,18 @@ def test_flush_waits_while_the_seed_waits_for_its_own_seed(chain):
     flush_lasts_until_node_0_resumes(world, world.add_node())
 
 
+def test_healthy_chain_of_seeds_misses_no_node_once_all_are_linked():
+    world = OneSeed(1, nodes=1)
+    world.pause(0)
+    world.seed_index = world.add_node()
+    last = world.slots[world.add_node()].engine
+    world.run_for(0.1)
+    assert last.missing("default")
+    world.resume(0)
+    world.run_for(0.6)
+    assert not last.missing("default")
+
+
 def test_node_that_hangs_at_a_start_fails_only_the_flush_during_which_it_is_hidden():
     world = OneSeed(1, nodes=3)
     world.join(1, "news")
