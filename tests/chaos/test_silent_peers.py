@@ -117,6 +117,8 @@ async def test_silent_peers_stay_within_the_budget(
             return len(await a.linked())
 
         await equals(linked, peers + len(hosts) + 1, timeout=120)
+        # A new seed also has a replay log, whose limit is `outbox_bytes_max`.
+        await equals(lambda: a.ask("is_starting"), False, timeout=120)
         for host in hosts:
             suspend(host.pid)
         before = rss_bytes(a)

@@ -250,6 +250,9 @@ class Child:
         for thread in spinning:
             await asyncio.to_thread(thread.join)
 
+    async def is_starting(self) -> bool:
+        return not self.node._runtime.core.engine.cluster.discovery.complete
+
     async def downs(self) -> int:
         """Return how often this node marked a peer as down."""
         counters = self.node.stats().counters
