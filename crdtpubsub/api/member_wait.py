@@ -31,15 +31,15 @@ class MemberWait:
 
     def __init__(self, runtime: Runtime, scope: str) -> None:
         self.shard: Shard | None = None
-        self.lines: dict[tuple[object, Hashable], deque[Bell]] = {}
-        """The waiting calls, by event loop and destination. Only that loop changes a line."""
+        self.waiting: dict[tuple[object, Hashable], deque[Bell]] = {}
+        """The waiting calls, by event loop and destination. Only that loop changes its entry."""
         self._runtime = runtime
         self._scope = scope
 
     @property
-    def idle(self) -> bool:
+    def never_waits(self) -> bool:
         """Whether a call need not wait, provided that the node has finished its start."""
-        return self.shard is None and not self.lines
+        return self.shard is None and not self.waiting
 
     async def _in_turn(
         self, destination: Hashable, ready: Callable[[], object], turn_s: float, timeout_s: float
@@ -51,13 +51,13 @@ class MemberWait:
         """
         turn, runtime, until = Bell(), self._runtime, monotonic() + timeout_s
         place = loop_here() or turn, destination  # the calls of threads have no order
-        line = self.lines.setdefault(place, deque())
+        calls = self.waiting.setdefault(place, deque())
         try:
-            line.append(turn)
-            if line[0] is not turn:
+            calls.append(turn)
+            if calls[0] is not turn:
                 runtime.status.check_can_wait()
                 with suppress(TimeoutError):
-                    await wait_until(turn, lambda: line[0] is turn, timeout_s=turn_s)
+                    await wait_until(turn, lambda: calls[0] is turn, timeout_s=turn_s)
             if not (ready() or runtime.status.cannot_wait()):
                 with suppress(TimeoutError):
                     left_s = max(until - monotonic(), 0.0)
@@ -66,11 +66,11 @@ class MemberWait:
                     )
         finally:
             with suppress(ValueError):  # interrupted before `append`
-                line.remove(turn)
-            if line:
-                line[0].ring()
+                calls.remove(turn)
+            if calls:
+                calls[0].ring()
             else:
-                del self.lines[place]
+                del self.waiting[place]
 
     # ---------------------------------------------------------------- keys
 
@@ -92,7 +92,7 @@ class MemberWait:
         if missing := self._missing_for_key(channel):
             raise QueueFullError(f"{_describe(channel, missing)}: try again, or use publish()")
         with suppress(WouldBlockError):  # a thread without an event loop
-            if self.lines and (loop_here(), (channel, key)) in self.lines:
+            if self.waiting and (loop_here(), (channel, key)) in self.waiting:
                 raise QueueFullError(
                     f"an earlier call with this key waits for the members of {channel!r}; nothing "
                     "was sent: try again, or use publish()"
@@ -105,7 +105,7 @@ class MemberWait:
             TimeoutError: a node that may have members has not answered.
         """
         missing = partial(self._missing_for_key, channel)
-        if not self.lines and not missing():
+        if not self.waiting and not missing():
             return timeout_s
         until, last = monotonic() + timeout_s, list[str]()
 
@@ -121,12 +121,12 @@ class MemberWait:
 
     # ---------------------------------------------------------------- confirmed messages
 
-    def delays(self, message: Outgoing) -> bool:
+    def may_delay(self, message: Outgoing) -> bool:
         """Return whether a confirmed message or a request may have to wait."""
-        if self.lines or self._runtime.missing(self._scope):
+        if self.waiting or self._runtime.missing(self._scope):
             return True
         shard = self.shard if message.owner is None else None
-        return shard is not None and shard.may_miss_groups(message.channel)
+        return shard is not None and shard.has_unknown_groups(message.channel)
 
     def unknown_to(self, message: Outgoing) -> list[str]:
         """Return the nodes whose members a receipt for this channel would leave out."""
@@ -141,7 +141,7 @@ class MemberWait:
             if owner is not None:
                 return runtime.queries.is_linked(owner) or not runtime.missing(scope)
             if self.shard is not None:
-                self.shard.may_miss_groups(channel)  # asks for them
+                self.shard.has_unknown_groups(channel)  # asks for them
             if runtime.awaited(scope) or runtime.awaited(scope, channel):
                 return False
             return not self.unknown_to(message) or runtime.queries.has_receivers(scope, channel)
@@ -167,8 +167,8 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            may_spread = message.owner is None and monotonic() < spread_until
-            return not (may_spread and runtime.requests.may_spread(scope))
+            is_early = message.owner is None and monotonic() < spread_until
+            return not (is_early and runtime.requests.awaits_more_workers(scope))
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):

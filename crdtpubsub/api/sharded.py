@@ -275,7 +275,7 @@ class ShardedScope(Scope):
             if confirm is None:
                 await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
                 after = None
-        if key is None and confirm is None and self._shard.may_miss_groups(channel):
+        if key is None and confirm is None and self._shard.has_unknown_groups(channel):
             await self._find_groups(channel)
         return await super().publish(
             channel,
@@ -298,7 +298,7 @@ class ShardedScope(Scope):
         exclude: Client | Member | None = None,
     ) -> int:
         """See `Node.publish_nowait`."""
-        if key is None and self._shard.misses_group(channel):
+        if key is None and self._shard.awaits_group_members(channel):
             raise QueueFullError(
                 f"nothing was sent: this node is still fetching the queue groups of {channel!r}; "
                 "try again, or use publish(), which waits"

@@ -45,7 +45,7 @@ class LateRouting:
 
     # ---------------------------------------------------------------- spreading the first jobs
 
-    def may_spread(self, scope: str, channel: str | None) -> bool:
+    def awaits_more_workers(self, scope: str, channel: str | None) -> bool:
         """Return whether to wait for more workers, or the first one would get all the work."""
         engine, now = self._engine, self._sender.clock()
         if not engine.awaited(scope, channel):
@@ -130,7 +130,7 @@ class LateRouting:
                 state = self._scopes.get(scope)
                 known[place] = state is None or not state.lacks_groups(node_id, channel)
                 if known[place] and self._groups_due(entry, [node_id]):
-                    known[place] = not self.may_spread(scope, channel)
+                    known[place] = not self.awaits_more_workers(scope, channel)
                     self.spreading |= not known[place]
             return known[place]
 

@@ -126,6 +126,39 @@ def test_first_message_of_a_seed_that_restarts_behind_a_partition(cut_s, alone):
     assert outcome == (([b"first"], [], []) if alone else ([], [0], [subscriber.engine.me]))
 
 
+@pytest.mark.parametrize("script_s", [0.5, SEED_START_S + 1])
+def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_returned(script_s):
+    world = OneSeed(1, nodes=3, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.goodbye(0)
+    world.run_for(1)
+    world.restart(0)
+    world.partition([0, script := world.add_node()])
+    world.publish(script, "news", b"first")
+    world.run_for(script_s)
+    world.goodbye(script)
+    world.run_for(0.1)
+    world.heal()
+    world.run_for(20)
+    assert (received(world, 1), bool(world.slots[1].gaps_at)) == ([], True)
+    newcomer = world.slots[world.add_node()]
+    world.run_for(3)
+    assert not newcomer.gaps_at
+
+
+def test_script_that_ends_after_the_cluster_has_returned_causes_no_gap():
+    world = OneSeed(1, nodes=3, settle=True)
+    world.join(1, "news")
+    world.run_for(5)
+    world.restart(0)
+    world.publish(script := world.add_node(), "news", b"first")
+    world.run_for(1)
+    world.goodbye(script)
+    world.run_for(20)
+    assert (received(world, 1), world.slots[1].gaps_at) == ([b"first"], [])
+
+
 def test_seed_does_not_wait_once_another_seed_has_introduced_it():
     world = World(1, nodes=3, settle=True)
     world.goodbye(0)

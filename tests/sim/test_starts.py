@@ -19,14 +19,19 @@ class OneSeed(World):
         return (self._endpoint(self.seed_index),)
 
 
+def step_until(world, holds):
+    """Run in steps that are shorter than a turn of the I/O thread."""
+    until = world.now + 20
+    while not holds():
+        assert world.now < until
+        world.run_for(0.00005)
+
+
 def list_when_complete(world, i):
     """Follow a room in a sharded scope, and return the first list that counts as complete."""
     world.open_scope(i, "chat", sharded=True)
     world.slots[i].feed(methodcaller("follow", "chat", "room"))
-    until = world.now + 20
-    while not world.slots[i].engine.replication.followed("chat", "room"):
-        assert world.now < until
-        world.run_for(0.0002)
+    step_until(world, lambda: world.slots[i].engine.replication.followed("chat", "room"))
     return world.members(i, "room", scope="chat")
 
 
@@ -128,11 +133,27 @@ def test_peer_that_is_admitted_through_a_relay_gets_the_log_and_no_gap():
     publisher = world.slots[new := world.add_node()]
     world.partition([new], [1])
     world.publish(new, "news", b"first")
-    world.run_until(lambda: world.slots[1].node in publisher.engine.cluster.peers, within=4.0)
-    world.run_until(lambda: publisher.engine.cluster.discovery.complete, within=1.0)
+    step_until(world, lambda: publisher.engine.cluster.discovery.complete)
+    assert world.slots[1].node in publisher.engine.cluster.peers
+    assert publisher.node not in world.slots[1].engine.cluster.peers  # its WELCOME will admit it
     world.heal()
     world.run_for(8.0)
     assert (received(world, 1), world.slots[1].gaps_at) == ([b"first"], [])
+
+
+def test_confirmed_message_for_an_earlier_release_does_not_overtake_an_unrouted_one():
+    world = OneSeed(1, nodes=1, earlier_share=1.0, earlier_resumes=True)
+    world.join(0, "jobs", group="pack")
+    world.join(0, "news")
+    world.run_for(3.0)
+    world._earlier_share = 0.0
+    publisher = world.slots[world.add_node()]
+    publisher.publish(Outgoing("default", "jobs", b"job"))
+    step_until(world, lambda: world.members(1, "news") and not publisher.engine.missing("default"))
+    assert publisher.dispatcher.late_routing.waits_for(world.slots[0].node)
+    publisher.confirm(Outgoing("default", "news", b"done"), 1.0)
+    world.run_for(1.0)
+    assert received(world, 0) == [b"job", b"done"]
 
 
 def test_lone_seed_stops_logging_when_it_is_busy(monkeypatch):

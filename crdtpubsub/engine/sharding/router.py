@@ -85,7 +85,7 @@ class ShardedRouter(Router):
             marked |= subscribed
             unknown |= pending
         # Choosing a member of a queue group needs the members, which only a follow brings.
-        unrouted = self.unrouted_in(channel)
+        unrouted = self.peers_with_unknown_groups(channel)
         if marked or unknown or unrouted or self._cluster.discovering:
             return self._extended(route, marked, unknown, unrouted)
         return route

@@ -80,7 +80,7 @@ class Shard:
 
     # ---------------------------------------------------------------- queue groups
 
-    def may_miss_groups(self, channel: str) -> bool:
+    def has_unknown_groups(self, channel: str) -> bool:
         """Return whether a peer may have unknown queue groups, and follow a channel with any."""
         route = self._routes.get(channel) if channel.__class__ is str else None
         if route is not None and not (route.groups or route.hidden or route.unrouted):
@@ -102,9 +102,9 @@ class Shard:
             self.follow(channel)
         return bool(route.unrouted)
 
-    def misses_group(self, channel: str) -> bool:
+    def awaits_group_members(self, channel: str) -> bool:
         """Return whether the first member list still lacks a linked peer that has a queue group."""
-        if not self.may_miss_groups(channel):
+        if not self.has_unknown_groups(channel):
             return False
         with self._core.lock:
             if (state := self._state()) is None or self.is_complete(channel):
@@ -115,7 +115,7 @@ class Shard:
     def awaits_groups(self, channel: str) -> bool:
         """Return whether a publisher waits for a peer's queue groups: once, not behind others."""
         core = self._core
-        if not self.may_miss_groups(channel):
+        if not self.has_unknown_groups(channel):
             return False
         with core.lock:
             peers = core.scopes[self._scope].awaited(channel)
