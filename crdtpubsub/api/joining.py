@@ -1,14 +1,15 @@
-"""Joins for the integrations, which wait for peers as `subscribe` does."""
+"""Joins and removals for the integrations, which wait for peers as `subscribe` does."""
 
 # ruff: noqa: SLF001
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
 from crdtpubsub.api.client import Client
+from crdtpubsub.api.removal import Removal
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_round, wait_until_seen
@@ -43,6 +44,31 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
     await scope.join(channel, address, timeout=timeout_s)
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, scope._runtime.consistency.membership_token(*member))
+
+
+async def remove_members(scope: ScopeBase, members: Iterable[tuple[str, Address]]) -> int:
+    """Like `leave_many`, for members that are known. It finishes later if their node hangs."""
+    if scope._member_wait.shard is not None:
+        return await scope.leave_many(members)
+    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+    await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
+    return await _wait_for_owners(scope, removal)
+
+
+async def remove_channel(scope: ScopeBase, channel: str) -> None:
+    """Like `remove_members`, for `del_channel` in a full scope."""
+    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+    await removal.begin_channel(channel)
+    await _wait_for_owners(scope, removal)
+
+
+async def _wait_for_owners(scope: ScopeBase, removal: Removal) -> int:
+    if removal.pending:
+        hung = hung_peers(scope)
+        removal.pending = {x: last for x, last in removal.pending.items() if x not in hung}
+        await removal.wait(HUNG_S)
+        skip_peers(scope, removal.pending)
+    return removal.count
 
 
 async def wait_for_changes(scope: ScopeBase) -> None:

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
 
+from crdtpubsub.api.joining import wait_for_changes
+from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.waits import wait_until_flushed
 from crdtpubsub.errors import ClosedError, DrainError, WouldBlockError
 from crdtpubsub.runtime.reports.logs import log
@@ -38,6 +40,12 @@ class JobFlusher:
         """Have these coroutine methods of `target` wait for their messages, unless they confirm."""
         for name in methods:
             setattr(target, name, self._flushing(getattr(target, name)))
+
+    def wrap_scope(self, scope: ScopeBase) -> None:
+        """Have a scope wait for its messages, and until the peers know its removals."""
+        self.flush_after(scope, "publish", "send")
+        for name in ("leave", "leave_many", "del_channel"):
+            setattr(scope, name, _confirming(scope, getattr(scope, name)))
 
     def _flushing(self, send: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         @wraps(send)
@@ -91,6 +99,19 @@ class JobFlusher:
         except DrainError as error:
             return error.publications
         return {}
+
+
+def _confirming(
+    scope: ScopeBase, remove: Callable[..., Awaitable[int]]
+) -> Callable[..., Awaitable[int]]:
+    @wraps(remove)
+    async def remove_and_wait(*args: Any, **kwargs: Any) -> int:
+        if removed := await remove(*args, **kwargs):
+            with suppress(ClosedError, WouldBlockError):
+                await wait_for_changes(scope)
+        return removed
+
+    return remove_and_wait
 
 
 def job_flusher(runtime: Runtime) -> JobFlusher | None:

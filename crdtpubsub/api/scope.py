@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Member
-from crdtpubsub.api.waits import wait_until_routed
+from crdtpubsub.api.waits import wait_until_unneeded
 from crdtpubsub.concurrency.waits import yield_gil
 from crdtpubsub.runtime.operations.views import Views
 
@@ -68,7 +68,7 @@ class Scope(ScopeBase):
         """
         if not self._runtime.status.closing:
             try:
-                await wait_until_routed(self._runtime, self._scope_name)
+                await wait_until_unneeded(self._runtime, self._scope_name)
             except BaseException:  # cancelled: the scope is closed all the same
                 if self._runtime.running:
                     self._runtime.scopes.close_at_once(self._scope_name)

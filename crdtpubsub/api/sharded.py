@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from crdtpubsub.api.bulk import pairs_of
+from crdtpubsub.api.bulk import batch_seqs, pairs_of
 from crdtpubsub.api.client import Client
+from crdtpubsub.api.removal import Removal
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, check_token
-from crdtpubsub.api.waits import wait_for_members, wait_until_seen, wait_until_seen_here
+from crdtpubsub.api.waits import wait_for_members, wait_until_seen_here
 from crdtpubsub.api.watch import Change, Snapshot, Watch
 from crdtpubsub.concurrency.waits import wait_until
-from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ConfigError, QueueFullError, UnreachableError
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.clients.message import Message
+from crdtpubsub.runtime.operations.sharding import Seqs
 from crdtpubsub.runtime.operations.views import Views
 from crdtpubsub.system import monotonic
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 _ANSWER_S: Final = 10.0
-"""How long the owners of members that are to be removed have to answer."""
+"""How long owners have to name the members that are to be removed, and then to confirm."""
 
 _ASK_AGAIN_S: Final = 0.5
 
@@ -200,47 +201,41 @@ class ShardedScope(Scope):
         Raises:
             UnreachableError: an owner did not confirm.
         """
-        self._runtime.status.check_can_wait()
-        silent = await self._follow_to_remove(channel, only)
-        here, elsewhere, asked = self._shard.find_members(channel, only)
-        ended = await self._delete(channel, here)
-        if elsewhere:
-            silent.update(await self._ask_to_remove(elsewhere))
-        if silent:
+        runtime, shard, asked = self._runtime, self._shard, Seqs()
+        runtime.status.check_can_wait()
+        removal = Removal(runtime, self._scope_name, learn_s=_ANSWER_S)
+        owners = None if only is None else {owner for owner, _ in only}
+
+        def unanswered() -> set[NodeId]:
+            silent = shard.unanswered_or_hidden(channel)
+            return silent if owners is None else silent & owners
+
+        async def begin(skipped: Container[NodeId]) -> Iterable[NodeId]:
+            here, elsewhere, count = shard.find_members(channel, only, skipped)
+            for batch in batch_seqs(elsewhere, runtime.config.transfer_births):
+                shard.ask_to_remove(batch)
+                asked.extend(batch)
+            removal.count += count
+            await removal.begin_seqs(here)
+            return [owner for owner, _ in here + elsewhere]
+
+        shard.follow(check_channel(channel))
+        silent = await removal.begin_when_known(channel, begin, owners, unanswered)
+        with suppress(TimeoutError):
+            await wait_until(
+                runtime.bell,
+                lambda: not shard.not_removed(asked),
+                timeout_s=_ANSWER_S,
+                again_s=_ASK_AGAIN_S,
+                again=partial(shard.ask_to_remove, asked, again=True),
+            )
+        count = await removal.finish()
+        if silent := silent | shard.not_removed(asked):
             raise UnreachableError(
                 f"members of {channel!r} may not have been removed: no answer from "
                 f"{self._names(silent)}"
             )
-        return ended + asked
-
-    async def _follow_to_remove(
-        self, channel: str, only: set[tuple[NodeId, str]] | None
-    ) -> set[NodeId]:
-        """Fetch the members that are to be removed; return the owners that did not answer."""
-        check_channel(channel)
-        needed = self._shard.unanswered(channel) if only is None else {owner for owner, _ in only}
-
-        def silent() -> set[NodeId]:
-            return needed & self._shard.unanswered(channel, also_down=needed)
-
-        with suppress(TimeoutError):
-            await self._follow(channel, _ANSWER_S, lambda: not silent())
-        return silent()
-
-    async def _ask_to_remove(self, seqs: list[tuple[NodeId, Ranges]]) -> list[NodeId]:
-        """Ask owners to end these memberships; return the owners that did not confirm."""
-        runtime, ask = self._runtime, partial(self._shard.ask_to_remove, seqs)
-        left = partial(self._shard.not_removed, seqs)
-        ask()
-        with suppress(TimeoutError):
-            await wait_until(
-                runtime.bell,
-                lambda: not left(),
-                timeout_s=_ANSWER_S,
-                again_s=_ASK_AGAIN_S,
-                again=ask,
-            )
-        return left()
+        return count
 
     # ---------------------------------------------------------------- messages
 
@@ -272,9 +267,6 @@ class ShardedScope(Scope):
         if after is not None:
             check_token(after)
             await wait_until_seen_here(self._runtime, after, confirm)  # it may bring queue groups
-            if confirm is None:
-                await wait_until_seen(self._runtime, after, timeout_s=None, linked_only=True)
-                after = None
         if key is None and confirm is None and self._shard.has_unknown_groups(channel):
             await self._find_groups(channel)
         return await super().publish(

@@ -9,7 +9,8 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
-from crdtpubsub import ConfigError, Member, Node, NoMembersError, Scope, names
+from crdtpubsub import Address, ConfigError, Member, Node, NoMembersError, Scope, names
+from crdtpubsub.api.joining import remove_members
 from crdtpubsub.api.starting import check_node
 from crdtpubsub.api.validation import check_interval
 from crdtpubsub.asgi import frames, removals
@@ -232,7 +233,7 @@ class Channels:
         try:
             await removals.announce(node, channel, key)
         finally:  # this also reaches the nodes of earlier releases
-            await node.leave_many([(channel, member) for member in members])
+            await remove_members(node, [(channel, Address(x.node, x.id)) for x in members])
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.

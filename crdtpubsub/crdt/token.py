@@ -91,6 +91,25 @@ def numbers(writes: tuple[Writes, ...]) -> int:
     return sum([len(w.written) + len(w.removed) + 2 * len(w.updates) for w in writes])
 
 
+def merged(earlier: Token, later: Token) -> Token:
+    """Return a token with the changes of both; if these do not fit, the later for each owner."""
+    latest = {part.owner: part for part in (*earlier.writes, *later.writes)}
+    both = dict(latest)
+    for part in earlier.writes:
+        other = latest[part.owner]
+        both[part.owner] = Writes(
+            part.owner,
+            max(part.top, other.top),
+            union(part.written, other.written),
+            union(part.removed, other.removed),
+            tuple(dict(sorted(part.updates + other.updates)).items()),
+        )
+    options = (*both.values(),), (*latest.values(),)
+    return Token(
+        later.scope, next((x for x in options if numbers(x) <= TOKEN_NUMBERS_MAX), later.writes)
+    )
+
+
 def seen(writes: tuple[Writes, ...], members: MemberSet) -> bool:
     """Return whether the member set reflects all the writes.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -66,6 +67,16 @@ class Admission:
         self._lines.setdefault(node_id, deque()).append(turn)
         self._engine.counters["waited_in_line"] += 1
         return True
+
+    def put_unlimited(self, node_id: NodeId, entry: Entry) -> None:
+        """Queue an entry behind all earlier ones. It is never refused."""
+        queues = self._queues
+        queues.seal()
+        add = partial(queues.add_unlimited, node_id, entry)
+        if (line := self._lines.get(node_id)) is None:
+            add()
+        else:  # such a turn is refused only after those before it
+            line.append(Turn(node_id, entry, queues.clock(), inf, 0, "", add))
 
     def advance(self) -> None:
         """Queue the messages whose turn has come."""

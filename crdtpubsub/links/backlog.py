@@ -1,4 +1,4 @@
-"""The one ledger that `flush`, `drain` and `close` ask: has each peer acknowledged this far?"""
+"""The ledger of `flush`, `drain`, `close` and removals: has each peer acknowledged this far?"""
 
 from __future__ import annotations
 
@@ -7,11 +7,23 @@ from collections.abc import Iterable
 from math import inf
 
 from crdtpubsub.engine.engine import Engine
-from crdtpubsub.links.entry import Entry, Unrouted
+from crdtpubsub.links.entry import Entry, RemovalEntry, Unrouted
 from crdtpubsub.links.questions import Questions
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.links.streams import Stream
 from crdtpubsub.names import NodeId
+
+
+def is_unacknowledged(stream: Stream, entry: Entry) -> bool:
+    """Return whether a queued entry has a message, of any kind, that its node may lack."""
+    if isinstance(entry, RemovalEntry):
+        return False
+    return entry.messages > len(entry.confirmed) or _unanswered_in(stream, entry) > 0
+
+
+def _unanswered_in(stream: Stream, entry: Entry) -> int:
+    """An answer proves delivery, and may precede the acknowledgement by 250 ms."""
+    return sum([number > stream.answered for number in entry.confirmed])
 
 
 class Backlog:
@@ -47,10 +59,9 @@ class Backlog:
             self._lost[stream.node_id] += count
 
     def _count(self, stream: Stream, entry: Entry) -> int:
-        if entry.since > self._until:
-            return 0
-        # An answer proves delivery, and may precede the acknowledgement by 250 ms.
-        return entry.publications + sum([number > stream.answered for number in entry.confirmed])
+        return (
+            0 if entry.since > self._until else entry.publications + _unanswered_in(stream, entry)
+        )
 
     def _unanswered(self) -> Counter[NodeId]:
         """Count the open confirmations: a refused job moves on, and earlier releases resend."""

@@ -85,6 +85,31 @@ class Unrouted(Entry):
         return not (is_done and node_id in self.audience.groups_only)
 
 
+class Barrier(Unrouted):
+    """No message, but the later ones wait behind it. See `links/token_barriers.py`."""
+
+    __slots__ = ()
+
+    def __init__(self, scope: str, since: float) -> None:
+        super().__init__(Entry(b"barrier", MESSAGES, since), Audience(scope, ""))
+
+    def is_owed(self, node_id: NodeId) -> bool:
+        del node_id
+        return False
+
+
+class RemovalEntry(Entry):
+    """A `Removal` record. No queue drops it: see `Stream.removals`."""
+
+    __slots__ = ("follows_messages", "scope", "seq")
+
+    def __init__(self, record: bytes, since: float, scope: str, seq: int) -> None:
+        super().__init__(record, MESSAGES, since, messages=1)
+        self.scope = scope
+        self.seq = seq  # of one membership that it ends
+        self.follows_messages = False  # some were unacknowledged when it was queued
+
+
 def _fields(entry: Entry) -> tuple[bytes, int, float, int, int, int]:
     return entry.record, MESSAGES, entry.since, entry.max_age_ms, entry.messages, entry.publications
 

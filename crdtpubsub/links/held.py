@@ -8,7 +8,7 @@ from itertools import islice
 
 from crdtpubsub.links.batch import batch_in
 from crdtpubsub.links.budget import Budget
-from crdtpubsub.links.entry import GAP, Entry, Unrouted
+from crdtpubsub.links.entry import GAP, Entry, RemovalEntry, Unrouted
 from crdtpubsub.links.streams import SendCounters, Stream
 from crdtpubsub.wire.messages import MESSAGE
 
@@ -67,8 +67,12 @@ class Held:
         self.publications -= entry.publications
         self._budget.release(entry.record)
 
+    def _first_number(self) -> int:
+        stream = self.stream
+        return stream.sent_max if self.linked else stream.published + len(stream.removals)
+
     def _first_unsent(self) -> int:
-        sent = 0 if self.linked else self.stream.sent_max - self.stream.published
+        sent = self.stream.sent_max - self._first_number()
         for index, entry in enumerate(self.entries):
             if sent <= 0:
                 return index
@@ -127,8 +131,7 @@ class Held:
 
         Expired ones are no loss, and neither are the replies for a node that has `left`.
         """
-        stream = self.stream
-        position = stream.sent_max if self.linked else stream.published
+        stream, position = self.stream, self._first_number()
         lost: list[Entry] = []
         while self.entries and self.bytes > bytes_max:
             entry = self.entries.popleft()
@@ -137,7 +140,10 @@ class Held:
             if isinstance(entry, Unrouted):
                 del self.unrouted[0]
                 is_owed = entry.is_owed(stream.node_id)
-            if not is_owed:
+            if isinstance(entry, RemovalEntry):
+                stream.removals.append(entry)
+                position += 1
+            elif not is_owed:
                 stream.gap_due = True
             elif position >= stream.sent_max and 0 < entry.max_age_ms < 1000 * (now - entry.since):
                 self._sent.expired += entry.publications

@@ -17,11 +17,12 @@ from typing import Final
 
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.links.batch import batch_in, entries_of, entry_of
-from crdtpubsub.links.entry import Entry, Unrouted, stand_in
+from crdtpubsub.links.entry import Barrier, Entry, Unrouted, stand_in
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.jobs import CHECK_INTERVAL_S, Jobs
 from crdtpubsub.links.outbox import GAP_ENTRY
 from crdtpubsub.links.sender import Sender
+from crdtpubsub.links.token_barriers import TokenBarriers
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.messages import Row
 
@@ -35,12 +36,13 @@ LOOKAHEAD: Final = 64
 class LateRouting:
     """All methods require the lock. The I/O thread routes, so that no interrupt can lose a job."""
 
-    def __init__(self, engine: Engine, sender: Sender, jobs: Jobs) -> None:
+    def __init__(self, engine: Engine, sender: Sender, jobs: Jobs, barriers: TokenBarriers) -> None:
         self.spreading = False  # jobs wait for more workers, although one is known
         self._engine = engine
         self._scopes = engine.replication.scopes
         self._sender = sender
         self._jobs = jobs
+        self._barriers = barriers
         self._spread_until: dict[str, float] = {}  # by scope, while it awaits nodes
 
     # ---------------------------------------------------------------- spreading the first jobs
@@ -115,7 +117,7 @@ class LateRouting:
 
     def _request_groups(self, entries: Iterable[Unrouted]) -> None:
         for scope, channel in sorted({(x.audience.scope, x.audience.channel) for x in entries}):
-            if scope in self._scopes:
+            if channel and scope in self._scopes:  # a barrier has none
                 self._scopes[scope].request_groups(channel, self._sender.clock())
 
     def _routable(self, node_id: NodeId, held: Held) -> list[Unrouted]:
@@ -126,6 +128,8 @@ class LateRouting:
 
         def is_routable(entry: Unrouted) -> bool:
             scope, channel = place = entry.audience.scope, entry.audience.channel
+            if isinstance(entry, Barrier):
+                return (node_id, scope) not in self._barriers.owed
             if place not in known:
                 state = self._scopes.get(scope)
                 known[place] = state is None or not state.lacks_groups(node_id, channel)
@@ -224,4 +228,4 @@ class LateRouting:
 
 
 def _broadcast(entry: Unrouted, node_id: NodeId) -> list[Entry]:
-    return [] if node_id in entry.audience.groups_only else [entry.plain()]
+    return [entry.plain()] if entry.messages and node_id not in entry.audience.groups_only else []

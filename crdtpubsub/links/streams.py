@@ -33,6 +33,9 @@ class Stream:
     gap_due: bool = False  # flag a gap on the next link
     in_use: bool = False  # an outbox is bound to the node, or publications are held for it
     responses: list[Row] = field(default_factory=list)  # see `keep_responses`
+    removals: list[Entry] = field(default_factory=list)
+    """Those that have outlived the messages around them. They precede the held entries, and
+    keep their numbers, or take those of the dropped messages behind them."""
 
     def set_resumes(self, resumes: bool) -> None:
         self.flags = RESUMES + GAP_STEP * self.gaps % 256 if resumes else 0
@@ -40,6 +43,10 @@ class Stream:
     def flag_gap(self) -> None:
         self.gaps, self.gap_due = self.gaps + 1, False
         self.set_resumes(bool(self.flags))
+
+    def take_removals(self) -> list[Entry]:
+        removals, self.removals = self.removals, []
+        return removals
 
     def keep_responses(self, rows: Iterable[Row]) -> None:
         """Keep responses that cannot be queued, since a gap does not end their callers' waits.

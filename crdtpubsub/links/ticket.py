@@ -16,6 +16,7 @@ _PRECEDENCE: Final = {Outcome.UNKNOWN: 2, Outcome.DELIVERED: 1}
 """If an owner has several outcomes (one per queue group, say), the highest ranked is reported."""
 
 _ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY, Outcome.REFUSED_FULL)
+_UNSENT: Final = (Outcome.REFUSED_NO_LINK, Outcome.REFUSED_LAGGING)
 
 
 class Ticket(Waiter):
@@ -39,6 +40,7 @@ class Ticket(Waiter):
         self.delivered_by_owner: dict[NodeId, int] = {}  # to ungrouped members
         self.held: tuple[NodeId, ...] = ()
         self.logged = False  # nodes that are found later get it from the replay log
+        self.unrouted: frozenset[NodeId] = frozenset()  # their queue groups get it once known
         self.unanswered: Sequence[str] = ()  # nodes whose members were not known in time
 
     def settle(
@@ -81,6 +83,9 @@ class Ticket(Waiter):
                 failures.append(f"{who}: {_reason(outcome)}")
         failures += [f"{name}: its members are not known yet" for name in self.unanswered]
         members, owners = sum(self.clients.values()), self.owners
+        for owner in self.unrouted:
+            if owners.get(owner) in _UNSENT:  # only to its ungrouped members
+                owners = {**owners, owner: Outcome.UNKNOWN}
         if self.logged and not (members or failures or self.held):
             failures.append("some are not known yet; the message is held, and may still arrive")
         groups = {group: outcome for group, outcome in self.groups.items() if group != NO_GROUP}

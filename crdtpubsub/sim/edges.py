@@ -50,10 +50,10 @@ class _Brokered(BrokerWorld):
 
 
 class _Script:
-    def __init__(self, world: World, rng: Random) -> None:
+    def __init__(self, world: World, rng: Random, programs: Programs) -> None:
         self._world = world
         self._rng = rng
-        self._programs = Programs(world, rng)
+        self._programs = programs
 
     # ---------------------------------------------------------------- episodes
 
@@ -66,6 +66,7 @@ class _Script:
 
     def episode(self) -> None:
         world, rng = self._world, self._rng
+        self._programs.prepare()
         self._programs.begin_episode()
         history = self._programs.history
         special = self._stop_broker if isinstance(world, BrokerWorld) else self._restart_seed
@@ -101,7 +102,7 @@ class _Script:
             if steps_left <= 0 and not programs.history.unfinished():
                 break
         world.run_until_quiet()
-        programs.history.check()
+        programs.check()
 
     def _is_formed(self) -> bool:
         running = self._world.running()
@@ -194,7 +195,7 @@ class _Script:
         return seconds
 
 
-def run_edges(seed: int, *, trace: bool = False) -> World:
+def run_edges(seed: int, *, programs: type[Programs] = Programs, trace: bool = False) -> World:
     """Run a random simulation: in a mesh for an even seed, and behind a broker for an odd one.
 
     Raises:
@@ -206,7 +207,7 @@ def run_edges(seed: int, *, trace: bool = False) -> World:
     weather = Weather(drawn.delay_s / hops, drawn.jitter_s / hops)
     config = Config(resume_s=rng.choice((5.0, 60.0)))
     world = (_Mesh, _Brokered)[seed % 2](seed, 0, weather=weather, config=config, trace=trace)
-    script = _Script(world, rng)
+    script = _Script(world, rng, programs(world, rng))
     script.cold_start()
     for _ in range(_EPISODES):
         script.episode()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub.config import Config
+from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.engine.effects import (
     Changed,
     Connect,
@@ -74,6 +75,9 @@ from crdtpubsub.wire.messages import (
 )
 
 CLUSTER: Final = cluster_tag("sim")
+
+GUEST: Final = "guest"
+"""Each node has the clients whose ids begin like this, and lets others add them to channels."""
 
 REDIAL_MIN_S: Final = 0.1
 
@@ -195,6 +199,8 @@ class Process(NoClients):
         self.asked: list[tuple[NodeId, Row]] = []  # requests that local clients received
         self.worked: list[tuple[str, str, bytes]] = []  # queue group jobs: (group, client, payload)
         self.exits: list[Exited] = []
+        self.exits_at: list[int] = []  # the length of `delivered` at each of them
+        self.on_delivery: Callable[[bytes], object] = lambda _payload: None
         self.changes: list[Changed] = []
         self.notes: list[Report] = []
         self.entries_in = 0  # memberships that came in deltas, known before or not
@@ -518,6 +524,31 @@ class Process(NoClients):
         self._end_call()
         return queued and is_awaited
 
+    def remove(
+        self, scope: str, seqs: Mapping[NodeId, Iterable[int]], *, can_wait: bool = True
+    ) -> int:
+        """Begin to remove members of any nodes, or ask their sharded owners to; count them."""
+        removals = self.dispatcher.removals
+        chosen = [(owner, from_seqs(seqs[owner])) for owner in sorted(seqs)]
+
+        def command(writer: Replication) -> int:
+            count = 0
+            for owner, ranges in chosen:
+                if writer.scopes[scope].members.holds(owner):
+                    count += removals.begin(scope, owner, ranges)
+                else:
+                    removals.ask_owner(scope, owner, ranges)
+            if not can_wait:
+                removals.stop_waiting(scope)
+            return count
+
+        return self.feed(command)
+
+    def del_channel(self, scope: str, channel: str, *, can_wait: bool = True) -> int:
+        observed = self.engine.member_set(scope).observed(channel)
+        seqs = {owner: clients.values() for owner, clients in observed.items()}
+        return self.remove(scope, seqs, can_wait=can_wait)
+
     def drain(self, scope: str) -> None:
         """End the local memberships of a scope as `Node.drain` does."""
         rows = [*self.engine.member_set(scope).listing(self.node)]
@@ -550,6 +581,7 @@ class Process(NoClients):
         envelope, start, end, clients = segment
         for payload in batch.payloads[start:end]:
             self.ages[payload] = self.world.now, age_ms
+            self.on_delivery(payload)
             self._record(envelope.channel, envelope.group, clients, payload)
 
     def offer(
@@ -578,6 +610,10 @@ class Process(NoClients):
         del age_ms
         return bool(self._record(message.channel, group, (client,), message.payload))
 
+    def may_invite(self, scope: str, client: str, needs_messages: bool) -> bool:
+        del scope, needs_messages
+        return client.startswith(GUEST)
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         del size_bytes
         return client not in self.full
@@ -594,6 +630,7 @@ class Process(NoClients):
 
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
+        self.exits_at.append(len(self.delivered))
 
     def on_missed(self, effect: Missed) -> None:
         del effect

@@ -19,7 +19,7 @@ from crdtpubsub.sim.world import World
 Program = Iterator[float]
 """Yields the seconds to sleep."""
 
-_MAIN: Final = "main"
+MAIN: Final = "main"
 _TENANT: Final = "tenant"
 """Some nodes subscribe in this scope. The others open it only to publish."""
 _JOBS: Final = ("jobs-0", "jobs-1", "jobs-2", "both")
@@ -48,6 +48,12 @@ class Programs:
         self._channels = rng.choice((_JOBS + _NEWS, _JOBS + _NEWS, _JOBS[:-1]))
         self._confirmed_share = rng.choice((0.0, 0.25, 0.25, 1.0))
         self._expiring_share = rng.choice((0.0, 0.4))
+
+    def prepare(self) -> None:
+        """Do what has to precede the fault of an episode."""
+
+    def check(self) -> None:
+        self.history.check()
 
     def run(self, process: Process, program: Program) -> None:
         """Run a program, but not while its process is paused."""
@@ -79,7 +85,7 @@ class Programs:
 
     def start(self, process: Process, may_rely: Callable[[], bool]) -> None:
         """Subscribe and publish on a new node. Its subscriptions count once it `may_rely`."""
-        for scope in (_MAIN, _TENANT)[: self._rng.randint(1, 2)]:
+        for scope in (MAIN, _TENANT)[: self._rng.randint(1, 2)]:
             self._open(process, scope)
             self.run(process, self._subscribe(process, scope, may_rely))
         for _ in range(self._rng.randint(1, 2)):
@@ -101,10 +107,10 @@ class Programs:
         yield from self._wait(lambda: (waiting is None or waiting.done) and may_rely())
         self._subscriptions += [Subscription(process, scope, *join) for join in joins]
 
-    def _publish(self, process: Process, scope: str = _MAIN) -> Program:
+    def _publish(self, process: Process, scope: str = MAIN) -> Program:
         for _ in range(self._rng.choice((1, 3, 6))):
             self._call(process, scope)
-            if scope == _MAIN and self._rng.random() < 0.3:
+            if scope == MAIN and self._rng.random() < 0.3:
                 yield self._rng.choice((0.001, 0.02, 0.3))
 
     def _flush(self, process: Process) -> Program:
@@ -139,23 +145,23 @@ class Programs:
         process.feed(methodcaller("close_scope", _TENANT))
 
     def _list(self, process: Process) -> Program:
-        if process.engine.sharded_state(_MAIN) is None:
+        if process.engine.sharded_state(MAIN) is None:
             return
-        history, members = self.history, self._subscribed(_MAIN, "news")
+        history, members = self.history, self._subscribed(MAIN, "news")
         members = [x for x in members if not (history.has_fault and x.process in history.new)]
-        process.feed(methodcaller("follow", _MAIN, "news"))
-        is_complete = methodcaller("followed", _MAIN, "news")
+        process.feed(methodcaller("follow", MAIN, "news"))
+        is_complete = methodcaller("followed", MAIN, "news")
         yield from self._wait(lambda: is_complete(process.engine.replication), 10.0)
         if is_complete(process.engine.replication) and not history.is_misled(process):
             history.check_list(process, members)
 
     def update_users(self, process: Process) -> Program:
         """Write more than fits into a token, which must be available again soon."""
-        if process.engine.sharded_state(_MAIN) is not None:
+        if process.engine.sharded_state(MAIN) is not None:
             return
         for meta in (None, b"%f" % self._world.now):
             process.feed(partial(_join_users, meta))
-        has_token = process.engine.replication.scopes[_MAIN].token
+        has_token = process.engine.replication.scopes[MAIN].token
         yield from self._wait(has_token, 20.0)
         if not has_token():
             self._world.checks.fail(f"node {process.index} has had no token for 20 s")
@@ -172,8 +178,8 @@ class Programs:
 
     def ask(self, process: Process) -> None:
         """Send a request or a confirmed message to another node, with a timeout of minutes."""
-        if members := [x for x in self._subscribed(_MAIN, "news") if x.process is not process]:
-            call = self._record(process, _MAIN, "", self._rng.choice(members))
+        if members := [x for x in self._subscribed(MAIN, "news") if x.process is not process]:
+            call = self._record(process, MAIN, "", self._rng.choice(members))
             send = self._rng.choice((process.request, process.confirm))
             call.result = send(call.message, _FOREVER_S)
 
@@ -204,4 +210,4 @@ class Programs:
 
 def _join_users(meta: bytes | None, writer: Replication) -> None:
     for number in range(_USERS):
-        writer.join(_MAIN, "online", f"user-{number}", "", meta)
+        writer.join(MAIN, "online", f"user-{number}", "", meta)

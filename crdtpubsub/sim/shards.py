@@ -15,7 +15,6 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from crdtpubsub.crdt.delta import PATTERN
-from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.crdt.marks import DECLARED, MEMBERS, mark_of
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.messaging.outcome import Outcome
@@ -104,7 +103,7 @@ class Shards:
         elif roll < 0.66:
             process.feed(lambda writer: writer.follow(SHARDED, channel))
         elif roll < 0.7:
-            self._remove(process, channel)
+            process.del_channel(SHARDED, channel)
         elif roll < 0.72:
             process.feed(lambda writer: writer.close_scope(SHARDED))
             if rng.random() < 0.5:  # peers may not notice that it was closed
@@ -138,17 +137,6 @@ class Shards:
     def _open(self, process: Process) -> None:
         sharded = self._rng.random() >= self._full
         process.feed(lambda writer: writer.open_scope(SHARDED, sharded=sharded))
-
-    def _remove(self, process: Process, channel: str) -> None:
-        """End all memberships of that channel that this node knows."""
-        members = process.engine.member_set(SHARDED)
-        elsewhere = [
-            (owner, from_seqs(clients.values()))
-            for owner, clients in members.by_owner(channel).items()
-            if not members.holds(owner)
-        ]
-        process.feed(lambda writer: writer.delete_channel(SHARDED, channel))
-        process.feed(lambda writer: writer.ask_to_remove(SHARDED, elsewhere))
 
     def _payload(self) -> bytes:
         self._payload_count += 1

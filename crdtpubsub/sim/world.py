@@ -246,10 +246,11 @@ class World(Medium):
     def remove(
         self, i: int, channel: str, owner: NodeId, client: str, *, scope: str = DEFAULT_SCOPE
     ) -> int:
-        """Remove a member through node `i`; its client can be on any node."""
+        """Remove a member of any node through node `i`, without waiting for earlier messages."""
         process = self.slots[i]
         self.checks.removing(process, scope, channel, owner, client)
-        return process.feed(lambda writer: writer.remove(scope, [(owner, channel, client)]))
+        seq = process.engine.member_set(scope).observed(channel).get(owner, {}).get(client)
+        return 0 if seq is None else process.remove(scope, {owner: [seq]}, can_wait=False)
 
     def add_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
         """Add a channel on node `i`."""
@@ -258,10 +259,10 @@ class World(Medium):
             return process.feed(lambda writer: writer.join(scope, channel, DECLARATION))
 
     def del_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
-        """Delete a channel on node `i`, with all members that this node knows."""
+        """Delete a channel on node `i`, with all members that this node knows, as by `remove`."""
         process = self.slots[i]
         self.checks.deleting(process, scope, channel)
-        return process.feed(lambda writer: writer.delete_channel(scope, channel))
+        return process.del_channel(scope, channel, can_wait=False)
 
     def open_scope(self, i: int, scope: str, *, sharded: bool = False) -> None:
         """Open a scope on node `i`."""

@@ -29,7 +29,8 @@ async def test_restart_at_the_same_address() -> None:
             await equals(partial(process.sees, "room"), {("a", "reader")})
         # A stale membership would take the message meant for the new client of the same name.
         receipt = await a.ask("publish", channel="room", data="nobody but the reader")
-        assert receipt["owners"] == {a.id: "delivered"}
+        assert (receipt["members"], receipt["owners"][a.id]) == (1, "delivered")
+        assert before not in receipt["owners"]  # its successor may get it on a guess
         await b.join("room", "new")
         for process in (a, b, c):
             await equals(partial(process.sees, "room"), {("a", "reader"), ("b", "new")})

@@ -58,7 +58,7 @@ EVENTS: dict[str, Input] = {
     "removals at one time": lambda writer: writer.remove(
         DEFAULT_SCOPE, [(ME, "room", "ann"), (PEER, "room", "old"), (ME, "room", "bob")]
     ),
-    "end of the channel": lambda writer: writer.delete_channel(DEFAULT_SCOPE, "room"),
+    "removal of a range": lambda writer: writer.remove_seqs(DEFAULT_SCOPE, ME, (1, 100)),
     "merge": _received(),
 }
 

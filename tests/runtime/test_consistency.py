@@ -108,8 +108,6 @@ async def test_publisher_sends_the_changes_of_a_large_token_to_a_peer_that_it_sk
         await pair.cut()
         await here.join_many([("crowd", here.client()) for _ in range(300)])
         await here.publish("room", "hi", after=here.token())
-        catch_up = replication_of(engine_of(here)).scopes[DEFAULT_SCOPE].catch_up
-        assert catch_up.ranges(pair.peer, {}) == {here.id: (1, 301)}
         pair.line.mend()
         await pair.read_until("hi")
         assert pair.there.count("crowd") == 300

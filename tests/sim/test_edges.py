@@ -24,6 +24,7 @@ from crdtpubsub.links.queues import Queues
 from crdtpubsub.links.streams import Stream
 from crdtpubsub.sim import Violation
 from crdtpubsub.sim.edges import run_edges
+from crdtpubsub.sim.programs import Programs
 from tests.conftest import NIGHTLY, scaled
 
 WORLDS = 300
@@ -203,22 +204,26 @@ PLANTED = [
 ]
 
 
-def fails(seed, pattern):
+def fails(seed, pattern, programs):
     try:
-        run_edges(seed)
+        run_edges(seed, programs=programs)
     except Violation as violation:
         return bool(re.search(pattern, violation.text))
     return False
+
+
+def find_planted_bug(plant, first, pattern, programs):
+    """The search begins at a seed that has failed, and goes on if the code has changed since."""
+    seeds = range(WORLDS) if NIGHTLY else range(first, first + WORLDS)
+    with pytest.MonkeyPatch.context() as patch:
+        plant(patch)
+        seed = next((seed for seed in seeds if fails(seed, pattern, programs)), None)
+    assert seed is not None
+    run_edges(seed, programs=programs)
 
 
 @pytest.mark.parametrize(
     ("plant", "first", "pattern"), PLANTED, ids=[x.__name__ for x, *_ in PLANTED]
 )
 def test_random_worlds_detect_a_planted_bug(plant, first, pattern):
-    """The search begins at a seed that has failed, and goes on if the code has changed since."""
-    seeds = range(WORLDS) if NIGHTLY else range(first, first + WORLDS)
-    with pytest.MonkeyPatch.context() as patch:
-        plant(patch)
-        seed = next((seed for seed in seeds if fails(seed, pattern)), None)
-    assert seed is not None
-    run_edges(seed)
+    find_planted_bug(plant, first, pattern, Programs)

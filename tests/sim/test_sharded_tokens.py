@@ -117,15 +117,12 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
     owner, third = world.slots[OWNER], world.slots[THIRD]
     owner.may_invite = lambda *_: True
     world.lag(OWNER, FOLLOWER)
-    seqs = [(owner.node, (1, 2))]
     if change == "invitation":
         to = Outgoing(CHAT, "room", b"", owner=owner.node, client="bob")
         with third.burst():
             third.dispatcher.invite(PendingRequest(), to, "", False, 5.0)
-    elif full:
-        third.feed(lambda writer: writer.delete_channel(CHAT, "room", seqs))
     else:
-        third.feed(lambda writer: writer.ask_to_remove(CHAT, seqs))
+        third.remove(CHAT, {owner.node: [1]})
     world.run_for(0.1)
     world.later(0.15, world.unlag)
     invited = third.engine.seen_tokens.membership(CHAT, "room", owner.node, "bob")

@@ -352,7 +352,7 @@ def test_declaration_is_followed_and_removed_but_attracts_no_messages() -> None:
     follow(world, 0)
     world.run_for(0.1)
     seq = state(ender).members.clients(maker.node, "room")[DECLARATION]
-    ender.feed(lambda writer: writer.ask_to_remove(CHAT, [(maker.node, (seq, seq + 1))]))
+    ender.remove(CHAT, {maker.node: [seq]})
     world.run_for(0.1)
     assert [p.engine.member_set(CHAT).by_owner("room") for p in (ender, maker, full)] == [{}] * 3
     world.run_for(1.5)

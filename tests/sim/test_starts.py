@@ -221,6 +221,22 @@ def test_flush_fails_if_a_worker_with_unknown_groups_goes_down_meanwhile():
     assert (received(world, 0), backlog.missing()) == ([b"job"], {world.slots[1].node: 1})
 
 
+def test_confirmed_job_that_waits_for_the_groups_of_a_node_is_not_reported_as_refused():
+    world = World(1, nodes=2)
+    world.open_scope(0, "work", sharded=True)
+    world.slots[0].feed(methodcaller("join", "work", "jobs", "worker", "pack"))
+    world.run_for(3.0)
+    world.pause(0)
+    world.open_scope(1, "work", sharded=True)
+    world.publish(1, "jobs", b"first", scope="work")
+    ticket = world.slots[1].confirm(Outgoing("work", "jobs", b"second"), 0.05)
+    world.run_for(0.5)
+    assert ticket.receipt(list).owners == {world.slots[0].node: "unknown"}
+    world.resume(0)
+    world.run_for(1.0)
+    assert received(world, 0) == [b"first", b"second"]
+
+
 def test_node_that_was_found_before_the_first_message_gets_no_replay_after_a_purge():
     world = OneSeed(1, nodes=2)
     world.join(0, "news")

@@ -399,7 +399,9 @@ def test_held_message_arrives_after_the_changes_that_its_token_summarises(
     for user in USERS[::3]:
         world.leave(0, "online", user)
     token = token_after_digests(world)
-    process.engine.seen_tokens.skip_unlinked(token)  # as `publish` does beyond 256 changes
+    process.dispatcher.barriers.add(
+        token, [world.slots[1 - publisher].node]
+    )  # as `publish` does beyond 256 changes
     process.publish(Outgoing(DEFAULT_SCOPE, "away", b"\x01"))
     versions_at_delivery = []
 

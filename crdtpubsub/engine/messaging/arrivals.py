@@ -25,6 +25,8 @@ class Arrivals:
         if batch.after:
             ahead = Deltas(first.scope, batch.after)
             self._replication.gossip_in(ahead, sender, now, gap_free=False)
+            if not late:  # a handshake would show its members only after this message
+                cluster.show(sender)
         if late:
             cluster.counters["publications_late"] += len(batch.payloads)
         elif first.kind == INVITE:

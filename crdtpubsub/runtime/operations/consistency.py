@@ -62,8 +62,6 @@ class Consistency:
             seen_here = self.seen_here(token)
             confirmed, reasons = engine.seen_tokens.answers(token, query)
             lacking: Lacking = {x: (engine.cluster.peers[x].name, reasons[x]) for x in reasons}
-            if linked_only and seen_here and {*reasons.values()} <= {NO_LINK}:
-                engine.seen_tokens.skip_unlinked(token)
         if linked_only:
             lacking = {x: (name, why) for x, (name, why) in lacking.items() if why != NO_LINK}
         if enough is not None and len(confirmed) >= enough and seen_here:
@@ -73,6 +71,16 @@ class Consistency:
         if enough is not None and not lacking:
             lacking[""] = (f"{enough - len(confirmed)} more", "fewer peers are alive than wait=")
         return lacking
+
+    def fits_into_message(self, token: Token, scope: str) -> bool:
+        return self._core.read(
+            lambda: self._core.engine.seen_tokens.fits_into_message(token, scope)
+        )
+
+    def hold_for_others(self, token: Token, query: int) -> None:
+        """Have later messages wait for the token at the nodes that have not confirmed it."""
+        barriers, seen_by = self._core.dispatcher.barriers, self._core.engine.seen_tokens.seen_by
+        self._core.write(lambda _: barriers.add(token, seen_by(query)), lambda: None)
 
     def hung(self) -> set[NodeId]:
         """Return the live peers that subscribers do not wait for, until they answer."""

@@ -8,6 +8,7 @@ from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
 from crdtpubsub.runtime.core import CLOSE_MAX_S, Core
+from crdtpubsub.runtime.operations.removals import Removals
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.operations.views import M, ShardedViews, Views
 from crdtpubsub.system import monotonic
@@ -34,14 +35,17 @@ class Scopes:
     def shard(self, scope: str) -> Shard:
         return Shard(self._core, scope)
 
-    def has_unrouted(self, scope: str) -> bool:
-        """Return whether messages still need the scope's members; end their wait for more."""
+    def removals(self, scope: str) -> Removals:
+        return Removals(self._core, scope)
+
+    def is_needed(self, scope: str) -> bool:
+        """Return whether messages or removals still need the scope; end the wait for workers."""
         core = self._core
 
         def operation() -> bool:
             if has_unrouted := core.dispatcher.late_routing.has_unrouted(scope):
                 core.dispatcher.late_routing.end_spreading(scope)
-            return has_unrouted
+            return has_unrouted or core.dispatcher.removals.has_pending(scope)
 
         core.status.check()
         return core.transaction(operation, bool)
@@ -61,6 +65,7 @@ class Scopes:
         return None
 
     def close_at_once(self, scope: str) -> None:
+        self.removals(scope).stop_waiting()
         self._core.write(lambda writer: writer.close_scope(scope), int)
 
 
@@ -85,6 +90,7 @@ class ScopeCloser:
 
     def _close(self) -> None:
         core = self._core
+        core.dispatcher.removals.stop_waiting(self._scope)
         for mailbox in core.mailboxes.values():
             if mailbox.scope == self._scope:
                 self._mailboxes += [mailbox] * len(mailbox.channels)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 
-from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import DECLARATION, NodeId, check_channel
 from crdtpubsub.runtime.core import Core
 from crdtpubsub.system import monotonic
+from crdtpubsub.wire.messages import KNOWS_REMOVAL
 
 Seqs = list[tuple[NodeId, Ranges]]
-Found = tuple[list[tuple[NodeId, list[int]]], Seqs, int]
+Found = tuple[list[tuple[NodeId, list[int]]], list[tuple[NodeId, list[int]]], int]
 
 
 class Shard:
@@ -40,13 +41,14 @@ class Shard:
         with self._core.lock:
             return bool(self._core.engine.replication.followed(self._scope, channel))
 
-    def unanswered(self, channel: str, also_down: Container[NodeId] = ()) -> set[NodeId]:
-        """Return the alive owners, and those in `also_down`, whose members have not arrived."""
+    def unanswered(self, channel: str) -> set[NodeId]:
+        """Return the alive owners whose members have not arrived."""
+        return self._unanswered(channel, self._core.engine.is_visible)
 
+    def _unanswered(self, channel: str, counts: Callable[[NodeId], bool]) -> set[NodeId]:
         def query() -> set[NodeId]:
-            state, is_visible = self._state(), self._core.engine.is_visible
-            owners = () if state is None else state.unanswered(channel)
-            return {owner for owner in owners if is_visible(owner) or owner in also_down}
+            state = self._state()
+            return set() if state is None else set(filter(counts, state.unanswered(channel)))
 
         return self._core.read(query)
 
@@ -123,7 +125,13 @@ class Shard:
 
     # ---------------------------------------------------------------- removals
 
-    def find_members(self, channel: str, only: Container[tuple[NodeId, str]] | None) -> Found:
+    def unanswered_or_hidden(self, channel: str) -> set[NodeId]:
+        """Return the owners whose members have not arrived, unless they have ended."""
+        return self._unanswered(channel, self._core.engine.cluster.may_run)
+
+    def find_members(
+        self, channel: str, only: Container[tuple[NodeId, str]] | None, skipped: Container[NodeId]
+    ) -> Found:
         """Return the sequence numbers of the chosen members of a channel, or of all.
 
         First those that this node can remove itself, then those that only their owners can, and
@@ -132,31 +140,41 @@ class Shard:
 
         def query() -> Found:
             here: list[tuple[NodeId, list[int]]] = []
-            elsewhere: Seqs = []
+            elsewhere: list[tuple[NodeId, list[int]]] = []
             count = 0
             members = self._core.engine.member_set(self._scope)
             for owner, clients in members.observed(channel).items():
                 chosen = [
                     seq for who, seq in clients.items() if only is None or (owner, who) in only
                 ]
-                if chosen and members.holds(owner):
+                if not chosen or owner in skipped:
+                    continue
+                if members.holds(owner):
                     here.append((owner, chosen))
-                elif chosen:
-                    elsewhere.append((owner, from_seqs(chosen)))
+                elif self._core.engine.cluster.may_run(owner):
+                    elsewhere.append((owner, chosen))
                     count += len(chosen) - (DECLARATION in clients and only is None)
             return here, elsewhere, count
 
         return self._core.read(query)
 
-    def ask_to_remove(self, seqs: Seqs) -> None:
-        self._core.write(lambda writer: writer.ask_to_remove(self._scope, seqs), lambda: None)
+    def ask_to_remove(self, seqs: Seqs, *, again: bool = False) -> None:
+        """Ask the owners; `again` only those of earlier releases, which may have missed it."""
+        engine, removals = self._core.engine, self._core.dispatcher.removals
 
-    def not_removed(self, seqs: Seqs) -> list[NodeId]:
-        """Return the owners that still have one of the given memberships."""
+        def command(_: object) -> None:
+            for owner, ranges in seqs:
+                if not (again and engine.knows(owner, KNOWS_REMOVAL)):
+                    removals.ask_owner(self._scope, owner, ranges)
 
-        def query() -> list[NodeId]:
-            members = self._core.engine.member_set(self._scope)
-            return [owner for owner, ranges in seqs if members.any_live(owner, ranges)]
+        self._core.write(command, lambda: None)
+
+    def not_removed(self, seqs: Seqs) -> set[NodeId]:
+        """Return the owners that still have one of the given memberships, and have not ended."""
+
+        def query() -> set[NodeId]:
+            members, cluster = self._core.engine.member_set(self._scope), self._core.engine.cluster
+            return {x for x, ranges in seqs if members.any_live(x, ranges) and cluster.may_run(x)}
 
         self._core.status.check()
         return self._core.read(query)

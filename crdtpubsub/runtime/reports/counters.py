@@ -19,16 +19,16 @@ _EVENTS: Final = (
     "confirmed_received", "confirmed_repeated", "confirmed_said_again", "confirmed_without_terms",
     "delivered", "endpoints_refused", "expired", "fact_refused", "fact_undone", "foreign_claim",
     "frames", "from_stranger", "gap_link", "gaps_signalled", "goodbye_relayed", "indirect",
-    "internal_errors", "invites_accepted", "invites_nobody", "lagging_repaired", "late_frame",
-    "jobs_rerouted",
-    "link_stalls", "links_freed", "lookups_hung", "loopback_refused", "marks_misfit",
+    "internal_errors", "invites_accepted", "invites_nobody", "jobs_rerouted", "lagging_repaired",
+    "late_frame", "link_stalls", "links_freed", "lookups_hung", "loopback_refused", "marks_misfit",
     "marks_of_others", "misdirected", "picked_again", "publications", "publications_late",
     "publications_lost", "publications_nobody", "publications_received", "publications_refused",
     "purged", "records_unknown", "recovered", "redialled", "refutation_heard", "refuted",
-    "relay_admitted", "relayed_on", "replies", "replies_for_nobody", "replies_late", "replies_sent",
-    "requests", "requests_discarded", "requests_received", "restored", "returned", "same_name",
+    "relay_admitted", "relayed_on", "removal_incomplete", "removal_overtakes", "removal_unsent",
+    "replies", "replies_for_nobody", "replies_late", "replies_sent", "requests",
+    "requests_discarded", "requests_received", "restored", "returned", "same_name",
     "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "terms_of_no_table",
-    "unanswered", "waited_in_line", "watch_resyncs", "welcomes_refused",
+    "token_unconfirmed", "unanswered", "waited_in_line", "watch_resyncs", "welcomes_refused",
 )  # fmt: skip
 
 _STEPS: Final = (
@@ -41,8 +41,9 @@ _STEPS: Final = (
 
 _LOGGED: Final = (
     "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "key_refused",
-    "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "same_name", "scope_large",
-    "stranger_refused", "unanswered", "unresolved",
+    "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "removal_incomplete",
+    "removal_overtakes", "removal_unsent", "same_name", "scope_large", "stranger_refused",
+    "token_unconfirmed", "unanswered", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""
 

@@ -1,0 +1,128 @@
+"""Removes members of any node, by way of `links/removals.py`. All methods are thread-safe."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import NamedTuple
+
+from crdtpubsub.crdt.intervals import Ranges, count, from_seqs
+from crdtpubsub.links.driver import Waiter
+from crdtpubsub.links.removals import WAIT_MAX_S as WAIT_MAX_S  # noqa: PLC0414  (for `api/`)
+from crdtpubsub.names import NodeId
+from crdtpubsub.runtime.core import Core
+from crdtpubsub.runtime.operations.flush import with_names
+
+Row = tuple[NodeId, str, str]
+"""A membership: its owner, channel and client."""
+
+Seqs = Sequence[tuple[NodeId, Ranges]]
+
+
+class Begun(NamedTuple):
+    """Removals that have their place among the messages."""
+
+    members: int
+    pending: dict[NodeId, Waiter]  # the last removal that waits for each of these owners
+
+
+class Removals:
+    """Each method raises `ClosedError`, with nothing changed, if the node or scope is closed."""
+
+    def __init__(self, core: Core, scope: str) -> None:
+        self._core = core
+        self._scope = scope
+
+    # ---------------------------------------------------------------- learning the members
+
+    def awaited(self, owners: set[NodeId] | None, since: float) -> set[NodeId]:
+        """Return those of the owners, or of all, that a call from `since` has to wait for."""
+        core = self._core
+
+        def operation() -> set[NodeId]:
+            awaited = core.dispatcher.removals.awaited(self._scope, since)
+            if owners is not None:
+                awaited &= owners
+                if core.engine.cluster.discovery.missing():
+                    awaited.update(filter(self._is_unknown, owners))
+            if awaited:
+                core.dispatcher.late_routing.end_spreading(self._scope)
+            return awaited
+
+        core.status.check()
+        return core.transaction(operation, set)
+
+    def _is_unknown(self, node_id: NodeId) -> bool:
+        cluster = self._core.engine.cluster
+        return not (
+            node_id == cluster.me.node or node_id in cluster.peers or node_id in cluster.left
+        )
+
+    def warn_if_incomplete(self, channel: str, owners: set[NodeId] | None) -> None:
+        """Warn if members of these owners, or of any, may have been unknown."""
+        core, cluster = self._core, self._core.engine.cluster
+        if (state := core.scopes.get(self._scope)) is None:
+            return
+        unsynced, discovery = state.unsynced, cluster.discovery
+        if not (
+            unsynced.peers or unsynced.suspended or discovery.pending or discovery.unreached_broker
+        ):
+            return  # nearly always
+
+        def warn() -> None:
+            peers = set(filter(cluster.may_run, [*unsynced.peers, *unsynced.suspended]))
+            dials = [*discovery.missing(), *discovery.unresponsive()]
+            if owners is not None:
+                peers.intersection_update(owners)
+                dials = dials if any(map(self._is_unknown, owners)) else []
+            if silent := with_names(core, dict.fromkeys([*peers, *map(NodeId, dials)], 0)):
+                names = ", ".join([name for name, _ in silent.values()][:8])
+                text = f"members of {channel!r} may not have been removed: no answer from {names}"
+                cluster.report("removal_incomplete", text, subject=min(silent))
+                core.perform()
+
+        core.transaction(warn, lambda: None)
+
+    def observed(self, channel: str, skipped: Container[NodeId]) -> list[tuple[NodeId, list[int]]]:
+        """Return the sequence numbers of a channel's memberships and declarations, by owner."""
+
+        def query() -> list[tuple[NodeId, list[int]]]:
+            by_owner = self._core.engine.member_set(self._scope).observed(channel)
+            return [(x, [*clients.values()]) for x, clients in by_owner.items() if x not in skipped]
+
+        self._core.status.check()
+        return self._core.read(query)
+
+    # ---------------------------------------------------------------- removing
+
+    def begin(self, seqs: Seqs) -> Begun:
+        """Begin to remove a batch of what `observed` returned."""
+        return self._begin(lambda: seqs)
+
+    def begin_rows(self, rows: Sequence[Row]) -> Begun:
+        return self._begin(lambda: self._seqs(rows))
+
+    def _begin(self, find: Callable[[], Seqs]) -> Begun:
+        removals, cannot_wait = self._core.dispatcher.removals, self._core.status.cannot_wait()
+
+        def command(_: object) -> Begun:
+            seqs = find()
+            members = sum([removals.begin(self._scope, owner, ranges) for owner, ranges in seqs])
+            if cannot_wait:
+                removals.stop_waiting(self._scope)
+            pending = removals.pending
+            return Begun(members, {x: pending[x][-1] for x, _ in seqs if x in pending})
+
+        return self._core.write(command, lambda: Begun(sum([count(x) for _, x in find()]), {}))
+
+    def _seqs(self, rows: Iterable[Row]) -> Seqs:
+        members = self._core.engine.member_set(self._scope)
+        seqs: dict[NodeId, list[int]] = {}
+        for owner, channel, client in rows:
+            if members.is_member(owner, channel, client):
+                seqs.setdefault(owner, []).append(members.clients(owner, channel)[client])
+        return [(owner, from_seqs(found)) for owner, found in sorted(seqs.items())]
+
+    def stop_waiting(self) -> None:
+        """Let the pending removals go ahead."""
+        removals = self._core.dispatcher.removals
+        self._core.write(lambda _: removals.stop_waiting(self._scope), lambda: None)
