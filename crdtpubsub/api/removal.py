@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
+from math import inf
 
 from crdtpubsub.api.bulk import batch_seqs
 from crdtpubsub.api.waits import POLL_S
@@ -78,10 +79,12 @@ class Removal:
         `unanswered` returns more owners to wait for. The result is those that were left of them.
         """
         runtime, scope, done, silent = self._runtime, self._scope, set[NodeId](), set[NodeId]()
+        since = inf  # the first question seals the batch of earlier messages, which dates them
         while self._learn_s:
             # As for a key, a node that has been silent for seconds is awaited only as a last hope.
             unfound = owners is None and (runtime.awaited if self.count else runtime.missing)(scope)
-            awaited = self._removals.awaited(owners, self._began_at) | (silent := unanswered())
+            awaited = self._removals.awaited(owners, since) | (silent := unanswered())
+            since = min(since, monotonic())
             if not (awaited or unfound):
                 break
             done.update(await begin(done | awaited), [runtime.status.id])

@@ -187,8 +187,8 @@ class Moderation(Programs):
             return tokens.ask(token, query)
 
         for _ in range(int(WAIT_MAX_S / 0.1)):
-            query = process.feed(partial(ask, query))
-            if process.running and {*tokens.answers(token, query)[1].values()} <= {NO_LINK}:
+            query = process.feed(partial(ask, query))  # 0 after the end of the process
+            if query and {*tokens.answers(token, query)[1].values()} <= {NO_LINK}:
                 process.dispatcher.barriers.add(token, tokens.seen_by(query))
                 process.publish(Outgoing(MAIN, "news", payload))
                 return

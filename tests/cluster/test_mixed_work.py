@@ -103,6 +103,15 @@ def test_confirmed_and_plain_messages_keep_their_order(pair: Pair) -> None:
 
 
 @all_releases
+def test_removal_follows_the_messages_of_a_settled_cluster(pair: Pair) -> None:
+    sender, receiver = pair
+    join(pair, receiver)
+    assert sender.ask("[node.publish(channel, 1).members, node.del_channel(channel)]") == [1, 1]
+    assert receiver.ask("[type(get(channel)) is Exit for _ in range(2)]") == [False, True]
+    assert receiver.ask("node.count(channel)") == 0
+
+
+@all_releases
 def test_receipts_report_delivery_and_a_full_queue(pair: Pair) -> None:
     sender, receiver = pair
     join(pair, receiver)

@@ -7,7 +7,7 @@ from operator import methodcaller
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.links import removals, token_barriers
@@ -212,6 +212,22 @@ def test_node_that_never_confirms_a_token_gets_its_message_with_a_warning(monkey
     assert (story(world), warnings(world)) == ([b"late"], ["token_unconfirmed"])
 
 
+def test_writer_that_was_hidden_is_listed_when_its_token_arrives():
+    world = room()
+    writer, listed = world.slots[THIRD], []
+    world.slots[OWNER].on_delivery = lambda _: listed.append(world.members(OWNER, "users"))
+    world.pause(THIRD)
+    world.run_for(12.0)
+    writer.paused = False  # a caller's thread runs before the I/O thread
+    world.join(THIRD, "users", "bob")
+    writer.publish(
+        Outgoing("default", "room", b"hi", after=writer.engine.seen_tokens.token("default"))
+    )
+    writer.resume(frames_first=True)
+    world.run_for(1.0)
+    assert listed == [{"bob@2"}]
+
+
 def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
     world = room()
     for index in (REMOVER, OWNER):
@@ -252,6 +268,7 @@ def removal_overtakes_in_silence(patch):
 
 def new_node_does_not_learn_the_members(patch):
     patch.setattr(Removals, "awaited", lambda *_: set())
+    patch.setattr(Engine, "missing", lambda *_: [])
 
 
 def no_barrier(patch):
@@ -277,21 +294,16 @@ def sharded_token_names_no_leave(patch):
     patch.setattr(ShardedState, "token", token)
 
 
-def writer_stays_hidden(patch):
-    patch.setattr(Cluster, "show", lambda *_: None)
-
-
 TOO_EARLY = "before the changes of its token"
 PLANTED = [
-    (removal_enters_the_set_at_once, 0, "overtook a message"),
-    (removal_travels_only_by_gossip, 0, "from after its removal"),
-    (removal_overtakes_in_silence, 0, "overtook a message"),
+    (removal_enters_the_set_at_once, 9, "overtook a message"),
+    (removal_travels_only_by_gossip, 3, "from after its removal"),
+    (removal_overtakes_in_silence, 9, "overtook a message"),
     (new_node_does_not_learn_the_members, 0, "has not found|overtook a message"),
     (no_barrier, 0, TOO_EARLY),
-    (no_barrier_in_the_replay_log, 0, TOO_EARLY),
+    (no_barrier_in_the_replay_log, 12, TOO_EARLY),
     (every_token_fits_into_its_message, 0, TOO_EARLY),
-    (sharded_token_names_no_leave, 0, TOO_EARLY),
-    (writer_stays_hidden, 0, TOO_EARLY),
+    (sharded_token_names_no_leave, 9, TOO_EARLY),
 ]
 
 
