@@ -46,17 +46,35 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
     await _wait_unless_hung(scope, scope._runtime.consistency.membership_token(*member))
 
 
-async def remove_members(scope: ScopeBase, members: Iterable[tuple[str, Address]]) -> int:
-    """Like `leave_many`, for members that are known. It finishes later if their node hangs."""
-    if scope._member_wait.shard is not None:
-        return await scope.leave_many(members)
-    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+async def remove_members(
+    scope: ScopeBase, members: Iterable[tuple[str, Address]], *, learn_s: float = 0.0
+) -> int:
+    """Like `leave_many` in a full scope, but it finishes later if the node of a member hangs.
+
+    `learn_s` limits the wait for a node whose members are not known yet.
+    """
+    removal = Removal(scope._runtime, scope._scope_name, learn_s=learn_s)
     await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
     return await _wait_for_owners(scope, removal)
 
 
+async def remove_within(
+    scope: ScopeBase, members: Iterable[tuple[str, Address]], timeout_s: float
+) -> None:
+    """Like `leave_many`, for known members. In a full scope it finishes later after `timeout_s`.
+
+    No node counts as hung after that, so joins still wait for it.
+    """
+    if scope._member_wait.shard is not None:
+        await scope.leave_many(members)
+        return
+    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+    await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
+    await removal.wait(timeout_s)
+
+
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
-    """Like `remove_members`, for `del_channel` in a full scope."""
+    """Like `remove_members`, for `del_channel`."""
     removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
     await removal.begin_channel(channel)
     await _wait_for_owners(scope, removal)

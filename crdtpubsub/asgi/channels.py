@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 from crdtpubsub import Address, ConfigError, Member, Node, NoMembersError, Scope, names
-from crdtpubsub.api.joining import remove_members
+from crdtpubsub.api.joining import remove_within
 from crdtpubsub.api.starting import check_node
 from crdtpubsub.api.validation import check_interval
 from crdtpubsub.asgi import frames, removals
@@ -26,6 +26,7 @@ from crdtpubsub.asgi.tasks import log
 from crdtpubsub.asgi.types import Authorize, Handler, OnLeave, Push
 from crdtpubsub.errors import short_repr
 from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.system import monotonic
 
 H = TypeVar("H", bound=Handler)
 
@@ -217,6 +218,8 @@ class Channels:
     async def remove(self, topic: str, key: object) -> None:
         """Remove a user from a topic, with all connections, on all nodes.
 
+        The user gets what this process has published before the call, and nothing after it.
+
         The client does not rejoin automatically, but the user can: `authorize` decides. So store a
         ban first. If the user is joining meanwhile, on any node, `authorize` runs again. A node
         that does not confirm the removal within 2 seconds is named in the log.
@@ -230,10 +233,12 @@ class Channels:
         """
         node, channel, key = await self._service.node(), self._channel(topic), str(key)
         members = [member for member in await _members(node, channel) if key_of(member) == key]
+        until, left_s = monotonic() + removals.CONFIRM_S, 0.0
         try:
             await removals.announce(node, channel, key)
+            left_s = until - monotonic()
         finally:  # this also reaches the nodes of earlier releases
-            await remove_members(node, [(channel, Address(x.node, x.id)) for x in members])
+            await remove_within(node, [(channel, Address(x.node, x.id)) for x in members], left_s)
 
     def wrap(self, app: Application, path: str) -> Application:
         """Return an application that serves WebSockets under `path`, and passes the rest to `app`.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Protocol
 
-from crdtpubsub import Change, ClosedError, Exit, Message, Node, Scope, Snapshot
+from crdtpubsub import Change, ClosedError, CrdtPubSubError, Exit, Message, Node, Scope, Snapshot
 from crdtpubsub.api.grace import identify_by
 from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.asgi import frames, removals
@@ -157,6 +158,7 @@ class Rooms:
         )
         self._open = True
         self._attempts: set[Attempt] = set()
+        self._removed: deque[Listener] = deque()  # each waits for a marker in the client's queue
         self._reader = tasks.spawn(self._read())
         self._subscribed = tasks.spawn(self._subscribe())
 
@@ -186,6 +188,21 @@ class Rooms:
                 attempt.removed.add(key)
         if (room := self._rooms.get(channel)) is not None:
             room.expel(key, spared)
+
+    async def close_after_backlog(self, session: Listener) -> None:
+        """End a removed session after the messages that have arrived by now.
+
+        Its `Exit` has a queue of its own, so a marker takes its place among the messages.
+        """
+        self._removed.append(session)
+        try:
+            await self.node.send(self._client.address, None)
+        except CrdtPubSubError:  # the node closes
+            self._close_next_removed()
+
+    def _close_next_removed(self) -> None:
+        if self._removed:
+            self._removed.popleft().end(frames.CLOSE)
 
     async def enter(self, topic: str) -> Room:
         """Return the room of a topic, which stays open until `leave`."""
@@ -281,6 +298,8 @@ class Rooms:
                             return  # browsers join again, and the new rooms subscribe
                         if (removal := removals.read(item)) is not None:
                             self._expel(*removal)
+                    elif not item.channel:  # the marker of `close_after_backlog`
+                        self._close_next_removed()
                     if (room := self._rooms.get(item.channel)) is None:
                         continue
                     if not isinstance(item, Exit):

@@ -76,8 +76,10 @@ class Session:
         except ClosedError:
             self.end(frames.ERROR)
         else:
-            removed = isinstance(item, Exit) and item.reason == "removed"
-            self.end(frames.CLOSE if removed else frames.ERROR)
+            if isinstance(item, Exit) and item.reason == "removed":
+                await self.rooms.close_after_backlog(self)
+            else:
+                self.end(frames.ERROR)
 
     def end(self, event: str | None = None) -> None:
         """Leave the channel, and tell the browser with `event` why. Idempotent."""

@@ -1,4 +1,4 @@
-"""`remove` also reaches a user whose join is under way, on any worker."""
+"""`remove` keeps its place among the messages, and reaches a user whose join is under way."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ import asyncio
 
 import pytest
 
-from crdtpubsub import ClosedError
+from crdtpubsub import ClosedError, Node
+from crdtpubsub.api.joining import hung_peers
 from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient, channels, removals
-from tests.integrations.asgi.direct import await_in_thread, by_token, site
+from tests.integrations.asgi.client import browser
+from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
+from tests.integrations.asgi.workers import workers
 from tests.integrations.gaps import signal_gap
+from tests.integrations.pauses import run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, nodes
+from tests.support.nodes import PATIENT, nodes, until
+from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
@@ -134,6 +139,7 @@ async def test_a_worker_that_does_not_confirm_is_logged(
             assert "eve" in await there.presences("staff")
             with core_of(made[0]).lock:
                 await_in_thread(there.remove("staff", "eve"))
+                assert not hung_peers(made[1])  # or the next join would not wait for that worker
             assert "has not confirmed that 'eve' is removed" in caplog.text
             with pytest.raises(ClosedError):
                 await eve.receive("staff")
@@ -149,3 +155,58 @@ async def test_browsers_cannot_join_the_channel_of_removals() -> None:
         await sockets.publish("room", {})
         assert await eve.receive("room") == {}
         assert node.channels() == ("crdtroom",)
+
+
+SETUP = """
+import asyncio
+from tests.integrations.asgi.app import channels
+
+async def story():
+    for number in range(2000):
+        await channels.publish("room", {"n": number, "text": "x" * 1000})
+    await channels.remove("room", "ann")
+    await channels.publish("room", {"n": "later"})
+"""
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@suspends
+@async_test
+async def test_remove_keeps_its_place_among_the_messages(is_new: bool) -> None:
+    async with (
+        workers(1) as (worker,),
+        Node() as third,
+        browser(worker.port, "/socket/websocket") as ann,
+    ):
+        await ann.join("room", name="Ann")
+        await third.wait_for("web:room")
+        start = "" if is_new else "asyncio.run(channels.presences('room'))"
+        await run_during_pause(worker.pid, SETUP + start, "asyncio.run(story())")
+        await ann.event("phx_close")
+        await ann.push("phoenix", "heartbeat")
+        events = [x[4].get("n", x[3]) for x in ann.frames if x[3] in {"message", "phx_close"}]
+        assert events == [*range(2000), "phx_close"]
+        await until(lambda: not third.count("web:room"))
+
+
+@pytest.mark.parametrize("how", ["remove", "leave", "del_channel"])
+@pytest.mark.parametrize("sharded", [False, True])
+@async_test
+async def test_removal_waits_for_the_backlog_of_a_busy_worker(how: str, sharded: bool) -> None:
+    async def story() -> None:
+        for number in range(2000):
+            await sockets.publish("room", {"n": number})
+        if how == "leave":
+            await scope.leave("web:room", *await scope.wait_for("web:room"))
+            return
+        await (sockets.remove("room", "ann") if how == "remove" else scope.del_channel("web:room"))
+        await sockets.publish("room", {"n": "later"})
+
+    async with nodes(1) as (node,):
+        scope = node.scope("s", sharded=sharded)
+        sockets = Channels(by_token, node=scope)
+        async with Raw(sockets, "ann") as ann:
+            await ann.join("room")
+            await_in_thread(story())
+            await until(lambda: ann.events("phx_close"))
+            assert [event["n"] for event in ann.events("message")] == [*range(2000)]
