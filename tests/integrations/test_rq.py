@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from crdtpubsub import SyncNode
+from crdtpubsub import Exit, SyncNode
 from crdtpubsub.api import rq as job_flushing
 from crdtpubsub.api.node import other_shared_nodes, shared_nodes
 from crdtpubsub.runtime import lifecycle
@@ -50,6 +50,16 @@ def own_node(_):
 
 async def coroutine(_):
     await (await Node.shared()).scope("shop").publish("events", "coroutine")
+"""
+
+REMOVALS: Final = """
+from crdtpubsub import Address, SyncNode
+
+def leave(address):
+    SyncNode.shared().leave("room", Address.parse(address))
+
+def del_channel(_):
+    SyncNode.shared().del_channel("room")
 """
 
 
@@ -99,6 +109,19 @@ def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
         for name in ("to_address", "in_scope", "own_node", "coroutine"):
             run(name, str(events.client.address))
             assert events.get(timeout=WAIT_S).data == name
+
+
+def test_removals_of_short_jobs_take_effect(tmp_path) -> None:
+    with (
+        Broker("redis") as broker,
+        SyncNode() as node,
+        node.client() as client,
+        worker(broker, tmp_path, REMOVALS) as run,
+    ):
+        for name in ("leave", "del_channel"):
+            client.join("room")
+            run(name, str(client.address))
+            assert client.get(timeout=WAIT_S) == Exit("room", "removed")
 
 
 @pytest.mark.parametrize("kind", ["django", "socketio"])

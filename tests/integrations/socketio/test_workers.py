@@ -21,6 +21,7 @@ from crdtpubsub import Node
 from crdtpubsub.socketio import AsyncManager
 from tests.cluster.cluster import ROOT, suspend, without_slowness
 from tests.integrations.asgi.workers import workers as web_servers
+from tests.integrations.pauses import run_during_pause
 from tests.integrations.socketio.servers import (
     KINDS,
     WAIT_S,
@@ -31,6 +32,7 @@ from tests.integrations.socketio.servers import (
     visits,
 )
 from tests.support.coroutines import async_test
+from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
@@ -124,6 +126,43 @@ async def test_participants_are_the_accepted_sessions_of_all_servers(workers: li
         await third.close()
         for each in (first, second):
             await lists(each, None, everybody - {third.sid})
+
+
+SENDER = """
+import socketio
+from crdtpubsub.socketio import Manager
+sio = socketio.Server(async_mode="threading", client_manager=Manager())
+"""
+
+REMOVAL = """
+for number in range(200):
+    sio.emit("said", [number, "x" * 10_000], room="lobby")
+sio.{call}
+sio.emit("said", ["later"], room="lobby")
+sio.emit("end")
+"""
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("method", ["close_room", "disconnect"])
+@suspends
+@async_test
+async def test_removal_keeps_its_place_among_the_emits(
+    method: str,
+    is_new: bool,
+    servers: tuple[Cluster, list[Worker]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    made, (worker, *_) = servers
+    monkeypatch.setenv("XDG_RUNTIME_DIR", made.environ["XDG_RUNTIME_DIR"])
+    async with visits() as visit:
+        ann = await visit(worker, rooms=["lobby"])
+        call = "close_room('lobby')" if method == "close_room" else f"disconnect({ann.sid!r})"
+        # As at its first client: a server that listens does not wait for each emit.
+        start = "" if is_new else "sio.manager.initialize(); sio.manager.participants()"
+        await run_during_pause(worker.process.pid, SENDER + start, REMOVAL.format(call=call))
+        assert [(await ann.next("said"))[0] for _ in range(200)] == [*range(200)]
+        await ann.next("end" if method == "close_room" else "disconnect")
 
 
 SCRIPT = """
