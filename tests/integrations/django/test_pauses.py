@@ -6,33 +6,25 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, local
-from tests.cluster.cluster import suspend
-from tests.integrations.django.helpers import HELLO, got, joined, server
+from crdtpubsub.engine.replication.join_acks import HUNG_S
+from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
 from tests.integrations.django.running import WAIT_S, browser, next_text, running
-from tests.integrations.django.test_processes import uvicorn
+from tests.integrations.django.test_processes import SETUP, receive_until_text, uvicorn
 from tests.integrations.gaps import signal_gap
+from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
 from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
-
-
-@contextmanager
-def paused(pid: int) -> Iterator[None]:
-    suspend(pid)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 @asynccontextmanager
@@ -89,6 +81,73 @@ async def test_stalled_server_gets_all_messages_in_order_after_it_was_declared_d
                 sent += 2
                 await asyncio.sleep(0.25)
         assert [await next_text(ann) for _ in range(sent)] == [*range(sent)]
+
+
+DISCARD = """
+for number in range(50):
+    say([number, "x" * 100_000])
+async_to_sync(layer.group_discard)("room", consumer)
+say(["later"])
+async_to_sync(layer.send)(consumer, {"type": "said", "text": ["end"]})
+"""
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@suspends
+@async_test
+async def test_group_discard_keeps_its_place_among_the_messages(is_new: bool) -> None:
+    port, third = free_port(), ChannelLayer()
+    async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
+        (consumer,) = await third.group_channels("room")
+        start = "" if is_new else "async_to_sync(layer.group_channels)('room')"
+        await run_during_pause(worker.pid, f"{SETUP}consumer = {consumer!r}\n{start}", DISCARD)
+        texts = await receive_until_text(ann, ["end"])
+        assert [text[0] for text in texts] == [*range(50), "end"]
+        assert await wait_until_empty(third, "room")
+
+
+@pytest.mark.parametrize("send", ["none", "finished", "under way"])
+@suspends
+@async_test
+async def test_group_discard_waits_once_for_a_paused_worker(send: str) -> None:
+    port, layer, third, took_s = free_port(), server(0), server(1), list[float]()
+    async with running(*uvicorn(port), quiet=False) as worker:
+        while min(took_s, default=1) >= 1.8 * HUNG_S:  # a busy machine delays some attempts
+            assert len(took_s) < 4, took_s
+            async with browser(port) as (ann, _), asyncio.TaskGroup() as tasks:
+                (consumer,) = await third.group_channels("room")
+                await layer.group_add("other", consumer)
+                with paused(worker.pid):
+                    began_at = time.monotonic()
+                    if send != "none":
+                        sending = layer.group_send("room", {"type": "said", "text": "earlier"})
+                        await asyncio.wait(
+                            [tasks.create_task(sending)], timeout=None if send == "finished" else 0
+                        )
+                    for group in ("room", "other"):
+                        await layer.group_discard(group, consumer)
+                    took_s.append(time.monotonic() - began_at)
+                assert send == "none" or await next_text(ann) == "earlier"
+                for group in ("room", "other"):
+                    assert await wait_until_empty(third, group)
+
+
+@suspends
+@async_test
+async def test_group_add_after_an_unfinished_group_discard_holds() -> None:
+    port, layer, third = free_port(), server(0), server(1)
+    async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
+        (consumer,) = await third.group_channels("room")
+        await layer.group_channels("room")
+        with paused(worker.pid):
+            await layer.group_send("room", {"type": "said", "text": "earlier"})
+            await layer.group_discard("room", consumer)
+            await layer.group_add("room", consumer)
+        assert await next_text(ann) == "earlier"
+        assert layer._local is not None
+        await layer._local.node.flush(timeout=WAIT_S)
+        await layer._local.node.converged(timeout=WAIT_S)
+        assert await third.group_channels("room") == [consumer]
 
 
 @async_test
