@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.removal import Removal
+from crdtpubsub.api.removal import RemovalCall
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
 from crdtpubsub.api.waits import wait_for_round, wait_until_seen
@@ -53,7 +53,7 @@ async def remove_members(
 
     `learn_s` limits the wait for a node whose members are not known yet.
     """
-    removal = Removal(scope._runtime, scope._scope_name, learn_s=learn_s)
+    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=learn_s)
     await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
     return await _wait_for_owners(scope, removal)
 
@@ -68,19 +68,19 @@ async def remove_within(
     if scope._member_wait.shard is not None:
         await scope.leave_many(members)
         return
-    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=0)
     await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
     await removal.wait(timeout_s)
 
 
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
     """Like `remove_members`, for `del_channel`."""
-    removal = Removal(scope._runtime, scope._scope_name, learn_s=0)
+    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=0)
     await removal.begin_channel(channel)
     await _wait_for_owners(scope, removal)
 
 
-async def _wait_for_owners(scope: ScopeBase, removal: Removal) -> int:
+async def _wait_for_owners(scope: ScopeBase, removal: RemovalCall) -> int:
     if removal.pending:
         hung = hung_peers(scope)
         removal.pending = {x: last for x, last in removal.pending.items() if x not in hung}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
 from math import inf
 
@@ -17,7 +17,7 @@ from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
 
 
-class Removal:
+class RemovalCall:
     """The members of each owner are removed as soon as they are known, so none delays another."""
 
     def __init__(self, runtime: Runtime, scope: str, *, learn_s: float = WAIT_MAX_S) -> None:
@@ -34,13 +34,12 @@ class Removal:
         """Begin to remove these memberships."""
         batch_size = self._runtime.config.transfer_births // 2 or 1
 
-        async def begin(skipped: Container[NodeId]) -> Iterable[NodeId]:
+        async def begin(skipped: Container[NodeId]) -> None:
             due = [row for row in rows if row[0] not in skipped]
             for at in range(0, len(due), batch_size):
                 if at:
                     await yield_gil()
                 self._add(self._removals.begin_rows(due[at : at + batch_size]))
-            return [owner for owner, _, _ in due]
 
         if rows:
             await self.begin_when_known(rows[0][1], begin, {owner for owner, _, _ in rows})
@@ -48,10 +47,8 @@ class Removal:
     async def begin_channel(self, channel: str) -> None:
         """Begin to remove all memberships and declarations of a channel."""
 
-        async def begin(skipped: Container[NodeId]) -> Iterable[NodeId]:
-            observed = self._removals.observed(channel, skipped)
-            await self.begin_seqs(observed)
-            return [owner for owner, _ in observed]
+        async def begin(skipped: Container[NodeId]) -> None:
+            await self.begin_seqs(self._removals.observed(channel, skipped))
 
         await self.begin_when_known(channel, begin, None)
 
@@ -69,34 +66,39 @@ class Removal:
     async def begin_when_known(
         self,
         channel: str,
-        begin: Callable[[Container[NodeId]], Awaitable[Iterable[NodeId]]],
+        begin: Callable[[Container[NodeId]], Awaitable[None]],
         owners: set[NodeId] | None,
         unanswered: Callable[[], set[NodeId]] = set,
-    ) -> set[NodeId]:
-        """Call `begin` until it has covered these owners, or all; warn if some stay unknown.
+    ) -> None:
+        """Call `begin`, with the owners to skip, until it has covered these owners, or all.
 
-        `begin` gets the owners to skip, and returns those in which it has found members.
-        `unanswered` returns more owners to wait for. The result is those that were left of them.
+        `unanswered` returns more owners to wait for. Warn if some members stay unknown.
         """
-        runtime, scope, done, silent = self._runtime, self._scope, set[NodeId](), set[NodeId]()
+        removals, done = self._removals, set[NodeId]()
+        if removals.is_settled() and not unanswered():
+            await begin(done)
+            return
         since = inf  # the first question seals the batch of earlier messages, which dates them
         while self._learn_s:
-            # As for a key, a node that has been silent for seconds is awaited only as a last hope.
-            unfound = owners is None and (runtime.awaited if self.count else runtime.missing)(scope)
-            awaited = self._removals.awaited(owners, since) | (silent := unanswered())
-            since = min(since, monotonic())
-            if not (awaited or unfound):
+            known, awaited = removals.view(
+                owners, since, is_found=owners is None and self.count > 0
+            )
+            since, awaited = min(since, monotonic()), awaited | unanswered()
+            if not awaited:
                 break
-            done.update(await begin(done | awaited), [runtime.status.id])
+            await begin(done | awaited)
+            done |= known - awaited  # so that a client that joins there meanwhile stays
             if not await self._pause():
                 break
         await begin(done)
-        self._removals.warn_if_incomplete(channel, owners)
-        return silent and unanswered()
+        removals.warn_if_incomplete(channel, owners)
 
     async def _pause(self) -> bool:
         """Wait for news of the cluster; return False if that is impossible, or the time is over."""
-        if self._runtime.status.cannot_wait() or monotonic() >= self._began_at + self._learn_s:
+        if monotonic() >= self._began_at + self._learn_s:
+            self._removals.give_up_learning()
+            return False
+        if self._runtime.status.cannot_wait():
             return False
         try:
             await next_signal(self._runtime.bell, lambda: False, POLL_S)
@@ -118,5 +120,5 @@ class Removal:
         if self.pending:
             await self.wait(2 * WAIT_MAX_S)  # the I/O thread ends the wait, unless it is blocked
         if self.pending:
-            self._removals.stop_waiting()
+            self._removals.stop_waiting(self.pending)
         return self.count

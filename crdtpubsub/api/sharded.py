@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from crdtpubsub.api.bulk import batch_seqs, pairs_of
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.removal import Removal
+from crdtpubsub.api.removal import RemovalCall
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.validation import check_flag, check_seconds, check_timeout, check_token
@@ -203,24 +203,27 @@ class ShardedScope(Scope):
         """
         runtime, shard, asked = self._runtime, self._shard, Seqs()
         runtime.status.check_can_wait()
-        removal = Removal(runtime, self._scope_name, learn_s=_ANSWER_S)
+        removal = RemovalCall(runtime, self._scope_name, learn_s=_ANSWER_S)
         owners = None if only is None else {owner for owner, _ in only}
 
-        def unanswered() -> set[NodeId]:
-            silent = shard.unanswered_or_hidden(channel)
-            return silent if owners is None else silent & owners
+        silent: set[NodeId] = set()  # as of the last question before the removals
 
-        async def begin(skipped: Container[NodeId]) -> Iterable[NodeId]:
+        def unanswered() -> set[NodeId]:
+            nonlocal silent
+            silent = shard.unanswered_or_hidden(channel)
+            silent &= silent if owners is None else owners
+            return silent
+
+        async def begin(skipped: Container[NodeId]) -> None:
             here, elsewhere, count = shard.find_members(channel, only, skipped)
             for batch in batch_seqs(elsewhere, runtime.config.transfer_births):
                 shard.ask_to_remove(batch)
                 asked.extend(batch)
             removal.count += count
             await removal.begin_seqs(here)
-            return [owner for owner, _ in here + elsewhere]
 
         shard.follow(check_channel(channel))
-        silent = await removal.begin_when_known(channel, begin, owners, unanswered)
+        await removal.begin_when_known(channel, begin, owners, unanswered)
         with suppress(TimeoutError):
             await wait_until(
                 runtime.bell,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
+from crdtpubsub.crdt.intervals import Ranges
 from crdtpubsub.names import NodeId
 
 GOSSIP: Final = 0
@@ -99,14 +100,14 @@ class Barrier(Unrouted):
 
 
 class RemovalEntry(Entry):
-    """A `Removal` record. No queue drops it: see `Stream.removals`."""
+    """A `Removal` record. No queue drops it to make room: see `Stream.removals`."""
 
-    __slots__ = ("follows_messages", "scope", "seq")
+    __slots__ = ("follows_messages", "ranges", "scope")
 
-    def __init__(self, record: bytes, since: float, scope: str, seq: int) -> None:
+    def __init__(self, record: bytes, since: float, scope: str, ranges: Ranges) -> None:
         super().__init__(record, MESSAGES, since, messages=1)
         self.scope = scope
-        self.seq = seq  # of one membership that it ends
+        self.ranges = ranges
         self.follows_messages = False  # some were unacknowledged when it was queued
 
 

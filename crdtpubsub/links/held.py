@@ -8,7 +8,7 @@ from itertools import islice
 
 from crdtpubsub.links.batch import batch_in
 from crdtpubsub.links.budget import Budget
-from crdtpubsub.links.entry import GAP, Entry, RemovalEntry, Unrouted
+from crdtpubsub.links.entry import GAP, Barrier, Entry, RemovalEntry, Unrouted
 from crdtpubsub.links.streams import SendCounters, Stream
 from crdtpubsub.wire.messages import MESSAGE
 
@@ -133,6 +133,7 @@ class Held:
         """
         stream, position = self.stream, self._first_number()
         lost: list[Entry] = []
+        barriers: dict[str, Unrouted] = {}
         while self.entries and self.bytes > bytes_max:
             entry = self.entries.popleft()
             self._uncount(entry)
@@ -143,6 +144,8 @@ class Held:
             if isinstance(entry, RemovalEntry):
                 stream.removals.append(entry)
                 position += 1
+            elif isinstance(entry, Barrier):
+                barriers[entry.audience.scope] = entry
             elif not is_owed:
                 stream.gap_due = True
             elif position >= stream.sent_max and 0 < entry.max_age_ms < 1000 * (now - entry.since):
@@ -150,6 +153,11 @@ class Held:
             else:
                 position += entry.messages
                 lost.append(entry)
+        for barrier in barriers.values() if self.entries else ():  # it stands for later tokens too
+            self.entries.appendleft(barrier)
+            self.unrouted.appendleft(barrier)
+            self._count(barrier)
+        stream.gap_due |= bool(lost and stream.removals)  # their numbers may hide the loss
         if self.linked:  # the outbox has the next numbers
             stream.gap_due |= bool(lost)
             self._sent.lose(stream, unsent=lost)

@@ -17,48 +17,50 @@ _ASK_AGAIN_S: Final = 0.1
 class LastRemovals:
     """A removal survives if its owner has acknowledged it, or any other node has seen it.
 
-    The last one for each owner stands for the earlier ones. All methods require the lock.
+    The last one for each owner and scope stands for the earlier ones. All methods require the lock.
     """
 
     def __init__(self, engine: Engine, queues: Queues) -> None:
         self._engine = engine
         self._queues = queues
-        self._owners = sorted(engine.cluster.peers)  # those whose removals may be at risk
-        self._queries: dict[NodeId, int] = {}
+        self._queries: dict[tuple[NodeId, str], int] = {}
         self._ask_at = 0.0
+        self._at_risk = {
+            (owner, entry.scope): entry
+            for owner in sorted(engine.cluster.peers)
+            for entry in queues.entries_for(owner)
+            if isinstance(entry, RemovalEntry)
+        }
 
-    def _at_risk(self) -> dict[NodeId, Token]:
-        engine, found = self._engine, dict[NodeId, Token]()
-        for owner in filter(engine.cluster.may_run, self._owners):
-            entries = self._queues.entries_for(owner, newest_first=True)
-            if last := next((x for x in entries if isinstance(x, RemovalEntry)), None):
-                removed = Writes(owner, 1, EMPTY, (last.seq, last.seq + 1), ())
-                if not engine.seen_tokens.seen_by(self._queries.get(owner, 0)):
-                    found[owner] = Token(last.scope, (removed,))
-        self._owners = [*found]
-        return found
+    def _update(self) -> None:
+        engine = self._engine
+        for (owner, scope), entry in [*self._at_risk.items()]:
+            is_seen = engine.seen_tokens.seen_by(self._queries.get((owner, scope), 0))
+            is_queued = entry in self._queues.entries_for(owner, newest_first=True)
+            if is_seen or not (is_queued and engine.cluster.may_run(owner)):
+                del self._at_risk[owner, scope]
 
     def ask(self) -> bool:
         """Ask the peers about the removals at risk; return whether one of them may yet confirm."""
+        self._update()
         engine, now, has_hope = self._engine, self._queues.clock(), False
-        is_due, writer = now >= self._ask_at, engine.writer(now)
-        for owner, token in self._at_risk().items():
-            state = writer.scopes.get(token.scope)
-            if state is not None and writer.gossip_peers(state):
-                has_hope = True
-                if is_due and state.seen(token.writes):  # else it still waits for the owner
-                    self._queries[owner] = engine.seen_tokens.ask(
-                        token, self._queries.get(owner, 0)
-                    )
-                    self._ask_at = now + _ASK_AGAIN_S
+        is_due, scopes = now >= self._ask_at, engine.writer(now).scopes
+        for (owner, scope), entry in self._at_risk.items():
+            has_hope |= any(scope in peer.info.scopes for peer in engine.cluster.reachable())
+            token = Token(scope, (Writes(owner, 1, EMPTY, entry.ranges[:2], ()),))
+            if is_due and (scope not in scopes or scopes[scope].seen(token.writes)):  # not pending
+                query = self._queries.get((owner, scope), 0)
+                self._queries[owner, scope] = engine.seen_tokens.ask(token, query)
+                self._ask_at = now + _ASK_AGAIN_S
         return has_hope
 
     def warn(self) -> None:
+        self._update()
         cluster = self._engine.cluster
-        for owner in self._at_risk():
+        for owner, scope in self._at_risk:
             cluster.report(
                 "removal_unsent",
-                f"this node ends, and no other has confirmed its removal of clients of "
-                f"{cluster.peers[owner].name}; they may still be members",
+                "this node ends, and no other has confirmed its removal of clients of "
+                f"{cluster.peers[owner].name} in scope {scope!r}; they may still be members",
                 subject=owner,
             )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -74,6 +75,7 @@ class Removals:
     ) -> None:
         self.pending: dict[NodeId, deque[PendingRemoval]] = {}  # by owner, in call order
         self.addressees: dict[NodeId, _Addressees] = {}  # a cache, for owners without a link
+        self.is_patient = True  # no call has waited in vain for a silent node's members
         self._engine = engine
         self._scopes = engine.replication.scopes
         self._queues = queues
@@ -90,14 +92,20 @@ class Removals:
         ]
         return {*self._scopes[scope].awaited(None), *unrouted}
 
-    def begin(self, scope: str, owner: NodeId, ranges: Ranges) -> int:
+    def begin(self, scope: str, owner: NodeId, ranges: Ranges, *, can_wait: bool = True) -> int:
         """Remove these sequence numbers of an owner; return how many memberships that ends."""
         engine, state = self._engine, self._scopes[scope]
         if owner == engine.me:
             return len(self._writer_removes(scope, owner, ranges))
         delta = state.members.delta(owner, ranges)
-        if leaving := state.router.leaving.get(owner):
-            delta = state.members.delta(owner, from_seqs({*delta.seqs()} - leaving))
+        if leaving := state.router.leaving:  # another call has begun to remove these
+            seqs = [
+                seq
+                for channel, clients in delta.entries.items()
+                for client, seq in clients.items()
+                if leaving.get((channel, owner), {}).get(client) != seq
+            ]
+            delta = state.members.delta(owner, from_seqs(seqs))
         if not delta.entries:
             return 0
         self._queues.seal()
@@ -105,23 +113,27 @@ class Removals:
         is_linked = engine.link_of(owner) is not None
         must_wait = is_linked and self._follows_messages(owner)
         self._send(scope, owner, delta.ranges, follows_messages=must_wait)
-        if must_wait or owner in self.pending:
+        if must_wait and can_wait:
             self._wait(removal)
         else:
-            self._commit(removal, goes_ahead=not is_linked)
+            self._commit(removal, goes_ahead=must_wait or not is_linked)
         return sum([len(x) - (DECLARATION in x) for x in delta.entries.values()])
 
     def ask_owner(self, scope: str, owner: NodeId, ranges: Ranges) -> None:
         """Have a sharded peer remove its members. It tells the nodes that follow them."""
         self._scopes[scope].removals.add(owner, ranges)
-        self._send(scope, owner, ranges, follows_messages=True)
+        queued = () if self._engine.link_of(owner) else self._queues.entries_for(owner)
+        if not any(
+            isinstance(x, RemovalEntry) and (x.scope, x.ranges) == (scope, ranges) for x in queued
+        ):
+            self._send(scope, owner, ranges, follows_messages=True)
 
     def _send(self, scope: str, owner: NodeId, ranges: Ranges, *, follows_messages: bool) -> None:
         """Queue a removal for its owner. For an earlier release it is gossip, which may be lost."""
         encode, now = self._queues.encoder.message, self._queues.clock()
         entry: Entry
         if self._engine.knows(owner, KNOWS_REMOVAL):
-            entry = RemovalEntry(encode(Removal(scope, ranges)), now, scope, ranges[0])
+            entry = RemovalEntry(encode(Removal(scope, ranges)), now, scope, ranges)
             entry.follows_messages = follows_messages
         else:
             entry = Entry(encode(Deltas(scope, (Delta(owner, ranges, {}),))), GOSSIP, now)
@@ -136,8 +148,11 @@ class Removals:
         return False
 
     def _oldest_message_at(self, owner: NodeId) -> float:
-        stream, entries = self._queues.sent.stream(owner), self._queues.entries_for(owner)
-        return next((entry.since for entry in entries if is_unacknowledged(stream, entry)), inf)
+        stream = self._queues.sent.stream(owner)
+        for entry in self._queues.entries_for(owner):
+            if is_unacknowledged(stream, entry):
+                return entry.since
+        return inf
 
     # ---------------------------------------------------------------- waiting
 
@@ -145,17 +160,17 @@ class Removals:
         owner = removal.delta.owner
         self._engine.set_alarm(removal.deadline)
         self.pending.setdefault(owner, deque()).append(removal)
-        _hide_from_routes(removal)
+        removal.state.router.begin_leaving(removal.delta)
         if self._engine.link_of(owner) is not None:
             self._admission.put_unlimited(owner, ACK_REQUEST_ENTRY)
 
     def has_pending(self, scope: str) -> bool:
         return any(x.state.scope == scope for owner in self.pending.values() for x in owner)
 
-    def stop_waiting(self, scope: str | None = None) -> None:
-        """Let the removals of a scope, or all, go ahead now."""
-        for removals in self.pending.values():
-            for removal in removals:
+    def stop_waiting(self, scope: str | None = None, owners: Iterable[NodeId] = ()) -> None:
+        """Let the removals of a scope go ahead now, or of all; with `owners`, only theirs."""
+        for owner in owners or self.pending:
+            for removal in self.pending.get(owner, ()):
                 if scope in (None, removal.state.scope):
                     removal.deadline = -inf
         self.advance(seqs_max=inf)
@@ -191,10 +206,8 @@ class Removals:
 
     def _commit(self, removal: PendingRemoval, *, goes_ahead: bool) -> None:
         state, owner = removal.state, removal.delta.owner
-        if leaving := state.router.leaving.get(owner):
-            leaving.difference_update(removal.delta.seqs())
-            if not leaving:
-                del state.router.leaving[owner]
+        if state.router.leaving:
+            state.router.end_leaving(removal.delta)
         if self._scopes.get(state.scope) is state and state.members.holds(owner):
             members = self._writer_removes(state.scope, owner, removal.delta.ranges)
             if goes_ahead and self._engine.cluster.may_run(owner):
@@ -207,7 +220,7 @@ class Removals:
         cluster, owner, scope = self._engine.cluster, removal.delta.owner, removal.state.scope
         addressees = self.addressees.setdefault(owner, _Addressees())
         addressees.extend(self._queues.entries_for(owner, newest_first=True), removal.since)
-        if passed := next((x for x in members if addressees.include(scope, x)), None):
+        if passed := next(filter(partial(addressees.include, scope), members), None):
             cluster.report(
                 "removal_overtakes",
                 f"client {passed[1]!r} is removed from {passed[0]!r}, although its node "
@@ -222,17 +235,10 @@ class Removals:
             state.router.leaving.clear()
         for removals in self.pending.values():
             for removal in removals:
-                _hide_from_routes(removal)
+                removal.state.router.begin_leaving(removal.delta)
 
     def close(self) -> None:
         for removals in self.pending.values():
             for removal in removals:
                 self._driver.wake(removal)
         self.pending.clear()
-
-
-def _hide_from_routes(removal: PendingRemoval) -> None:
-    """The owner would drop a later job for these members, and no other worker would get it."""
-    router, delta = removal.state.router, removal.delta
-    router.leaving.setdefault(delta.owner, set()).update(delta.seqs())
-    router.forget_routes(delta.entries)

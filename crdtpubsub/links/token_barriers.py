@@ -1,13 +1,15 @@
 """Holds the messages for a node until it has seen a token that their publisher could not await.
 
-A message carries the changes of a small token. For any other, its publisher waits until the linked
-peers have confirmed it. The others, hidden or not found yet, get a `Barrier` before the message.
+A message carries the changes of a small token. For any other, its publisher waits a moment for the
+linked peers. Those that have not confirmed it, or are not found yet, get a `Barrier` ahead of it.
 Once such a node has a link, it gets the changes and is asked, and its answer lifts the barrier.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container
+from itertools import islice
+from math import inf
 from typing import Final
 
 from crdtpubsub.crdt.token import Token, merged
@@ -16,11 +18,14 @@ from crdtpubsub.links.entry import Barrier
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
+from crdtpubsub.wire.limits import SCOPES_MAX
 
 ASK_AGAIN_S: Final = 0.05
+ASK_AGAIN_MAX_S: Final = 1.0
+"""The pause between two questions doubles from the first to the second."""
 
 WAIT_MAX_S: Final = 10.0
-"""A node that has not discovered the token's author never confirms it."""
+"""From its first no. A node that has not discovered the token's author never confirms it."""
 
 
 @mutable_dataclass
@@ -28,7 +33,8 @@ class _Owed:
     token: Token  # of all barriers of one node and scope
     query: int = 0  # 0 until the node is asked on its current link
     ask_at: float = 0.0
-    until: float = 0.0
+    pause_s: float = ASK_AGAIN_S
+    until: float = inf
 
 
 class TokenBarriers:
@@ -47,10 +53,17 @@ class TokenBarriers:
         for node_id, peer in sorted(cluster.peers.items()):
             if scope in peer.info.scopes and node_id not in confirmed and queues.reaches(node_id):
                 self._owe(node_id, token)
-                queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
+                if not self._has_barrier(node_id, scope):
+                    queues.add_unlimited(node_id, Barrier(scope, queues.clock()))
         if not cluster.discovery.complete:
             self._logged[scope] = merged(self._logged.get(scope, token), token)
             queues.replay.add(Barrier(scope, queues.clock()))
+
+    def _has_barrier(self, node_id: NodeId, scope: str) -> bool:
+        """One is enough, since it stands for all tokens of its scope."""
+        held = self._queues.held.get(node_id)
+        newest = islice(reversed(held.unrouted), SCOPES_MAX) if held else ()
+        return any(isinstance(x, Barrier) and x.audience.scope == scope for x in newest)
 
     def on_replay(self, node_id: NodeId) -> None:
         for token in self._logged.values():
@@ -80,7 +93,7 @@ class TokenBarriers:
             owed.query = 0
             return True
         if not owed.query:
-            owed.ask_at, owed.until = now, now + WAIT_MAX_S
+            owed.ask_at, owed.pause_s, owed.until = now, ASK_AGAIN_S, inf
             if state.shares(peer):
                 state.send_changes(node_id, {x.owner: x.seqs for x in owed.token.writes})
         if now >= owed.ask_at:
@@ -88,14 +101,16 @@ class TokenBarriers:
             writes = tuple([x for x in owed.token.writes if engine.is_visible(x.owner)])
             engine.writer(now)
             owed.query = engine.seen_tokens.ask(Token(scope, writes), owed.query, node_id)
-            owed.ask_at = now + ASK_AGAIN_S
+            owed.ask_at, owed.pause_s = now + owed.pause_s, min(2 * owed.pause_s, ASK_AGAIN_MAX_S)
         if node_id in engine.seen_tokens.seen_by(owed.query):
             return False
-        if now >= owed.until:
+        if engine.seen_tokens.is_denied(owed.query):
+            owed.until = min(owed.until, engine.cluster.clock.now + WAIT_MAX_S)
+        if is_over := engine.cluster.clock.now >= owed.until:
             engine.cluster.report(
                 "token_unconfirmed",
                 f"{peer.name} has not confirmed a token of scope {scope!r}, and gets the later "
                 "messages without its changes; check that all nodes can reach each other",
                 subject=node_id,
             )
-        return now < owed.until
+        return not is_over

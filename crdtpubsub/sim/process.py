@@ -535,11 +535,9 @@ class Process(NoClients):
             count = 0
             for owner, ranges in chosen:
                 if writer.scopes[scope].members.holds(owner):
-                    count += removals.begin(scope, owner, ranges)
+                    count += removals.begin(scope, owner, ranges, can_wait=can_wait)
                 else:
                     removals.ask_owner(scope, owner, ranges)
-            if not can_wait:
-                removals.stop_waiting(scope)
             return count
 
         return self.feed(command)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import pytest
 
@@ -113,12 +113,16 @@ async def test_removal_goes_ahead_with_a_warning_once_its_owner_is_hidden(caplog
 @async_test
 async def test_removal_that_cannot_wait_goes_ahead():
     async with nodes(2) as (here, there):
-        ann = await joined(there, "ann", "room")
+        ann, _ = await joined(there, "ann", "room"), await joined(there, "bob", "hall")
         with core_of(there).lock:
             await here.publish("room", "early")
+            other = asyncio.create_task(here.del_channel("hall"))
+            await until(lambda: core_of(here).dispatcher.removals.pending)
             with core_of(here).lock:  # as in a signal handler that interrupts a call
                 assert at_once(here.leave("room", ann.address))
             await until(lambda: not here.count("room"))
+            assert here.count("hall") == 1
+        assert await other == 1
         assert (await ann.get(timeout=WAIT_S)).data == "early"
         assert isinstance(await ann.get(timeout=WAIT_S), Exit)
 
@@ -130,10 +134,31 @@ async def test_node_that_ends_with_a_removal_warns_unless_another_has_it(has_wit
         with owner.paused():
             await until(lambda: is_hidden(chat, "owner"))
             assert await chat.del_channel("room") == 1
+            await chat.close()
             await chat.node.close()
         assert warnings_in(caplog) == ["removal_unsent"] * (not has_witness)
         if has_witness:
             assert owner.ask(STORY.format(1)) == ["exit"]
+
+
+@async_test
+async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(caplog):
+    async with cluster(config={"suspicion_mult": 0.5, "suspicion_max_mult": 20}) as (
+        chat,
+        owner,
+        third,
+    ):
+        owner.run("node.scope('two').client('bob').join('room')")
+        await (two := chat.node.scope("two")).wait_for("room", timeout=WAIT_S)
+        with owner.paused():
+            assert await two.del_channel("room") == 1
+            await chat.publish("room", "early")
+            with suppress(TimeoutError):
+                await asyncio.wait_for(chat.del_channel("room"), 0.05)
+            await chat.node.close()
+            assert third.ask("chat.members('room', include_down=True)") == []
+    assert warnings_in(caplog) == ["removal_overtakes", "removal_unsent"]
+    assert "in scope 'two'" in caplog.text
 
 
 @networks("local", "seeds", "nats")
@@ -161,14 +186,18 @@ async def test_new_node_removes_members_after_its_first_messages(kind, sharded, 
     assert warnings_in(caplog) == []
 
 
+@pytest.mark.parametrize("via", ["seed", "broker"])
 @async_test
-async def test_refusing_seed_delays_no_removal(caplog):
-    async with Node(seeds=[f"tcp://127.0.0.1:{free_port()}"]) as node:
+async def test_refusing_seed_or_broker_delays_no_removal_but_causes_a_warning(via, caplog):
+    where = f"127.0.0.1:{free_port()}"
+    options = {"seeds": [f"tcp://{where}"]} if via == "seed" else {"broker": f"redis://{where}"}
+    async with Node(**options) as node:
         await node.client().join("room")
         async with asyncio.timeout(5):
             assert await node.del_channel("room") == 1
+            assert await node.del_channel("empty") == 0
             assert not await node.leave("room", Address("0" * 31 + "1", "ann"))
-    assert warnings_in(caplog) == []
+    assert warnings_in(caplog) == ["removal_incomplete"]
 
 
 @async_test
@@ -180,8 +209,25 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
                 removing = asyncio.create_task(script.scope("chat").del_channel("room"))
                 assert await bob.get(timeout=WAIT_S) == Exit("room", "removed")
                 assert not removing.done()
-                assert await removing == 1
+                await bob.join("room")
+                assert (await removing, bob.channels) == (1, ("room",))
     assert warnings_in(caplog) == ["removal_incomplete"]
+
+
+@networks("seeds", "redis")
+@async_test
+async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind, caplog):
+    with network(kind) as (first, others), Remote("owner") as owner:
+        async with Node(config=Config(**QUICK), **first) as node:
+            owner.start(config=QUICK, **others)
+            owner.run("join('room')")
+            await node.wait_for("room", timeout=WAIT_S)
+            with owner.paused():
+                await until(lambda: is_hidden(node, "owner"))
+                async with Node(config=Config(**QUICK), **others) as script:
+                    assert await script.del_channel("room") == 0
+    assert warnings_in(caplog) == ["removal_incomplete"]
+    assert "owner" in next(x for x in caplog.messages if "removal_incomplete" in x)
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
@@ -232,6 +278,17 @@ async def test_token_precedes_its_message_from_a_new_node(sharded):
             await there.client("after").join("users")
             await there.publish("room", "changed", after=there.token())
             assert await asyncio.to_thread(reader.answer) == ["after"]
+
+
+@async_test
+async def test_publisher_holds_its_message_for_a_silent_reader_instead_of_waiting():
+    async with cluster(sharded=True) as (chat, reader, _):
+        assert reader.ask("len(chat.wait_for('users', 0, timeout=10))") == 0
+        reader.send_command(USERS)
+        with reader.paused():
+            await chat.client("after").join("users")
+            await asyncio.wait_for(chat.publish("room", "changed", after=chat.token()), WAIT_S)
+        assert reader.answer() == ["after"]
 
 
 @async_test

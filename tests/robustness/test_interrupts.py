@@ -8,6 +8,7 @@ import random
 import signal
 import threading
 from collections.abc import Callable, Coroutine
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
@@ -245,6 +246,28 @@ async def test_interrupt_anywhere_in_many_removals_reports_each_once() -> None:
             reported = [item.channel for item in await ann.get_many()] if ann.pending else []
             assert sorted([*reported, *ann.channels]) == ["hall", "room"], place
             await node.leave_many([("room", ann), ("hall", ann)])
+            return broken
+
+        await everywhere(at)
+
+
+@async_test
+async def test_interrupt_anywhere_in_a_removal_that_waits_keeps_its_place() -> None:
+    async with nodes(2) as (node, other):
+        stage, removals = Stage(node, other), node._runtime.scopes.removals(DEFAULT_SCOPE)
+        begin = partial(removals.begin_rows, [(other.id, "room", "theirs")])
+
+        async def at(place: int) -> bool:
+            await stage.theirs.join("room", wait="all", timeout=WAIT_S)
+            with core_of(other).lock:
+                await node.publish("room", place)
+                broken = interrupted(place, begin, spared=SPARED)
+            check(node)
+            await node.leave("room", stage.theirs.address)
+            assert (await stage.theirs.get(timeout=WAIT_S)).data == place
+            assert isinstance(await stage.theirs.get(timeout=WAIT_S), Exit)
+            assert not node.count("room")
+            await until(lambda: not core_of(node).engine.router(DEFAULT_SCOPE).leaving)
             return broken
 
         await everywhere(at)

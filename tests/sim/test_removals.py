@@ -228,6 +228,23 @@ def test_writer_that_was_hidden_is_listed_when_its_token_arrives():
     assert listed == [{"bob@2"}]
 
 
+def test_hidden_node_has_one_barrier_that_outlives_dropped_messages():
+    world = room()
+    publisher, owner = world.slots[REMOVER], world.slots[OWNER].node
+    world.pause(OWNER)
+    world.run_for(10.0)
+    for number in range(80):
+        token = publisher.engine.seen_tokens.token("default")
+        publisher.dispatcher.barriers.add(token, [world.slots[THIRD].node])
+        world.publish(REMOVER, "room", b"%d" % number + LONG)
+    held = publisher.sender.held[owner]
+    assert publisher.losses
+    assert [*held.unrouted] == [held.entries[0]]
+    world.resume(OWNER)
+    world.run_for(3.0)
+    assert story(world)[-1] == b"79"
+
+
 def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
     world = room()
     for index in (REMOVER, OWNER):

@@ -18,6 +18,11 @@ Row = tuple[NodeId, str, str]
 Seqs = Sequence[tuple[NodeId, Ranges]]
 
 
+class View(NamedTuple):
+    known: set[NodeId]  # the owners whose members can be removed now
+    awaited: set[NodeId]  # the nodes and dials to wait for
+
+
 class Begun(NamedTuple):
     """Removals that have their place among the messages."""
 
@@ -25,7 +30,7 @@ class Begun(NamedTuple):
     pending: dict[NodeId, Waiter]  # the last removal that waits for each of these owners
 
 
-class Removals:
+class ScopeRemovals:
     """Each method raises `ClosedError`, with nothing changed, if the node or scope is closed."""
 
     def __init__(self, core: Core, scope: str) -> None:
@@ -34,22 +39,45 @@ class Removals:
 
     # ---------------------------------------------------------------- learning the members
 
-    def awaited(self, owners: set[NodeId] | None, since: float) -> set[NodeId]:
-        """Return those of the owners, or of all, that a call from `since` has to wait for."""
-        core = self._core
+    def is_settled(self) -> bool:
+        """Return True, without the lock, if there is certainly nothing to learn: nearly always."""
+        core, discovery = self._core, self._core.engine.cluster.discovery
+        if (state := core.scopes.get(self._scope)) is None or core.sender.held:
+            return False
+        unsynced = state.unsynced
+        unknown = unsynced.peers or unsynced.suspended or core.engine.cluster.holds.unmet
+        return discovery.complete and not (unknown or discovery.unreached_broker)
 
-        def operation() -> set[NodeId]:
-            awaited = core.dispatcher.removals.awaited(self._scope, since)
-            if owners is not None:
-                awaited &= owners
-                if core.engine.cluster.discovery.missing():
+    def view(self, owners: set[NodeId] | None, since: float, *, is_found: bool) -> View:
+        """Return what a call from `since` on can do about these owners, or about all.
+
+        As for a key, a node that has been silent for seconds is awaited only as a last hope: until
+        a member `is_found`, and by no call after one that has waited in vain.
+        """
+        core, engine, scope = self._core, self._core.engine, self._scope
+
+        def operation() -> View:
+            removals, discovery = core.dispatcher.removals, engine.cluster.discovery
+            awaited, unsynced = removals.awaited(scope, since), core.scopes[scope].unsynced
+            known = {engine.me, *engine.cluster.peers} - {*unsynced.peers, *unsynced.suspended}
+            is_patient = removals.is_patient and not is_found
+            names = engine.missing(scope) if is_patient else discovery.awaited()
+            silent = {*map(NodeId, names)} - {discovery.unreached_broker}
+            if owners is None:
+                awaited |= silent
+            else:
+                awaited = (awaited | silent) & owners
+                if silent - engine.cluster.peers.keys():  # each of these may lead to any node
                     awaited.update(filter(self._is_unknown, owners))
             if awaited:
-                core.dispatcher.late_routing.end_spreading(self._scope)
-            return awaited
+                core.dispatcher.late_routing.end_spreading(scope)
+            return View(known - awaited, awaited)
 
         core.status.check()
-        return core.transaction(operation, set)
+        return core.transaction(operation, lambda: View(set(), set()))
+
+    def give_up_learning(self) -> None:
+        self._core.dispatcher.removals.is_patient = False
 
     def _is_unknown(self, node_id: NodeId) -> bool:
         cluster = self._core.engine.cluster
@@ -63,19 +91,24 @@ class Removals:
         if (state := core.scopes.get(self._scope)) is None:
             return
         unsynced, discovery = state.unsynced, cluster.discovery
-        if not (
-            unsynced.peers or unsynced.suspended or discovery.pending or discovery.unreached_broker
-        ):
-            return  # nearly always
 
         def warn() -> None:
             peers = set(filter(cluster.may_run, [*unsynced.peers, *unsynced.suspended]))
             dials = [*discovery.missing(), *discovery.unresponsive()]
+            dials += () if discovery.complete else discovery.unreached()
+            unmet = {
+                str(x): info
+                for x, (info, _) in cluster.holds.unmet.items()
+                if self._scope in info.scopes
+            }
+            peers.update(map(NodeId, unmet))
             if owners is not None:
                 peers.intersection_update(owners)
                 dials = dials if any(map(self._is_unknown, owners)) else []
             if silent := with_names(core, dict.fromkeys([*peers, *map(NodeId, dials)], 0)):
-                names = ", ".join([name for name, _ in silent.values()][:8])
+                names = ", ".join(
+                    [unmet[x].name if x in unmet else name for x, (name, _) in silent.items()][:8]
+                )
                 text = f"members of {channel!r} may not have been removed: no answer from {names}"
                 cluster.report("removal_incomplete", text, subject=min(silent))
                 core.perform()
@@ -102,14 +135,12 @@ class Removals:
         return self._begin(lambda: self._seqs(rows))
 
     def _begin(self, find: Callable[[], Seqs]) -> Begun:
-        removals, cannot_wait = self._core.dispatcher.removals, self._core.status.cannot_wait()
+        removals, can_wait = self._core.dispatcher.removals, not self._core.status.cannot_wait()
 
         def command(_: object) -> Begun:
             seqs = find()
-            members = sum([removals.begin(self._scope, owner, ranges) for owner, ranges in seqs])
-            if cannot_wait:
-                removals.stop_waiting(self._scope)
-            pending = removals.pending
+            members = sum([removals.begin(self._scope, *x, can_wait=can_wait) for x in seqs])
+            pending = removals.pending if can_wait else {}
             return Begun(members, {x: pending[x][-1] for x, _ in seqs if x in pending})
 
         return self._core.write(command, lambda: Begun(sum([count(x) for _, x in find()]), {}))
@@ -122,7 +153,7 @@ class Removals:
                 seqs.setdefault(owner, []).append(members.clients(owner, channel)[client])
         return [(owner, from_seqs(found)) for owner, found in sorted(seqs.items())]
 
-    def stop_waiting(self) -> None:
-        """Let the pending removals go ahead."""
+    def stop_waiting(self, owners: Iterable[NodeId] = ()) -> None:
+        """Let the pending removals go ahead: those for these owners, or all."""
         removals = self._core.dispatcher.removals
-        self._core.write(lambda _: removals.stop_waiting(self._scope), lambda: None)
+        self._core.write(lambda _: removals.stop_waiting(self._scope, owners), lambda: None)
