@@ -13,10 +13,10 @@ from itertools import pairwise
 from typing import Final, TypeVar
 
 from tests.histories import records
-from tests.histories.history import Call, Delivery, History, Process
+from tests.histories.history import Call, Delivery, History, Membership, Process
 from tests.histories.judge import judge
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import ALL, JOBS, NEWS, TASKS
+from tests.histories.settings import ALL, JOBS, NEWS, TASKS, is_sharded
 
 T = TypeVar("T")
 Damage = Callable[[History], None]
@@ -272,6 +272,81 @@ def overlap_terms(history: History) -> None:
         _add(history, node, records.LeadChanged(True, at=history.ended_at - 2))
 
 
+# ---------------------------------------------------------------- removals and tokens
+
+
+@noticed_by("early_exit", without_faults=True)
+def overtake_message_by_exit(history: History) -> None:
+    _drop(history, _last_removed(history).deliveries[-1])
+
+
+@noticed_by("early_exit", without_faults=True)
+def overtake_with_needless_warning(history: History) -> None:
+    member = _last_removed(history)
+    _drop(history, member.deliveries[-1])
+    warning = records.Logged(logging.WARNING, "removal_overtakes", at=member.removal.ended_at)
+    _add(history, member.removal.process, warning)
+
+
+@noticed_by("message_after_removal")
+def deliver_after_exit(history: History) -> None:
+    member = _last_removed(history)
+    member.deliveries[-1].received.at = member.removed_at + 0.001
+
+
+@noticed_by("message_after_removal")
+def deliver_later_message_before_exit(history: History) -> None:
+    member = _last_removed(history)
+    number = member.messages[-1].called.number
+    _add(history, member.owner, replace(member.deliveries[-1].received, number=number))
+
+
+@noticed_by("wrong_exit")
+def repeat_exit(history: History) -> None:
+    member = _last_removed(history)
+    _add(history, member.owner, replace(member.exits[0]))
+
+
+@noticed_by("wrong_exit")
+def remove_other_member(history: History) -> None:
+    _last_removed(history).removal.called.node_ids = ["another node"]
+
+
+@noticed_by("missing_exit")
+def drop_exit(history: History) -> None:
+    member = _last_removed(history)
+    history.records[member.owner.name].remove(member.exits[0])
+
+
+@noticed_by("wrong_removal_count")
+def deny_removal(history: History) -> None:
+    _last_removed(history).removal.returned.count = 0
+
+
+@noticed_by("needless_removal_error", without_faults=True)
+def fail_sharded_removal(history: History) -> None:
+    removals = [each.removal for each in _removed(history) if is_sharded(each.channel)]
+    _last(removals).returned.error = "UnreachableError"
+
+
+@noticed_by("message_before_token")
+def list_member_that_left(history: History) -> None:
+    delivery, token = _last_token(history)
+    delivery.received.listed[token.left[0]] = True
+
+
+@noticed_by("message_before_token")
+def omit_member_that_joined(history: History) -> None:
+    delivery, token = _last_token(history)
+    del delivery.received.listed[token.joined[0]]
+
+
+@noticed_by("hidden_token_member")
+def hide_member_that_joined(history: History) -> None:
+    delivery, token = _last_token(history)
+    delivery.received.listed[token.joined[0]] = False
+
+
 # ---------------------------------------------------------------- streams and logs
 
 
@@ -366,6 +441,35 @@ def _last_pair(
     }
     first = _last(following)
     return first, following[first]
+
+
+def _removed(history: History) -> list[Membership]:
+    """Return the memberships that one survivor began and ended at another, after a message."""
+    return [
+        member
+        for member in history.memberships
+        if member.invite and member.invite.succeeded and member.deliveries
+        if member.removal and member.removal.succeeded and member.removed_at < history.ended_at - 2
+        if {member.owner, member.removal.process} <= {*history.survivors}
+    ]
+
+
+def _last_removed(history: History) -> Membership:
+    members = {member.removal: member for member in _removed(history)}
+    return members[_last(members)]
+
+
+def _last_token(history: History) -> tuple[Delivery, records.TokenCreated]:
+    """Return a message with its publisher's own token, which covers a join and a leave."""
+    tokens = {
+        delivery: token
+        for delivery in _plain_deliveries(history)
+        for token in delivery.call.process.all(records.TokenCreated)
+        if token.token == delivery.call.called.token and token.joined and token.left
+        if delivery.received.listed and delivery.at < history.ended_at
+    }
+    delivery = _last(tokens)
+    return delivery, tokens[delivery]
 
 
 def _add(history: History, process: Process, *new: Record) -> None:

@@ -19,8 +19,8 @@ from tests.chaos.mesh import Mesh, ProxiedProcess
 from tests.chaos.schedule import Step
 from tests.cluster.cluster import Gone, Process, until
 from tests.histories import records
-from tests.histories.plan import RESTART_MIN_S, SCRIPTS, Plan
-from tests.histories.settings import HOSTS, SETTLE_S, UPLINK
+from tests.histories.plan import RESTART_MIN_S, Plan
+from tests.histories.settings import HOSTS, SCRIPTS, SETTLE_S, UPLINK
 
 PATIENCE_S: Final = 60.0
 """For the answer to a command, which may have to outlast a pause."""
@@ -114,7 +114,8 @@ class _Driver:
                 await self._serve(host)
             case "script":
                 await self._hosts[host].proxy.listen()
-                await self._finish(host, "run_script")
+                node_ids = [self._hosts[each].id for each in sorted(self._serving)]
+                await self._finish(host, "run_script", node_ids=node_ids)
             case "flood" if host in self._serving:
                 await self._ask(host, "flood")
             case "kill" | "drain" if host in self._serving:
@@ -202,11 +203,11 @@ class _Driver:
         self._serving.add(host)
         await self._ask(host, "serve")
 
-    async def _finish(self, host: str, last_command: str) -> None:
+    async def _finish(self, host: str, last_command: str, **arguments: object) -> None:
         """Send the last command, and record a process that does not then exit cleanly."""
         process = self._hosts[host]
         try:
-            await process.ask(last_command, patience_s=PATIENCE_S)
+            await process.ask(last_command, patience_s=PATIENCE_S, **arguments)
             process.proxy.refuse()  # as the closed node does, although its process still runs
             await process.close()
         except (AssertionError, TimeoutError) as error:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import inf
 from typing import Final, TypeVar
 
 from tests.histories import records
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import HOSTS, RPC
+from tests.histories.settings import HOSTS, REMOVALS, RPC, scope_name
 
 R = TypeVar("R", bound=Record)
 MESSAGE_OPERATIONS: Final = ("broadcast", "job", "send", "request")
@@ -48,6 +49,10 @@ class Process:
             if event.name in names and (about is None or event.node_id == about.node_id)
         ]
 
+    def warnings(self, key: str, since: float, until: float = inf) -> list[records.Logged]:
+        logs = self.all(records.Logged)
+        return [log for log in logs if key in log.text and since <= log.at <= until]
+
 
 @dataclass(eq=False)
 class Call:
@@ -71,6 +76,8 @@ class Call:
     def __str__(self) -> str:
         outcomes = {process.name: outcome for process, outcome in self.outcomes.items()}
         result = f"{outcomes} held={[process.name for process in self.held]}"
+        if self.returned.count is not None:
+            result = f"returned {self.returned.count}"
         if self.error:
             result = f"{self.error}: {self.returned.text}"
         return (
@@ -114,13 +121,16 @@ class Subscription:
     """When it joined the queue group of each channel."""
     gaps_at: list[float] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list, repr=False)
+    invites: dict[str, Call] = field(default_factory=dict, repr=False)
+    """Of a guest: the call that added it to each channel, or tried to."""
 
     def __str__(self) -> str:
         return f"{self.process}/{self.opened.subscription}"
 
     def is_addressed_by(self, call: Call) -> bool:
         is_inbox = RPC in self.opened.channels
-        return call.target in self.opened.channels or (is_inbox and call.receiver is self.process)
+        is_member = call.target in self.opened.channels or call.target in self.invites
+        return is_member or (is_inbox and call.receiver is self.process)
 
 
 @dataclass(eq=False)
@@ -132,6 +142,36 @@ class Delivery:
     @property
     def at(self) -> float:
         return self.received.at
+
+
+@dataclass(eq=False)
+class Membership:
+    """A guest in a meeting. Only one process publishes there, and it removes members once."""
+
+    guest: Subscription
+    channel: str
+    messages: list[Call]
+    removal: Call | None
+    """The call that removes this guest, if any."""
+
+    def __post_init__(self) -> None:
+        self.owner, self.invite = self.guest.process, self.guest.invites.get(self.channel)
+        self.exits = [
+            each
+            for each in self.owner.all(records.Exited)
+            if (each.subscription, each.channel) == (self.guest.opened.subscription, self.channel)
+        ]
+        self.removed_at = min((x.at for x in self.exits if x.reason == "removed"), default=inf)
+        self.deliveries = [x for x in self.guest.deliveries if x.call.target == self.channel]
+
+    def __str__(self) -> str:
+        return f"{self.guest} in {self.channel}"
+
+    def is_certain_for(self, process: Process) -> bool:
+        """Whether the process has added the member itself, or has started after its join."""
+        return (
+            self.invite.succeeded if self.invite else self.guest.opened.at < process.started.since
+        )
 
 
 class History:
@@ -156,6 +196,29 @@ class History:
             self._add_calls(process)
         for process in self.processes.values():
             self._add_subscriptions(process)
+        for invite in self.calls("invite"):
+            for guest in self._guests():
+                is_in_scope = scope_name(guest.opened.channels[0]) == scope_name(invite.target)
+                if is_in_scope and guest.process.node_id in invite.called.node_ids:
+                    guest.invites[invite.target] = invite
+
+    @cached_property
+    def memberships(self) -> list[Membership]:
+        messages, removals = (
+            defaultdict(list),
+            {call.target: call for call in self.calls(*REMOVALS)},
+        )
+        for call in self.calls("broadcast"):
+            messages[call.target].append(call)
+        found = []
+        for guest in self._guests():
+            for channel in (*guest.opened.channels, *guest.invites):
+                removal = removals.get(channel)
+                node_ids = removal.called.node_ids if removal else []
+                is_spared = node_ids and guest.process.node_id not in node_ids
+                removal = None if is_spared else removal
+                found.append(Membership(guest, channel, messages[channel], removal))
+        return found
 
     @property
     def survivors(self) -> list[Process]:
@@ -176,6 +239,9 @@ class History:
     def subscriptions(self) -> Iterator[Subscription]:
         for process in self.processes.values():
             yield from process.subscriptions.values()
+
+    def _guests(self) -> list[Subscription]:
+        return [each for each in self.subscriptions() if each.opened.is_guest]
 
     def _add_calls(self, process: Process) -> None:
         results, by_id = {each.number: each for each in process.all(records.Returned)}, self._by_id

@@ -9,11 +9,21 @@ from typing import Final
 from tests.histories import records
 from tests.histories.history import History
 from tests.histories.outages import Outages
-from tests.histories.rules import calls, deliveries, jobs, logs, losses, membership, streams
+from tests.histories.rules import (
+    calls,
+    deliveries,
+    jobs,
+    logs,
+    losses,
+    membership,
+    removals,
+    streams,
+    tokens,
+)
 
 RULES: Final = {
     rule.__name__: rule
-    for module in (deliveries, losses, jobs, calls, membership, streams, logs)
+    for module in (deliveries, losses, jobs, calls, membership, removals, tokens, streams, logs)
     for rule in module.RULES
 }
 
@@ -34,7 +44,8 @@ class Verdict:
         deliveries = sum(len(each.deliveries) for each in history.subscriptions())
         entries = len(list(history.all(records.EntryRead)))
         line += f"; {len(history.faults)} faults, {len(history.processes)} processes, "
-        line += f"{deliveries} deliveries, {entries} stream entries"
+        line += f"{deliveries} deliveries, {entries} stream entries, "
+        line += f"{len(list(history.all(records.Exited)))} exits"
         if self.stalls:
             longest_s = max(stall.at - stall.since for stall in self.stalls)
             line += f"; STARVED of CPU {len(self.stalls)} times, for up to {longest_s:.1f} s"

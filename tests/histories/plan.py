@@ -8,7 +8,7 @@ from random import Random
 from typing import Final
 
 from tests.chaos.schedule import Rules, Step, between
-from tests.histories.settings import HOSTS, RESUME_S, UPLINK
+from tests.histories.settings import HOSTS, RESUME_S, SCRIPTS, UPLINK
 
 TRANSPORTS: Final = ("mesh", "redis", "nats")
 SECONDS: Final = 45.0
@@ -20,7 +20,6 @@ MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
 BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
 RESTART_MIN_S: Final = 1.5
 """Enough to load the next process, so that it starts on time."""
-SCRIPTS: Final = tuple(f"script{number}" for number in range(12))
 
 
 @dataclass(frozen=True)

@@ -109,7 +109,8 @@ class Called(Record):
 
     number: int
     operation: str
-    """`broadcast`, `job`, `send`, `request`, `list`, `subscribe`, `flush`, `drain` or `close`."""
+    """`broadcast`, `job`, `send`, `request`, `list`, `subscribe`, `flush`, `drain` or `close`;
+    or `invite`, which is the `join` of a remote client; or one of `REMOVALS`."""
     limit_s: float
     """The documented maximum duration."""
     target: str = ""
@@ -117,6 +118,10 @@ class Called(Record):
     wait_s: float | None = None
     """`confirm`, or the `timeout` of a request."""
     size_bytes: int = 0
+    node_ids: list[str] = field(default_factory=list)
+    """The nodes whose guests it adds or removes. `del_channel` names none."""
+    token: str = ""
+    """The name of the token in `after`."""
 
 
 @dataclass
@@ -130,6 +135,8 @@ class Returned(Record):
     reply: list[Any] | None = None
     """The process and the number of the request that the reply answers."""
     members: list[str] | None = None
+    count: int | None = None
+    """The number of memberships that a removal has ended."""
 
 
 @dataclass
@@ -141,6 +148,8 @@ class Subscribed(Record):
     channels: list[str]
     is_slow: bool = False
     """Whether its queue is meant to overflow."""
+    is_guest: bool = False
+    """Whether it is a plain client, which other nodes add to channels and remove from them."""
 
 
 @dataclass
@@ -162,6 +171,17 @@ class Received(Record):
     origin: str
     number: int
     is_intact: bool = True
+    listed: dict[str, bool] | None = None
+    """With a token: the addresses of the members of its channel, and whether each is up."""
+
+
+@dataclass
+class Exited(Record):
+    """A guest has read an `Exit`."""
+
+    subscription: int
+    channel: str
+    reason: str = "removed"
 
 
 @dataclass
@@ -195,6 +215,24 @@ class Watched(Record):
     joined: dict[str, int]
     updated: dict[str, int] = field(default_factory=dict)
     left: list[str] = field(default_factory=list)
+
+
+@dataclass
+class TokenCreated(Record):
+    """The token covers these changes of the channel, which began at `since`."""
+
+    token: str
+    channel: str
+    since: float
+    joined: list[str]
+    left: list[str]
+
+
+@dataclass
+class Following(Record):
+    """From now on, the node follows this channel of the sharded scope."""
+
+    channel: str
 
 
 @dataclass

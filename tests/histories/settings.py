@@ -4,6 +4,7 @@ from typing import Final
 
 HOSTS: Final = tuple(f"h{number}" for number in range(5))
 """Each runs one service at a time. A script has a host of its own."""
+SCRIPTS: Final = tuple(f"script{number}" for number in range(12))
 UPLINK: Final = "uplink"
 """The other end of a host's connection to the broker. `Brokered` needs it to sort after hosts."""
 
@@ -24,20 +25,37 @@ PROPAGATION_S: Final = 1.0
 """A change is visible on other nodes "shortly afterwards"."""
 STREAM_TIMEOUT_S: Final = 5.0
 
+SCOPES: Final = ("default", "full", "sharded")
+"""The name of a channel begins with its scope. The default one may be omitted."""
+REMOVALS: Final = ("leave", "leave_many", "del_channel")
+
 # Channels of the default scope. The inbox of each service is a member of the first four.
 ALL: Final = "all"
 RPC: Final = "rpc"
 JOBS: Final = "jobs"
 KEYS: Final = "keys"
 ONLINE: Final = "online"
+DUTY: Final = "duty"
+"""Each process keeps replacing its member, and publishes the token of that change."""
 ROOMS: Final = ("room0", "room1", "room2")
 
 # Channels of the sharded scope.
 NEWS: Final = "sharded.news"
 TASKS: Final = {host: f"sharded.tasks.{host}" for host in HOSTS}
 """A queue group for each host, whose service is the only worker."""
+SHARDED_DUTY: Final = "sharded.duty"
 SHARDED_ROOMS: Final = ("sharded.room0", "sharded.room1")
 
 
+def scope_name(channel: str) -> str:
+    prefix = channel.partition(".")[0]
+    return prefix if prefix in SCOPES else "default"
+
+
 def is_sharded(channel: str) -> bool:
-    return channel.startswith("sharded.")
+    return scope_name(channel) == "sharded"
+
+
+def meeting(scope: str, name: str) -> str:
+    """Return the name of a channel whose members one process removes."""
+    return f"{scope}.meeting.{name}"

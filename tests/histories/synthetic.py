@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from itertools import count
 from typing import Final
 
 from tests.histories import records
 from tests.histories.records import DRIVER, Record, Records
-from tests.histories.settings import ALL, HOSTS, JOBS, KEYS, NEWS, RPC, TASKS
+from tests.histories.settings import (
+    ALL,
+    DUTY,
+    HOSTS,
+    JOBS,
+    KEYS,
+    NEWS,
+    RPC,
+    SCOPES,
+    TASKS,
+    meeting,
+    scope_name,
+)
 
 END_S: Final = 100.0
 INBOX, SHARDED_INBOX, SLOW_READER = 0, 1, 2
 """The numbers of the subscriptions."""
+GUESTS: Final = dict(zip(SCOPES, count(3)))
 
 
 class Builder:
@@ -29,6 +43,12 @@ class Builder:
                 records.Subscribed(SHARDED_INBOX, 0.1, [NEWS], at=0.2),
                 *[records.JoinedGroup(INBOX, channel, at=0.2) for channel in (JOBS, KEYS)],
                 records.JoinedGroup(SHARDED_INBOX, TASKS[host], at=0.2),
+                *[
+                    records.Subscribed(
+                        number, 0.1, [meeting(scope, "script0")], is_guest=True, at=0.2
+                    )
+                    for scope, number in GUESTS.items()
+                ],
                 *[records.Event("PeerUp", peer, at=0.1) for peer in HOSTS if peer != host],
                 records.Watched(True, {}, at=0.3),
                 records.FinalView({}, list(HOSTS), leads=host == "h0", at=END_S - 1),
@@ -80,6 +100,32 @@ class Builder:
             self.add(receiver, records.Received(inbox, process, number, at=at + delay_s))
         return number
 
+    def warn(self, process: str, text: str, at: float) -> None:
+        self.add(process, records.Logged(logging.WARNING, text, at=at))
+
+    def invite(self, process: str, channel: str, owner: str, at: float) -> None:
+        self.call(process, "invite", at, {"target": channel, "node_ids": [owner]})
+
+    def send_to_guests(self, process: str, channel: str, at: float, to: Iterable[str]) -> None:
+        number = self.call(process, "broadcast", at, {"target": channel})
+        for owner in to:
+            guest = GUESTS[scope_name(channel)]
+            self.add(owner, records.Received(guest, process, number, at=at + 0.01))
+
+    def leave(self, process: str, channel: str, owner: str, at: float, **returned) -> None:
+        self.call(process, "leave", at, {"target": channel, "node_ids": [owner]}, **returned)
+
+    def exit(self, owner: str, channel: str, at: float) -> None:
+        self.add(owner, records.Exited(GUESTS[scope_name(channel)], channel, at=at))
+
+    def send_token(self, process: str, at: float, listed: dict[str, bool], read_at: float) -> None:
+        """Replace the member `old` by `new`, and publish the token. `h2` then lists `listed`."""
+        self.add(process, records.TokenCreated("token", DUTY, at, ["new"], ["old"], at=at))
+        number = self.call(process, "broadcast", at, {"target": ALL, "token": "token"})
+        for host in HOSTS:
+            seen = listed if host == "h2" else None
+            self.add(host, records.Received(INBOX, process, number, listed=seen, at=read_at))
+
 
 def healthy_history() -> Records:
     """Return a history that obeys all rules, with a place for each kind of damage."""
@@ -87,6 +133,9 @@ def healthy_history() -> Records:
     builder.start("script0", at=20.0)
     builder.send("script0", ALL, 20.1)
     builder.add("script0", records.Closing(at=20.2))
+    builder.send_token("h3", 22.0, {"new": True}, read_at=22.01)
+    _add_meeting(builder, meeting("sharded", "h1"), at=24.0)
+    _add_meeting(builder, meeting("default", "h1"), at=26.0)
     builder.send("h1", JOBS, 30.0, to=["h2"])
     broadcasts = [builder.send("h1", ALL, at) for at in (31.0, 32.0, 33.0)]
     builder.add(
@@ -101,6 +150,15 @@ def healthy_history() -> Records:
     _add_request(builder, at=50.0)
     _add_stream(builder, at=60.0)
     return builder.build()
+
+
+def _add_meeting(builder: Builder, channel: str, at: float) -> None:
+    for owner in ("h2", "h3"):
+        builder.invite("h1", channel, owner, at)
+    builder.send_to_guests("h1", channel, at + 0.1, ["h2", "h3"])
+    builder.leave("h1", channel, "h2", at + 0.2, count=1)
+    builder.exit("h2", channel, at + 0.21)
+    builder.send_to_guests("h1", channel, at + 0.3, ["h3"])
 
 
 def _add_request(builder: Builder, at: float) -> None:

@@ -13,8 +13,8 @@ from tests.histories.__main__ import main
 from tests.histories.damage import DAMAGES, check_judge
 from tests.histories.judge import RULES, judge
 from tests.histories.records import DRIVER
-from tests.histories.settings import ALL, HOSTS, JOBS, NEWS, OUTBOX_BYTES, RESUME_S, TASKS
-from tests.histories.synthetic import INBOX, Builder, healthy_history
+from tests.histories.settings import ALL, HOSTS, JOBS, NEWS, OUTBOX_BYTES, RESUME_S, TASKS, meeting
+from tests.histories.synthetic import GUESTS, INBOX, Builder, healthy_history
 
 
 def broken_rules(builder: Builder) -> set[str]:
@@ -125,6 +125,116 @@ def test_list_omits_only_members_that_may_be_hidden(pause_s: float, expected: se
     builder.pause("h4", 30, 30 + pause_s)
     builder.call("h1", "list", 29.9 + pause_s, {"target": NEWS}, members=list(HOSTS[:4]))
     assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "warns", "has_gap", "is_allowed"),
+    [
+        (8, True, False, True),
+        (8, False, False, False),
+        (8, False, True, False),
+        (1, True, False, False),
+        (RESUME_S + 1, False, True, True),
+    ],
+)
+def test_exit_overtakes_only_at_an_unreachable_node_and_with_a_warning(
+    pause_s: float, warns: bool, has_gap: bool, is_allowed: bool
+) -> None:
+    builder, channel, until = Builder(), meeting("default", "h1"), 30 + pause_s
+    builder.invite("h1", channel, "h2", 29)
+    builder.pause("h2", 30, until)
+    builder.send_to_guests("h1", channel, 30.1, to=[])
+    builder.leave("h1", channel, "h2", until - 0.5, count=1)
+    builder.exit("h2", channel, until + 0.1)
+    if warns:
+        builder.warn("h1", "removal_overtakes", until - 0.5)
+    if has_gap:
+        builder.add("h2", records.GapSignalled(GUESTS["default"], at=until))
+    assert broken_rules(builder) == (set() if is_allowed else {"early_exit"})
+
+
+def test_member_that_stays_must_get_all_messages() -> None:
+    builder, channel = Builder(), meeting("default", "h1")
+    builder.invite("h1", channel, "h2", 29)
+    builder.send_to_guests("h1", channel, 30, to=[])
+    assert broken_rules(builder) == {"silent_loss"}
+
+
+@pytest.mark.parametrize(
+    ("scope", "is_hidden", "warns", "is_allowed"),
+    [
+        ("full", False, False, False),
+        ("full", False, True, False),
+        ("full", True, False, False),
+        ("full", True, True, True),
+        ("sharded", False, False, False),
+        ("sharded", True, False, True),
+    ],
+)
+def test_script_overlooks_only_members_that_were_hidden_at_its_start(
+    scope: str, is_hidden: bool, warns: bool, is_allowed: bool
+) -> None:
+    builder = Builder()
+    builder.pause("h2" if is_hidden else "h3", 20, 35)
+    builder.start("script0", at=30)
+    builder.leave("script0", meeting(scope, "script0"), "h2", 30.1, count=0)
+    if warns:
+        builder.warn("script0", "removal_incomplete", 30.1)
+    builder.add("script0", records.Closing(at=30.2))
+    assert broken_rules(builder) == (
+        set() if is_allowed else {"missing_exit", "wrong_removal_count"}
+    )
+
+
+@pytest.mark.parametrize(("warns", "expected"), [(True, set()), (False, {"missing_exit"})])
+def test_script_that_exits_with_an_unsent_removal_must_warn(
+    warns: bool, expected: set[str]
+) -> None:
+    builder = Builder()
+    builder.start("script0", at=30)
+    builder.add(DRIVER, records.Fault("cut", 31, ways=[["script0", host] for host in HOSTS], at=40))
+    builder.leave("script0", meeting("full", "script0"), "h2", 32, count=1)
+    builder.add("script0", records.Closing(at=33))
+    if warns:
+        builder.warn("script0", "removal_unsent", 37)
+    assert broken_rules(builder) == expected
+
+
+@pytest.mark.parametrize(
+    ("scope", "has_left", "is_allowed"),
+    [("sharded", False, True), ("sharded", True, False), ("full", False, False)],
+)
+def test_removal_fails_only_for_a_silent_owner_in_a_sharded_scope(
+    scope: str, has_left: bool, is_allowed: bool
+) -> None:
+    builder, channel = Builder(), meeting(scope, "h1")
+    builder.invite("h1", channel, "h2", 29)
+    builder.pause("h2", 30, 45)
+    if has_left:
+        builder.add("h1", records.Event("PeerLeft", "h2", at=30))
+    builder.leave("h1", channel, "h2", 31, error="UnreachableError")
+    assert broken_rules(builder) == (set() if is_allowed else {"needless_removal_error"})
+
+
+@pytest.mark.parametrize(("warns_at", "is_allowed"), [(41, True), (32, False), (60, False)])
+def test_token_is_skipped_only_after_ten_seconds_and_with_a_warning(
+    warns_at: float, is_allowed: bool
+) -> None:
+    builder = Builder()
+    builder.pause("h2", 30, 42)
+    builder.send_token("h1", 31, {"old": True}, read_at=42.1)
+    builder.warn("h1", "token_unconfirmed", warns_at)
+    assert broken_rules(builder) == (set() if is_allowed else {"message_before_token"})
+
+
+@pytest.mark.parametrize(("hidden_at", "is_allowed"), [(42, True), (35, False)])
+def test_token_member_is_down_only_if_hidden_after_the_arrival(
+    hidden_at: float, is_allowed: bool
+) -> None:
+    builder = Builder()
+    builder.send_token("h1", 31, {"new": False}, read_at=42.1)
+    builder.add("h2", records.Event("PeerDown", "h1", at=hidden_at))
+    assert broken_rules(builder) == (set() if is_allowed else {"hidden_token_member"})
 
 
 @pytest.mark.parametrize("is_paused", [True, False])

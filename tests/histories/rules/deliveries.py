@@ -61,7 +61,8 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
     """Whether two calls of a process have a call order.
 
     Calls of one event loop have one even if they overlap, with this exception of guide/messages.md:
-    "calls that wait for a member list, on a new node or in a sharded scope".
+    "calls with `after=`, and [...] calls that wait for a member list, on a new node or in a sharded
+    scope".
     """
     if first.ended_at < second.at:
         return True
@@ -70,7 +71,7 @@ def precedes(first: Call, second: Call, outages: Outages) -> bool:
         return False
     start_faults = near(outages.all + outages.seed_absences, process.started.at, process.started.at)
     new_until = max([process.started.at, *[fault.at for fault in start_faults]]) + SETTLE_S
-    return first.at > new_until and not is_sharded(first.target)
+    return first.at > new_until and not is_sharded(first.target) and not first.called.token
 
 
 def _may_be_rerouted(delivery: Delivery, outages: Outages) -> bool:

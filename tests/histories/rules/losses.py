@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from tests.histories import records
-from tests.histories.history import Call, Delivery, History, Process, Subscription
+from tests.histories.history import Call, Delivery, History, Membership, Process, Subscription
 from tests.histories.outages import HARMLESS_PAUSE_S, IN_FLIGHT_S, Outages, near, sent_much
 from tests.histories.rules import Violations
 from tests.histories.rules.deliveries import precedes
@@ -70,19 +70,22 @@ def needless_loss(history: History, outages: Outages) -> Violations:
     `Config.resume_s`, within the buffer limits." This rule is about losses that were reported.
     """
     for miss in _misses(history, outages):
-        call, publisher, subscriber = miss.call, miss.publisher, miss.subscriber
-        if miss.subscription.opened.is_slow or not _is_reported(miss, history, outages):
-            continue
-        # guide/messages.md, on gaps: "a confirmed broadcast timed out before it was sent"
-        reconnected_at = outages.healed_at(publisher, subscriber, call.at) + RECONNECT_S
-        timed_out = call.wait_s and call.at + call.wait_s <= min(call.ended_at, reconnected_at)
-        if not (
-            timed_out
-            or outages.may_lose(publisher, subscriber, call.at)
-            or _may_have_skipped(miss, outages)
-            or was_hidden_at_start(subscriber, publisher, call.at, outages)
-        ):
-            yield call.at, str(miss)
+        if _is_reported(miss, history, outages) and not _has_cause(miss, outages):
+            yield miss.call.at, str(miss)
+
+
+def _has_cause(miss: Miss, outages: Outages) -> bool:
+    call, publisher, subscriber = miss.call, miss.publisher, miss.subscriber
+    # guide/messages.md, on gaps: "a confirmed broadcast timed out before it was sent"
+    reconnected_at = outages.healed_at(publisher, subscriber, call.at) + RECONNECT_S
+    timed_out = call.wait_s and call.at + call.wait_s <= min(call.ended_at, reconnected_at)
+    return (
+        timed_out
+        or miss.subscription.opened.is_slow
+        or outages.may_lose(publisher, subscriber, call.at)
+        or _may_have_skipped(miss, outages)
+        or was_hidden_at_start(subscriber, publisher, call.at, outages)
+    )
 
 
 def needless_gap(history: History, outages: Outages) -> Violations:
@@ -117,7 +120,8 @@ def warned_at_exit(call: Call, receiver: Process, history: History, outages: Out
         return False
     logs = [log for log in sender.all(records.Logged) if log.at > sender.closing_at]
     drains = [each for each in sender.calls.values() if each.operation == "drain"]
-    return any("stream" not in log.text for log in logs) or any(each.error for each in drains)
+    logs = [log for log in logs if "stream" not in log.text and "removal_" not in log.text]
+    return bool(logs) or any(each.error for each in drains)
 
 
 def _is_reported(miss: Miss, history: History, outages: Outages) -> bool:
@@ -147,7 +151,7 @@ def _cuts_only_sender(fault: records.Fault, sender: Process, receiver: Process) 
 
 
 def _misses(history: History, outages: Outages) -> Iterator[Miss]:
-    subscriptions = list(history.subscriptions())
+    subscriptions = [each for each in history.subscriptions() if not each.opened.is_guest]
     for call in history.calls("broadcast", "send"):
         reached = {delivery.subscription for delivery in call.deliveries}
         for subscription in subscriptions if call.succeeded else ():
@@ -156,6 +160,30 @@ def _misses(history: History, outages: Outages) -> Iterator[Miss]:
                 miss = Miss(call, subscription, _successors(call, subscription, outages))
                 if _was_due(miss, history, outages):
                     yield miss
+    for membership in history.memberships:
+        for miss in misses_of(membership, outages):
+            if membership.removed_at == inf and _was_due(miss, history, outages):
+                yield miss  # after an `Exit`, the rule `early_exit` applies
+
+
+def misses_of(membership: Membership, outages: Outages) -> Iterator[Miss]:
+    """Yield the messages that were published before a guest's removal, and that it lacks."""
+    guest, removal = membership.guest, membership.removal
+    until = min(guest.left_at, removal.at if removal else inf)
+    arrived = {delivery.call for delivery in membership.deliveries}
+    for call in membership.messages:
+        is_due = (
+            call.succeeded and call.ended_at < until and membership.is_certain_for(call.process)
+        )
+        if is_due and call not in arrived:
+            yield Miss(call, guest, _successors(call, guest, outages))
+
+
+def is_allowed(miss: Miss, history: History, outages: Outages) -> bool:
+    """Whether neither `silent_loss` nor `needless_loss` objects to this loss."""
+    if _is_reported(miss, history, outages):
+        return _has_cause(miss, outages)
+    return _is_undiscoverable(miss, outages)
 
 
 def _successors(call: Call, subscription: Subscription, outages: Outages) -> list[Delivery]:
@@ -186,7 +214,7 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
 def _may_have_skipped(miss: Miss, outages: Outages) -> bool:
     """Whether `subscribe` may have returned without an answer of the publisher."""
     opened, pair = miss.subscription.opened, (miss.publisher, miss.subscriber)
-    if opened.at < miss.publisher.started.since:
+    if opened.is_guest or opened.at < miss.publisher.started.since:
         return False
     hangs = outages.between(*pair) + outages.of_discovery(*pair) + outages.stalls
     hangs += _slow_subscribes_of(miss.subscriber)

@@ -21,7 +21,7 @@ async def obey(actor):
             case "start":  # the node starts with the next command, at a moment of the plan
                 result = None
             case "run_script":
-                result = await run_script(actor)
+                result = await run_script(actor, command["node_ids"])
             case name:
                 result = await getattr(service, name)()
         print(json.dumps({"serial": command["serial"], "result": result}), flush=True)

@@ -24,8 +24,11 @@ class Actor:
         self.is_working = True
         """False once the process should begin no more work."""
         self.is_closing = False
+        self.readers = []
+        """The tasks that read the clients' queues."""
+        self.followed = set()
         self._seed = seed
-        self._sharded = None
+        self._scopes = {}
         self._capture_logs(Path(directory, f"{process}.log"))
         options = {**node_options, "name": process, "config": Config(**settings.CONFIG)}
         self.node = style.node_class(**options)
@@ -35,12 +38,13 @@ class Actor:
         return Random(f"{self._seed} {self.name} {purpose}")
 
     def scope_of(self, channel):
-        """Return the scope of a channel. The sharded scope opens at its first use."""
-        if not settings.is_sharded(channel):
+        """Return the scope of a channel. A named scope opens at its first use."""
+        name = settings.scope_name(channel)
+        if name == "default":
             return self.node
-        if self._sharded is None:
-            self._sharded = self.node.scope("sharded", sharded=True)
-        return self._sharded
+        if name not in self._scopes:
+            self._scopes[name] = self.node.scope(name, sharded=name == "sharded")
+        return self._scopes[name]
 
     async def start(self):
         since = time.monotonic()
@@ -75,7 +79,10 @@ class Actor:
                 self.record(records.Logged(logging.ERROR, traceback.format_exc()))
 
     async def call(self, operation, limit_s, function, *, cancel_after_s=None, **details):
-        """Call `function(number)`, and record the call and its result or documented error."""
+        """Call `function(number)`, and record the call and its result or documented error.
+
+        Return the result, or None after an error.
+        """
         number = next(self.numbers)
         self.record(records.Called(number, operation, limit_s, **details))
         try:
@@ -87,8 +94,9 @@ class Actor:
         except (CrdtPubSubError, TimeoutError) as error:
             name = type(error).__name__ if str(error) else "cancelled"
             self.record(records.Returned(number, error=name, text=str(error)))
-        else:
-            self.record(records.Returned(number, **_describe(result)))
+            return None
+        self.record(records.Returned(number, **_describe(result)))
+        return result
 
     async def _record_events(self, events):
         async for event in self.style.iterate(events):
@@ -112,4 +120,6 @@ def _describe(result):
             return {"reply": result.data[:2]}
         case tuple():
             return {"members": sorted(member.id for member in result)}
+        case int():
+            return {"count": int(result)}
     return {}

@@ -8,17 +8,23 @@ from typing import Final
 
 from tests.histories import records, settings
 from tests.histories.settings import ALL, JOBS, KEYS, NEWS, RPC
+from tests.histories.workload import tokens
 from tests.histories.workload.sending import padding
 
 SUBSCRIBE_LIMIT_S: Final = 5.0
 SLOW_READ_S: Final = 0.3
+RELAY_SHARE: Final = 0.08
+
+
+def describe_message(subscription, message):
+    origin, call, size_bytes, pad = message.data
+    return records.Received(subscription, origin, call, pad == b"x" * size_bytes)
 
 
 class Receiver:
-    def __init__(self, actor):
-        self._actor = actor
+    def __init__(self, actor, sender):
+        self._actor, self._sender = actor, sender
         self._rng = actor.rng("replies")
-        self._readers = []
         self._open = AsyncExitStack()
 
     async def open_inboxes(self):
@@ -51,7 +57,7 @@ class Receiver:
 
     async def finish_reading(self):
         """Wait until the queues of the closed node are empty."""
-        for reader in self._readers:
+        for reader in self._actor.readers:
             await self._actor.style.join(reader, timeout_s=5)
 
     async def _subscribe(self, stack, channels, *, by_pattern=False, is_slow=False, **options):
@@ -70,14 +76,19 @@ class Receiver:
         finally:
             actor.record(records.Returned(number))
         actor.record(records.Subscribed(number, since, channels, is_slow))
-        self._readers.append(actor.spawn(self._read(number, subscription, is_slow)))
+        actor.readers.append(actor.spawn(self._read(number, subscription, is_slow)))
         return number, subscription
 
     async def _read(self, number, subscription, is_slow):
         actor = self._actor
         async for message in actor.style.iterate(subscription):
-            origin, call, size_bytes, pad = message.data
-            actor.record(records.Received(number, origin, call, pad == b"x" * size_bytes))
+            received = describe_message(number, message)
+            if "token" in message.headers and not is_slow:
+                received.listed = tokens.list_members(actor, message)
+                if received.listed is not None and self._rng.random() < RELAY_SHARE:
+                    actor.spawn(tokens.relay(actor, self._sender, message))
+                received.at = time.monotonic()
+            actor.record(received)
             if message.wants_reply:
                 actor.spawn(self._answer(message))
             if is_slow and actor.is_working:

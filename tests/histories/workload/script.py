@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 from tests.histories import settings
-from tests.histories.settings import ALL, JOBS, NEWS
+from tests.histories.settings import ALL, DUTY, JOBS, NEWS, SHARDED_DUTY
+from tests.histories.workload.meetings import hold_script_meeting
 from tests.histories.workload.membership import list_sharded_members
 from tests.histories.workload.sending import Sender
+from tests.histories.workload.tokens import change_duty
 
 
-async def run_script(actor):
+async def run_script(actor, node_ids):
+    """`node_ids` are those of the running services, as a script might read them from a database."""
     rng, sender = actor.rng("script"), Sender(actor)
     await actor.start()
-    match rng.choice(["jobs", "sharded jobs", "list", "mixed", "mixed"]):
+    match rng.choice(["jobs", "sharded jobs", "list", "mixed", "mixed", "token", *["meeting"] * 4]):
+        case "meeting":
+            await actor.style.sleep(rng.choice([0, 0, 0, 0.5]))  # or only the scope is new
+            await hold_script_meeting(actor, sender, node_ids)
+        case "token":
+            channel, client = rng.choice([DUTY, SHARDED_DUTY]), None
+            for _ in range(2):
+                client = await change_duty(actor, sender, channel, client)
+                await actor.style.sleep(0.5)  # its member must exist when the message is read
         case "jobs":
             for _ in range(3):
                 await sender.send("job", JOBS)

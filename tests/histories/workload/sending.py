@@ -81,7 +81,7 @@ class Sender:
         return ("broadcast" if target == ALL else operation), target
 
     async def send(
-        self, operation, target, *, wait_s=None, pad=b"", cancel_after_s=None, **options
+        self, operation, target, *, wait_s=None, pad=b"", cancel_after_s=None, token="", **options
     ):
         """Send one message to a channel or a `Member`."""
         actor = self._actor
@@ -97,4 +97,5 @@ class Sender:
             target=target if is_channel else target.node,
             wait_s=wait_s,
             size_bytes=len(pad),
+            token=token,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 from tests.histories import settings
-from tests.histories.workload import membership, streaming
+from tests.histories.workload import meetings, membership, streaming, tokens
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
@@ -13,7 +13,8 @@ from tests.histories.workload.sending import Sender
 class Service:
     def __init__(self, actor):
         self._actor = actor
-        self._sender, self._receiver = Sender(actor), Receiver(actor)
+        self._sender = Sender(actor)
+        self._receiver = Receiver(actor, self._sender)
         self._stack = AsyncExitStack()
         self._election = None
 
@@ -27,6 +28,7 @@ class Service:
         await receiver.open_inboxes()
         if not sends_first:
             actor.spawn(self._sender.keep_sending())
+        await meetings.open_guests(actor)
         await receiver.open_slow_reader()
         streams = await self._enter(style.streams_class(actor.node))
         self._election = await self._enter(style.election_class(actor.node, "boss"))
@@ -36,6 +38,12 @@ class Service:
             membership.change_users(actor),
             membership.watch_users(actor),
             membership.follow_election(actor, self._election),
+            meetings.keep_meeting(actor, self._sender, ["default"]),
+            meetings.keep_meeting(actor, self._sender, settings.SCOPES),
+            meetings.keep_meeting(actor, self._sender, ["sharded"]),
+            tokens.follow(actor, settings.SHARDED_DUTY),
+            tokens.keep_changing_duty(actor, self._sender, settings.DUTY),
+            tokens.keep_changing_duty(actor, self._sender, settings.SHARDED_DUTY),
             streaming.write_streams(actor, streams),
             streaming.read_streams(actor, streams),
             self._flush_and_list(),

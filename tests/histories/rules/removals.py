@@ -1,0 +1,197 @@
+"""Rules about the removal of other nodes' clients, and their `Exit`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from math import inf
+from typing import Final
+
+from tests.histories import records
+from tests.histories.history import Call, History, Membership, Process
+from tests.histories.outages import HARMLESS_PAUSE_S, IN_FLIGHT_S, Outages, near
+from tests.histories.rules import Violations
+from tests.histories.rules.losses import is_allowed, misses_of, was_hidden_at_start
+from tests.histories.settings import RECONNECT_S, REMOVALS, SETTLE_S, is_sharded
+
+ACKNOWLEDGE_S: Final = 10.0
+
+
+def early_exit(history: History, outages: Outages) -> Violations:
+    """Enforces "A client that `leave` or `del_channel` removes gets what the removing node
+    published before the call, then its `Exit` [...]. If the client's node is unreachable, or has
+    not acknowledged those messages within 10 s, the `Exit` may overtake them, and the remover
+    warns."
+    """
+    for member in history.memberships:
+        if member.removal and member.removed_at < inf and not _may_overtake(member, outages):
+            misses = misses_of(member, outages)
+            if lost := [miss for miss in misses if not is_allowed(miss, history, outages)]:
+                yield member.removal.at, f"{member} lacks {len(lost)} before {member.removal}"
+
+
+def message_after_removal(history: History, outages: Outages) -> Violations:
+    """Enforces "[...] then its `Exit`, and nothing that this node publishes afterwards." """
+    for member in history.memberships:
+        removal = member.removal
+        has_ended = removal and removal.succeeded
+        has_ended = has_ended and (member.removed_at < inf or _must_find(member, outages))
+        for delivery in member.deliveries:
+            if delivery.at > member.removed_at:
+                yield delivery.at, f"{member} received {delivery.call} after its Exit"
+            elif has_ended and delivery.call.at > removal.ended_at:
+                yield delivery.at, f"{member} received {delivery.call}, which follows {removal}"
+
+
+def wrong_exit(history: History, outages: Outages) -> Violations:
+    """Enforces "A removed client receives exactly one `Exit` per membership", and no other does."""
+    expected = set()
+    for member in history.memberships:
+        if member.removal and member.removal.at < member.removed_at:
+            expected.update(id(each) for each in member.exits[:1])
+        else:
+            expected.update(id(each) for each in member.exits[:1] if each.reason == "closed")
+    for name, exited in history.all(records.Exited):
+        if id(exited) not in expected:
+            yield exited.at, f"{name}/{exited.subscription} received a needless {exited}"
+
+
+def missing_exit(history: History, outages: Outages) -> Violations:
+    """Enforces "A removed client receives exactly one `Exit` per membership", also if the remover
+    is a new node, or has just opened the scope.
+    """
+    for member in history.memberships:
+        removal = member.removal
+        if not (removal and removal.succeeded and _must_find(member, outages)):
+            continue
+        if member.removed_at == inf and _is_exit_due(member, history, outages):
+            yield removal.at, f"{member} has no Exit after {removal}"
+
+
+def wrong_removal_count(history: History, outages: Outages) -> Violations:
+    """Enforces the docstrings: `leave` returns "Whether the client was a member", and the others
+    "The number of memberships that were ended".
+    """
+    members_of = defaultdict(list)
+    for member in history.memberships:
+        members_of[member.removal].append(member)
+    for removal in history.calls(*REMOVALS):
+        members = members_of[removal]
+        certain = [
+            member
+            for member in members
+            if member.removed_at < inf
+            or (member.owner.gone_at > removal.ended_at and _must_find(member, outages))
+        ]
+        if removal.succeeded and not len(certain) <= removal.returned.count <= len(members):
+            yield removal.at, f"{removal}, not {len(certain)} to {len(members)}"
+
+
+def needless_removal_error(history: History, outages: Outages) -> Violations:
+    """Enforces guide/sharding.md: "an `UnreachableError` names the silent ones". An owner that is
+    known to have ended is not silent, and a full scope raises nothing.
+    """
+    for removal in history.calls(*REMOVALS):
+        if not removal.error or removal.process.closing_at < removal.ended_at:
+            continue
+        named = removal.called.node_ids
+        owners = [
+            node
+            for node in history.processes.values()
+            if node is not removal.process and (node.node_id in named or not named)
+        ]
+        is_documented = is_sharded(removal.target) and removal.error == "UnreachableError"
+        if not (
+            is_documented and any(_may_be_silent(x, removal, history, outages) for x in owners)
+        ):
+            yield removal.at, str(removal)
+
+
+def _may_overtake(member: Membership, outages: Outages) -> bool:
+    removal = member.removal
+    warnings = removal.process.warnings("removal_overtakes", removal.at, member.removed_at + 1)
+    return any(
+        log.at >= removal.at + ACKNOWLEDGE_S - IN_FLIGHT_S
+        or _may_be_unreachable(member.owner, removal, outages)
+        for log in warnings
+    )
+
+
+def _may_be_unreachable(owner: Process, call: Call, outages: Outages) -> bool:
+    """Whether a fault may have hidden the owner during the call, or left it without a link."""
+    faults = outages.between(call.process, owner) + outages.of_discovery(call.process, owner)
+    faults = [
+        fault
+        for fault in faults
+        if not fault.process or fault.name == "no seed" or fault.at - fault.since > HARMLESS_PAUSE_S
+    ]
+    return bool(near(faults, call.at, call.ended_at, RECONNECT_S))
+
+
+def _must_find(member: Membership, outages: Outages) -> bool:
+    """Whether the removal has to cover the member: "the call first learns the members".
+
+    If its view stays incomplete, it warns. A sharded scope raises instead, but cannot know the
+    members of a node that it has not discovered.
+    """
+    removal, owner = member.removal, member.owner
+    remover = removal.process
+    if not member.is_certain_for(remover):
+        return False
+    if member.invite:
+        return True
+    is_hidden = was_hidden_at_start(owner, remover, removal.at, outages)
+    if remover.warnings("removal_incomplete", removal.at, removal.ended_at + IN_FLIGHT_S):
+        return not (is_hidden or _may_be_unreachable(owner, removal, outages))
+    is_discovered = any(up.at < removal.at for up in remover.events("PeerUp", about=owner))
+    return not (is_sharded(member.channel) and is_hidden and not is_discovered)
+
+
+def _is_exit_due(member: Membership, history: History, outages: Outages) -> bool:
+    """Whether the owner ran long enough, and a node that knew of the removal could reach it.
+
+    Not guaranteed: "The removal is lost once every node that knew of it has exited".
+    """
+    removal, owner = member.removal, member.owner
+    remover = removal.process
+    healed_at = outages.healed_at(remover, owner, removal.ended_at)
+    if owner.gone_at < min(healed_at + SETTLE_S, history.ended_at):
+        return False
+    if removal.ended_at > history.ended_at - IN_FLIGHT_S:
+        return False
+    if remover.killed_at < healed_at + RECONNECT_S:
+        return False
+    if remover.closing_at > healed_at + RECONNECT_S or not outages.around(
+        remover, owner, removal.at
+    ):
+        return True
+    others = [fault for fault in outages.endings if fault.process != remover.name]
+    return not (
+        remover.warnings("removal_unsent", remover.closing_at)
+        or near(others, removal.at, healed_at + RECONNECT_S, 0)
+    )
+
+
+def _may_be_silent(owner: Process, removal: Call, history: History, outages: Outages) -> bool:
+    remover = removal.process
+    if any(left.at < removal.at for left in remover.events("PeerLeft", about=owner)):
+        return False
+    if owner.started.since > removal.ended_at:
+        return False
+    if owner.gone_at > removal.ended_at:
+        return _may_be_unreachable(owner, removal, outages)
+    # deployment/broker.md: a killed process "may only have lost its connection".
+    if owner.was_killed and not history.run.seed_hosts:
+        return True
+    # The remover may have missed the end of the owner, or have only its address.
+    is_unknown = bool(removal.called.node_ids) and not remover.events("PeerUp", about=owner)
+    return is_unknown or outages.around(remover, owner, owner.gone_at) is not None
+
+
+RULES: Final = (
+    early_exit,
+    message_after_removal,
+    wrong_exit,
+    missing_exit,
+    wrong_removal_count,
+    needless_removal_error,
+)
