@@ -116,8 +116,8 @@ class _Driver:
                 await self._hosts[host].proxy.listen()
                 node_ids = [self._hosts[each].id for each in sorted(self._serving)]
                 await self._finish(host, "run_script", node_ids=node_ids)
-            case "flood" if host in self._serving:
-                await self._ask(host, "flood")
+            case "flood" | "end_meetings" if host in self._serving:
+                await self._ask(host, step.kind)
             case "kill" | "drain" if host in self._serving:
                 await self._restart(host, step)
             case "pause" if host in self._serving:

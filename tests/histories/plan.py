@@ -91,6 +91,9 @@ class _Planner:
                 self.steps.append(Step(script_at_s, "flood", (other,), 0))
             case _:
                 raise ValueError(f"unknown fault {kind!r}")
+        if kind in ("pause", "cut", "one_way", "split", "broker_pause", "broker_restart"):
+            self.steps.append(Step(at_s + 0.1, "end_meetings", (other,), 0))
+            self.steps.append(Step(at_s + lasting_s * 0.8, "end_meetings", (host,), 0))
         if rng.random() < 0.6:
             self.add_script(script_at_s)
 

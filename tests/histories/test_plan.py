@@ -6,7 +6,7 @@ import pytest
 
 from tests.histories.plan import SECONDS, TRANSPORTS, make_plan
 
-STEPS = {"start", "script", "pause", "kill", "drain", "reset", "cut", "flood"}
+STEPS = {"start", "script", "pause", "kill", "drain", "reset", "cut", "flood", "end_meetings"}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)

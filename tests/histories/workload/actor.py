@@ -24,6 +24,8 @@ class Actor:
         self.is_working = True
         """False once the process should begin no more work."""
         self.is_closing = False
+        self.hurried_at = 0.0
+        """When the driver last asked for the end of all meetings."""
         self.readers = []
         """The tasks that read the clients' queues."""
         self.followed = set()

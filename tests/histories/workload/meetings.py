@@ -15,6 +15,8 @@ from tests.histories.workload.receiving import describe_message
 from tests.histories.workload.tokens import publish_changes
 
 BURSTS: Final = (0, 1, 3, 10, 60)
+BACKLOG: Final = 200
+"""The burst during a fault. The receiver needs several turns to read it."""
 INVITE_TIMEOUT_S: Final = 2.0
 REMOVAL_LIMIT_S: Final = 20.0
 """A removal waits up to 10 s for the members, and up to 10 s for their nodes."""
@@ -43,9 +45,13 @@ async def keep_meeting(actor, sender, scopes):
         node_ids = [member.node for member in actor.node.members(ALL) if member.meta in HOSTS]
         channel = meeting(rng.choice(scopes), f"{actor.name}.{next(actor.numbers)}")
         invited = await _invite(actor, rng, channel, node_ids)
-        await actor.style.sleep(rng.choice([0, 1, 3, 8]))  # a fault may begin meanwhile
+        since = time.monotonic()
+        until = since + rng.choice([0, 1, 3, 8])
+        while actor.hurried_at < since and time.monotonic() < until:
+            await actor.style.sleep(0.1)
         if invited and actor.is_working:
-            await _end(actor, sender, rng, channel, invited)
+            burst = BACKLOG if actor.hurried_at > since else rng.choice(BURSTS)
+            await _end(actor, sender, rng, channel, invited, burst)
 
 
 async def hold_script_meeting(actor, sender, node_ids):
@@ -56,13 +62,13 @@ async def hold_script_meeting(actor, sender, node_ids):
         channel = f"{channel}.new"
         node_ids = await _invite(actor, rng, channel, node_ids)
     if node_ids:
-        await _end(actor, sender, rng, channel, node_ids)
+        await _end(actor, sender, rng, channel, node_ids, rng.choice(BURSTS))
 
 
 async def _invite(actor, rng, channel, node_ids):
-    """Add the guests of up to three of these nodes, and return the nodes that were asked."""
+    """Add the guests of some of these nodes, and return the nodes that were asked."""
     scope, others = actor.scope_of(channel), [each for each in node_ids if each != actor.node.id]
-    invited = rng.sample(others, min(len(others), rng.randint(1, 3)))
+    invited = rng.sample(others, min(len(others), rng.randint(1, 4)))
     for node_id in invited:
         guest = _address(node_id, channel)
         await actor.call(
@@ -75,9 +81,9 @@ async def _invite(actor, rng, channel, node_ids):
     return invited
 
 
-async def _end(actor, sender, rng, channel, node_ids):
+async def _end(actor, sender, rng, channel, node_ids, burst):
     scope, operation = actor.scope_of(channel), rng.choice(REMOVALS)
-    chosen_max = {"leave": 1, "leave_many": 2, "del_channel": 0}[operation]
+    chosen_max = {"leave": 1, "leave_many": 3, "del_channel": 0}[operation]
     chosen = rng.sample(node_ids, min(chosen_max, len(node_ids)))
     pairs = [(channel, _address(node_id, channel)) for node_id in chosen]
     remove = {
@@ -85,8 +91,8 @@ async def _end(actor, sender, rng, channel, node_ids):
         "leave_many": lambda _: scope.leave_many(pairs),
         "del_channel": lambda _: scope.del_channel(channel),
     }[operation]
-    pad = b"x" * rng.choice([0, 0, 500])
-    for _ in range(rng.choice(BURSTS)):
+    pad = b"x" * rng.choice([0, 200])
+    for _ in range(burst):
         await sender.send("broadcast", channel, pad=pad)
     since = time.monotonic()
     count = await actor.call(operation, REMOVAL_LIMIT_S, remove, target=channel, node_ids=chosen)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import AsyncExitStack
 
 from tests.histories import settings
@@ -52,6 +53,9 @@ class Service:
 
     async def flood(self):
         self._actor.spawn(self._sender.flood())
+
+    async def end_meetings(self):
+        self._actor.hurried_at = time.monotonic()
 
     async def stop_working(self):
         self._actor.is_working = False
