@@ -58,11 +58,14 @@ def late_gap(history: History, outages: Outages) -> Violations:
     called before that node's next message."
     """
     for miss in _misses(history, outages):
-        subscription = miss.subscription
-        own = [each.at for each in miss.successors if each.subscription is subscription]
-        knew_of_join = miss.publisher_knew and not _may_have_skipped(miss, outages)
-        if knew_of_join and min(own, default=inf) < miss.gap_at < inf:
+        if _is_gap_late(miss, outages):
             yield miss.call.at, str(miss)
+
+
+def _is_gap_late(miss: Miss, outages: Outages) -> bool:
+    own = [each.at for each in miss.successors if each.subscription is miss.subscription]
+    knew_of_join = miss.publisher_knew and not _may_have_skipped(miss, outages)
+    return knew_of_join and min(own, default=inf) < miss.gap_at < inf
 
 
 def needless_loss(history: History, outages: Outages) -> Violations:
@@ -180,9 +183,9 @@ def misses_of(membership: Membership, outages: Outages) -> Iterator[Miss]:
 
 
 def is_allowed(miss: Miss, history: History, outages: Outages) -> bool:
-    """Whether neither `silent_loss` nor `needless_loss` objects to this loss."""
+    """Whether the loss obeys `silent_loss`, `late_gap` and `needless_loss`."""
     if _is_reported(miss, history, outages):
-        return _has_cause(miss, outages)
+        return _has_cause(miss, outages) and not _is_gap_late(miss, outages)
     return _is_undiscoverable(miss, outages)
 
 
