@@ -49,6 +49,9 @@ class Process:
             if event.name in names and (about is None or event.node_id == about.node_id)
         ]
 
+    def has_discovered(self, peer: Process, at: float) -> bool:
+        return any(up.at < at for up in self.events("PeerUp", about=peer))
+
     def warnings(self, key: str, since: float, until: float = inf) -> list[records.Logged]:
         logs = self.all(records.Logged)
         return [log for log in logs if key in log.text and since <= log.at <= until]

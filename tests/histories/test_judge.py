@@ -186,6 +186,22 @@ def test_script_overlooks_only_members_that_were_hidden_at_its_start(
     )
 
 
+@pytest.mark.parametrize(("peer", "is_allowed"), [("script1", True), ("h0", False)])
+def test_del_channel_must_warn_of_a_hidden_node_that_a_peer_knows(
+    peer: str, is_allowed: bool
+) -> None:
+    builder, channel = Builder(), meeting("full", "script0")
+    builder.pause("h2", 20, 35)
+    for script in ("script0", "script1"):
+        builder.start(script, at=30)
+        builder.add(script, records.Closing(at=31))
+    builder.add("script0", records.Event("PeerUp", peer, at=30.05))
+    builder.call("script0", "del_channel", 30.1, {"target": channel}, count=4)
+    for host in {*HOSTS} - {"h2"}:
+        builder.exit(host, channel, 30.2)
+    assert ("missing_exit" not in broken_rules(builder)) == is_allowed
+
+
 @pytest.mark.parametrize(("warns", "expected"), [(True, set()), (False, {"missing_exit"})])
 def test_script_that_exits_with_an_unsent_removal_must_warn(
     warns: bool, expected: set[str]

@@ -34,7 +34,7 @@ def message_after_removal(history: History, outages: Outages) -> Violations:
     for member in history.memberships:
         removal = member.removal
         has_ended = removal and removal.succeeded
-        has_ended = has_ended and (member.removed_at < inf or _must_find(member, outages))
+        has_ended = has_ended and (member.removed_at < inf or _must_find(member, history, outages))
         for delivery in member.deliveries:
             if delivery.at > member.removed_at:
                 yield delivery.at, f"{member} received {delivery.call} after its Exit"
@@ -61,7 +61,7 @@ def missing_exit(history: History, outages: Outages) -> Violations:
     """
     for member in history.memberships:
         removal = member.removal
-        if not (removal and removal.succeeded and _must_find(member, outages)):
+        if not (removal and removal.succeeded and _must_find(member, history, outages)):
             continue
         if member.removed_at == inf and _is_exit_due(member, history, outages):
             yield removal.at, f"{member} has no Exit after {removal}"
@@ -80,7 +80,7 @@ def wrong_removal_count(history: History, outages: Outages) -> Violations:
             member
             for member in members
             if member.removed_at < inf
-            or (member.owner.gone_at > removal.ended_at and _must_find(member, outages))
+            or (member.owner.gone_at > removal.ended_at and _must_find(member, history, outages))
         ]
         if removal.succeeded and not len(certain) <= removal.returned.count <= len(members):
             yield removal.at, f"{removal}, not {len(certain)} to {len(members)}"
@@ -127,11 +127,12 @@ def _may_be_unreachable(owner: Process, call: Call, outages: Outages) -> bool:
     return bool(near(faults, call.at, call.ended_at, RECONNECT_S))
 
 
-def _must_find(member: Membership, outages: Outages) -> bool:
-    """Whether the removal has to cover the member: "the call first learns the members".
+def _must_find(member: Membership, history: History, outages: Outages) -> bool:
+    """Whether the removal has to cover the member.
 
-    If its view stays incomplete, it warns. A sharded scope raises instead, but cannot know the
-    members of a node that it has not discovered.
+    guide/membership.md: "In a script or a new scope, the calls first wait for the members", and
+    `removal_incomplete` warns if "A node has not named its members within 10 s, or was already
+    hidden when this one started." A sharded scope raises instead, for the nodes that it knows.
     """
     removal, owner = member.removal, member.owner
     remover = removal.process
@@ -142,8 +143,13 @@ def _must_find(member: Membership, outages: Outages) -> bool:
     is_hidden = was_hidden_at_start(owner, remover, removal.at, outages)
     if remover.warnings("removal_incomplete", removal.at, removal.ended_at + IN_FLIGHT_S):
         return not (is_hidden or _may_be_unreachable(owner, removal, outages))
-    is_discovered = any(up.at < removal.at for up in remover.events("PeerUp", about=owner))
-    return not (is_sharded(member.channel) and is_hidden and not is_discovered)
+    if not is_hidden or remover.has_discovered(owner, removal.at):
+        return True
+    if is_sharded(member.channel):
+        return False
+    # `del_channel` cannot warn of a node that neither the remover nor its peers have heard of.
+    peers = [x for x in history.processes.values() if remover.has_discovered(x, removal.ended_at)]
+    return bool(removal.called.node_ids) or any(x.has_discovered(owner, removal.at) for x in peers)
 
 
 def _is_exit_due(member: Membership, history: History, outages: Outages) -> bool:

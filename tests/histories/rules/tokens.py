@@ -62,8 +62,7 @@ def _is_promised(delivery: Delivery, maker: Process, token: records.TokenCreated
     follows = any(each.at < call.at for each in reader.all(records.Following))
     if is_sharded(token.channel) and not follows:
         return False
-    is_discovered = any(up.at < call.at for up in reader.events("PeerUp", about=maker))
-    if maker not in (call.process, reader) and not is_discovered:
+    if maker not in (call.process, reader) and not reader.has_discovered(maker, call.at):
         return False
     # Without a confirmation for 10 s, the publisher sends anyway, and warns.
     since = call.at + CONFIRM_S - READ_LAG_S
