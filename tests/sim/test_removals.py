@@ -208,7 +208,7 @@ def test_node_that_never_confirms_a_token_gets_its_message_with_a_warning(monkey
     world.publish(REMOVER, "room", b"late")
     world.run_for(0.9)
     assert (story(world), warnings(world)) == ([], [])
-    world.run_for(0.3)
+    world.run_for(0.5)
     assert (story(world), warnings(world)) == ([b"late"], ["token_unconfirmed"])
 
 

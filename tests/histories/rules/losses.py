@@ -208,7 +208,8 @@ def _was_due(miss: Miss, history: History, outages: Outages) -> bool:
     call, left_at = miss.call, miss.subscription.left_at
     if call.operation == "send" and call.outcomes.get(miss.subscriber, "queued") != "queued":
         return False  # the receipt reports the failure
-    if miss.successors:
+    # A skipped peer causes the gap "when it answers", which may be after its held messages.
+    if miss.successors and not _may_have_skipped(miss, outages):
         return True
     healed_at = outages.healed_at(miss.publisher, miss.subscriber, call.at)
     return not miss.publisher.was_killed and left_at > min(healed_at + SETTLE_S, history.ended_at)
