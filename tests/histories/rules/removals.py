@@ -15,6 +15,9 @@ from tests.histories.settings import RECONNECT_S, REMOVALS, SETTLE_S, is_sharded
 
 ACKNOWLEDGE_S: Final = 10.0
 
+WARN_AGAIN_S: Final = 60.0
+"""monitoring.md: "A warning about one client or peer is repeated at most once a minute"."""
+
 
 def early_exit(history: History, outages: Outages) -> Violations:
     """Enforces "A client that `leave` or `del_channel` removes gets what the removing node
@@ -108,11 +111,10 @@ def needless_removal_error(history: History, outages: Outages) -> Violations:
 
 def _may_overtake(member: Membership, outages: Outages) -> bool:
     removal = member.removal
-    warnings = removal.process.warnings("removal_overtakes", removal.at, member.removed_at + 1)
-    return any(
-        log.at >= removal.at + ACKNOWLEDGE_S - IN_FLIGHT_S
+    since, until = removal.at - WARN_AGAIN_S, member.removed_at + 1
+    return bool(removal.process.warnings("removal_overtakes", since, until)) and (
+        member.removed_at >= removal.at + ACKNOWLEDGE_S - IN_FLIGHT_S
         or _may_be_unreachable(member.owner, removal, outages)
-        for log in warnings
     )
 
 
@@ -141,8 +143,10 @@ def _must_find(member: Membership, history: History, outages: Outages) -> bool:
     if member.invite:
         return True
     is_hidden = was_hidden_at_start(owner, remover, removal.at, outages)
-    if remover.warnings("removal_incomplete", removal.at, removal.ended_at + IN_FLIGHT_S):
-        return not (is_hidden or _may_be_unreachable(owner, removal, outages))
+    since, until = removal.at - WARN_AGAIN_S, removal.ended_at + IN_FLIGHT_S
+    is_silent = is_hidden or _may_be_unreachable(owner, removal, outages)
+    if is_silent and remover.warnings("removal_incomplete", since, until):
+        return False
     if not is_hidden or remover.has_discovered(owner, removal.at):
         return True
     if is_sharded(member.channel):

@@ -62,6 +62,8 @@ def _is_promised(delivery: Delivery, maker: Process, token: records.TokenCreated
     follows = any(each.at < call.at for each in reader.all(records.Following))
     if is_sharded(token.channel) and not follows:
         return False
+    if is_sharded(token.channel) and maker.gone_at < delivery.at:
+        return False  # guide/sharding.md: "Only their author has a token's changes"
     if maker not in (call.process, reader) and not reader.has_discovered(maker, call.at):
         return False
     # Without a confirmation for 10 s, the publisher sends anyway, and warns.
