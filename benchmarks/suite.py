@@ -59,6 +59,7 @@ BENCHMARKS: Final = {
         "--repeat 1 --scale 0.002 --cases plain rpc", "--repeat 1", standard=False
     ),
     "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4", standard=False),
+    "connections": Benchmark("--nodes 2 --rates 20 --seconds 0.5 --only ours", standard=False),
     "fleet": Benchmark("--nodes 3 --over mesh", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
     "streams": Benchmark(

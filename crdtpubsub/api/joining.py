@@ -18,6 +18,7 @@ from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import NotSeenError
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import HUNG_S
+from crdtpubsub.system import monotonic
 
 _INVITE_HUNG_S: Final = 0.05
 """Enough for an invitation to leave."""
@@ -40,7 +41,8 @@ def begin_join(client: Client, channel: str) -> None:
 
 async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
     """Like `join_and_wait`, for a client of any node. Errors are those of `join`."""
-    timeout_s = _INVITE_HUNG_S if address.node in hung_peers(scope) else HUNG_S
+    is_hung = address.node in hung_peers(scope)
+    timeout_s = _INVITE_HUNG_S if is_hung else scope._runtime.consistency.patience_s()
     await scope.join(channel, address, timeout=timeout_s)
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, scope._runtime.consistency.membership_token(*member))
@@ -85,7 +87,7 @@ async def _wait_for_owners(scope: ScopeBase, removal: RemovalCall) -> int:
         hung = hung_peers(scope)
         removal.pending = {x: last for x, last in removal.pending.items() if x not in hung}
         await removal.wait(HUNG_S)
-        skip_peers(scope, removal.pending)
+        skip_peers(scope, removal.pending, HUNG_S)
     return removal.count
 
 
@@ -99,10 +101,19 @@ async def wait_for_changes(scope: ScopeBase) -> None:
 
 
 async def _wait_unless_hung(scope: ScopeBase, token: Token) -> None:
-    try:
-        await wait_until_seen(scope._runtime, token, timeout_s=HUNG_S, skip_hung=True)
-    except NotSeenError as error:
-        skip_peers(scope, [*map(NodeId, error.missing)])
+    began_at, limit_s = monotonic(), scope._runtime.config.resume_s
+    while True:
+        try:
+            await wait_until_seen(scope._runtime, token, timeout_s=HUNG_S, skip_hung=True)
+        except NotSeenError as error:
+            missing, waited_s = (
+                {*map(NodeId, error.missing)} - {scope.node.id},
+                monotonic() - began_at,
+            )
+            skip_peers(scope, missing, waited_s)
+            if waited_s < limit_s and missing - hung_peers(scope):
+                continue
+        return
 
 
 def hung_peers(scope: ScopeBase) -> set[NodeId]:
@@ -115,6 +126,6 @@ def ask_hung_peers(scope: ScopeBase) -> None:
     scope._runtime.consistency.ask_hung()
 
 
-def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId]) -> None:
-    """Let joins skip these peers and the unanswered dials: the caller has waited for them."""
-    scope._runtime.consistency.skip(node_ids)
+def skip_peers(scope: ScopeBase, node_ids: Collection[NodeId], waited_s: float) -> None:
+    """Let joins skip these peers and the unanswered dials, if they were silent for that wait."""
+    scope._runtime.consistency.skip(node_ids, waited_s)

@@ -36,7 +36,9 @@ class Peers:
         if silent := await wait_for_links(self._scope, START_S):
             log.info("some processes do not answer: %s", ", ".join(silent))
             peers = self._scope.node.peers()
-            self._skip([peer.node for peer in peers if not peer.linked and peer.state != "down"])
+            self._skip(
+                [peer.node for peer in peers if not peer.linked and peer.state != "down"], START_S
+            )
 
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or hangs."""
@@ -46,7 +48,7 @@ class Peers:
                 return await confirm_or_hold(self._scope, address, data, self._expiry_s)
         except TimeoutError:
             if patience_s:
-                self._skip([address.node])
+                self._skip([address.node], SEND_S)
         except QueueFullError:  # an earlier release takes it unconfirmed; else a reported loss
             await self._scope.send(address, data)
         return Outcome.UNKNOWN
@@ -71,7 +73,7 @@ class Peers:
         if isinstance(result, Receipt):
             return result
         if not one_hangs:
-            self._skip(result)
+            self._skip(result, SEND_S)
         return None
 
     async def all_answer(self) -> bool:
@@ -85,8 +87,8 @@ class Peers:
             self._ask()
         return hung
 
-    def _skip(self, nodes: Collection[NodeId]) -> None:
-        skip_peers(self._scope, nodes)
+    def _skip(self, nodes: Collection[NodeId], waited_s: float) -> None:
+        skip_peers(self._scope, nodes, waited_s)
         self._ask()
 
     def _ask(self) -> None:

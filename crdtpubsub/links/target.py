@@ -34,7 +34,9 @@ class Target:
         "envelope",
         "groups",
         "keys",
+        "nodes",
         "only_group",
+        "pushed_writes",
         "receipt",
         "receipts",
         "receivers",
@@ -45,6 +47,9 @@ class Target:
         linked = [owner for owner, _ in route.links]
         self.envelope = envelope = envelope_of(MESSAGE, scope, channel)
         self.receivers: Receivers = frozenset([*linked, *route.held])
+        workers = [owner for _, members in route.groups for _, owner in members]
+        self.nodes = sorted({*linked, *workers}) if workers else linked  # each may get a message
+        self.pushed_writes = -1  # `AntiEntropy.writes`, when these nodes last got pending changes
         self.asked = (*linked, *route.unlinked)  # to confirm
         self.refused = route.unlinked and tuple([x for x in route.unlinked if x not in route.held])
         self.groups = route.group_names if route.groups or route.hidden else ()

@@ -161,7 +161,7 @@ class Checks:
         for effect in effects:
             if isinstance(effect, Send):  # most of them
                 if isinstance(effect.message, Digest):
-                    self._check_digest_order(process, effect.message)
+                    self._check_digest_order(process, effect.message, effect.endpoints)
             elif isinstance(effect, Changed):
                 if effect.scope in self.scopes[node]:
                     self._changed(process, effect)
@@ -187,10 +187,13 @@ class Checks:
             self._steps[node] = max(_FULL_EACH, len(self.index_of))
             self.full(process)
 
-    def _check_digest_order(self, process: Process, rows: Digest) -> None:
+    def _check_digest_order(self, process: Process, rows: Digest, to: Iterable[str]) -> None:
         """Fail if a digest precedes its deltas: peers would pull changes that are still due."""
         scope, states = rows.scope, process.engine.replication.scopes
-        if scope in self.scopes[process.node] and states[scope].gossip.unpushed:
+        if scope not in self.scopes[process.node] or not states[scope].gossip.unpushed:
+            return
+        peers = [peer for endpoint in to for peer in process.engine.cluster.at(endpoint)]
+        if any(peer.linked and states[scope].gossip.is_behind(peer.node) for peer in peers):
             self.fail(
                 f"node {process.index} sent a digest of {scope} before the deltas that it covers"
             )

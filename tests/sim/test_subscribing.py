@@ -28,11 +28,11 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
     return rounds[0]
 
 
-def subscribe(world, *arguments, **options):
+def subscribe(world, *arguments, limit_s=HUNG_S + 0.02, **options):
     """Return how long the subscriber waits."""
     began_at, awaited = world.now, begin(world, *arguments, **options)
     while awaited is not None and not awaited.done:
-        assert world.now - began_at < HUNG_S + 0.02
+        assert world.now - began_at < limit_s
         world.run_for(0.0001)
     return world.now - began_at
 
@@ -57,8 +57,8 @@ def subscribe_and_publish_at_random(seed):
         if paused := faulty and n and rng.random() < 0.2:
             world.pause(writer)
         name, meta = rng.choice([(f"job.{n}.x", None), (f"job.{n}.*", PATTERN)])
-        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", meta=meta)
-        assert faulty or waited_s < HUNG_S
+        waited_s = subscribe(world, reader, name, f"c{n}", scope="s", meta=meta, limit_s=10.0)
+        assert faulty or waited_s < HUNG_S  # lost frames look like load, which adds patience
         if paused:
             world.run_for(rng.choice((0.0, 1.0, 10.0)))
         owed.append((reader, b"%d" % n, world.now))
@@ -172,7 +172,8 @@ def test_leaves_travel_with_the_next_join_under_churn(monkeypatch):
 @pytest.mark.parametrize("case", ["single", "group", "join", "publish"])
 def test_other_changes_are_not_delayed(case):
     world = World(1, 3, settle=True)
-    world.run_for(RETURN_S)
+    world.join(1, "news")
+    world.run_for(3.0)
     if case != "single":
         subscribe(world, 0, "before")
     subscribe(world, 0, "a", group="g" * (case == "group"))
@@ -181,5 +182,6 @@ def test_other_changes_are_not_delayed(case):
     if case == "join":
         world.join(0, "b")
     elif case == "publish":
-        world.publish(0, "b", b"")
-    assert not world.slots[0].engine.replication.scopes["default"].gossip.unpushed
+        world.publish(0, "news", b"")
+    gossip = world.slots[0].engine.replication.scopes["default"].gossip
+    assert [gossip.is_behind(x.node) for x in world.slots[1:]] == [False, case == "publish"]

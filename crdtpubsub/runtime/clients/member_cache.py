@@ -19,6 +19,9 @@ from crdtpubsub.runtime.clients.watchers import channels_of
 CACHED_CHANNELS_MAX: Final = 65_536
 """The maximum number of cached channels per scope. One more clears the whole cache."""
 
+EMPTY_CHANNELS_MAX: Final = 1024
+"""Of those, so many may be empty. Most of them are rooms that have ended."""
+
 TOUCHED_MAX: Final = 1024
 """The maximum number of changed members to patch into a list. With more, the list is rebuilt."""
 
@@ -38,7 +41,7 @@ class CachedMembers(Generic[T]):
 class MemberCache(Generic[T]):
     """The member lists of one scope. All access requires the lock, except reading `listed`."""
 
-    __slots__ = ("entries", "listed", "reader", "scope")
+    __slots__ = ("_empty", "entries", "listed", "reader", "scope")
 
     def __init__(self, scope: str, reader: object) -> None:
         """Create an empty cache, which receives changes for as long as `reader` is alive."""
@@ -48,6 +51,7 @@ class MemberCache(Generic[T]):
         """The up-to-date lists, by channel. Read without the lock."""
         self.entries: dict[str, CachedMembers[T]] = {}
         """All entries, up to date or not, by channel."""
+        self._empty: dict[str, None] = {}  # the channels that were last read as empty, in order
 
     def begin(self, channel: str) -> CachedMembers[T]:
         """Start tracking the changes of `channel`, whose list is being built; return its entry."""
@@ -67,6 +71,15 @@ class MemberCache(Generic[T]):
         entry.touched = set()
         if self.entries.get(channel) is entry:
             self.listed[channel] = members
+        if not members:
+            self._limit_empty(channel)
+
+    def _limit_empty(self, channel: str) -> None:
+        self._empty[channel] = None
+        if len(self._empty) > EMPTY_CHANNELS_MAX:
+            del self._empty[oldest := next(iter(self._empty))]
+            if self.listed.get(oldest) == ():
+                del self.listed[oldest], self.entries[oldest]
 
     def touch(self, channel: str, owner: NodeId, client: str) -> None:
         entry = self.entries.get(channel)
@@ -74,7 +87,10 @@ class MemberCache(Generic[T]):
             return
         entry.touched.add((owner, client))
         self.listed.pop(channel, None)
-        if len(entry.touched) > TOUCHED_MAX:
+        # Once as many have changed as were listed, all may have left: the room may have ended.
+        if len(entry.touched) >= min(
+            TOUCHED_MAX if entry.members is None else len(entry.members), TOUCHED_MAX
+        ):
             del self.entries[channel]
 
     def changed(self, effect: Changed) -> None:

@@ -90,9 +90,13 @@ class Consistency:
     def ask_hung(self) -> None:
         self._core.write(lambda _: self._core.engine.seen_tokens.ask_hung(), lambda: None)
 
-    def skip(self, node_ids: Collection[NodeId]) -> None:
-        """Count these peers, and the open dials of the start, as hung."""
-        self._core.write(lambda writer: writer.join_acks.skip(node_ids), lambda: None)
+    def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
+        """Count these peers, and the open dials of the start, as hung, unless they are busy."""
+        self._core.write(lambda x: x.join_acks.skip(node_ids, x.now - waited_s), float)
+
+    def patience_s(self) -> float:
+        """Return for how long a healthy peer may be silent, given the load of the cluster."""
+        return self._core.write(lambda writer: writer.join_acks.patience_s(), lambda: HUNG_S)
 
     # ---------------------------------------------------------------- digests
 

@@ -27,8 +27,9 @@ _EVENTS: Final = (
     "relay_admitted", "relayed_on", "removal_incomplete", "removal_overtakes", "removal_unsent",
     "replies", "replies_for_nobody", "replies_late", "replies_sent", "requests",
     "requests_discarded", "requests_received", "restored", "returned", "same_name",
-    "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "terms_of_no_table",
-    "token_unconfirmed", "unanswered", "waited_in_line", "watch_resyncs", "welcomes_refused",
+    "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "subscribe_skipped",
+    "terms_of_no_table", "token_unconfirmed", "unanswered", "waited_in_line", "watch_resyncs",
+    "welcomes_refused",
 )  # fmt: skip
 
 _STEPS: Final = (
@@ -43,7 +44,7 @@ _LOGGED: Final = (
     "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "key_refused",
     "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "removal_incomplete",
     "removal_overtakes", "removal_unsent", "same_name", "scope_large", "stranger_refused",
-    "token_unconfirmed", "unanswered", "unresolved",
+    "subscribe_skipped", "token_unconfirmed", "unanswered", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""
 

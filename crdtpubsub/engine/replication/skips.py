@@ -1,0 +1,45 @@
+"""The subscribers that have not waited for a peer, until they are told that they may have a gap."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from crdtpubsub.support.dataclass import mutable_dataclass
+
+_RUNS_MAX: Final = 64
+
+
+@mutable_dataclass
+class _Run:
+    since: int  # the first sequence number of its joins; those of the next run follow
+    number: int  # of the round whose answer covers them
+
+
+class Skips:
+    """The rounds of one scope that have skipped one peer."""
+
+    def __init__(self, since: int, number: int) -> None:
+        self._runs = [_Run(since, number)]
+        self.is_gone = False  # the broker has lost the peer, so it publishes nothing more
+
+    def add(self, since: int, number: int, *, is_asked: bool) -> bool:
+        """Record a round; return False if it is known. Only one that `is_asked` gets an answer."""
+        runs = self._runs
+        if later := next((run for run in runs if run.number >= number), None):
+            later.since = min(later.since, since)
+            return False
+        if is_asked and len(runs) < _RUNS_MAX:
+            runs.append(_Run(since, number))
+        else:
+            runs[-1].number = number
+        return True
+
+    def __bool__(self) -> bool:
+        return bool(self._runs)
+
+    @property
+    def since(self) -> int:
+        return self._runs[0].since
+
+    def answered(self, number: int) -> None:
+        self._runs = [run for run in self._runs if run.number > number]

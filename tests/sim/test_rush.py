@@ -1,0 +1,225 @@
+"""A rush of subscribers slows down, and loses nothing."""
+
+from __future__ import annotations
+
+from operator import methodcaller
+from random import Random
+
+import pytest
+
+from crdtpubsub.config import Config
+from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.pace import INTERVAL_MAX_S, ROUNDS_PER_S
+from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.sim import Weather, World
+from crdtpubsub.sim.broker import BrokerWorld
+from crdtpubsub.wire.messages import Deltas, Digest
+from tests.sim.helpers import sent_messages
+from tests.sim.test_subscribing import begin, received, subscribe
+
+SCOPE = "site"
+
+
+def site(nodes, *, sharded=False, **options):
+    """The world checks the members of this scope only at its end, which keeps large ones quick."""
+    world = World(1, nodes, settle=True, **options)
+    for process in world.slots:
+        process.feed(methodcaller("open_scope", SCOPE, sharded=sharded))
+    world.run_for(3.0)
+    return world
+
+
+class Rush:
+    """Opens rooms at random nodes. Each gets a message once it is subscribed, and ends later."""
+
+    def __init__(self, world, rooms_per_s, seconds, *, publishes=True):
+        self.world, self.publishes, self.waits_s, self.rng = world, publishes, [], Random(1)
+        self.rooms = round(rooms_per_s * seconds)
+        for number in range(self.rooms):
+            world.later(self.rng.random() * seconds, self._open, f"room.{number}")
+
+    def _open(self, room):
+        process, rounds = self.rng.choice(self.world.slots[1:]), []
+
+        def command(writer):
+            writer.join(SCOPE, room, "user")
+            seq = writer.scopes[SCOPE].first_receiver(room, "user")
+            rounds.append(writer.join_acks.request(SCOPE, seq))
+
+        process.feed(command)
+        self._wait(process, room, rounds[0], self.world.now)
+
+    def _wait(self, process, room, waiting, since):
+        world = self.world
+        if not waiting.done:
+            world.later(0.005 + (world.now - since) / 8, self._wait, process, room, waiting, since)
+            return
+        self.waits_s.append(world.now - since)
+        if self.publishes:
+            self.rng.choice(world.slots).publish(Outgoing(SCOPE, room, room.encode()))
+        world.later(
+            5.0 if self.publishes else 0.3, process.feed, methodcaller("leave", SCOPE, room, "user")
+        )
+
+    def missed(self):
+        return self.rooms - sum(len(process.delivered) for process in self.world.slots)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "rooms_per_s", "sharded"),
+    [
+        (16, 200, False),
+        (16, 2000, False),
+        (16, 2000, True),
+        *[
+            pytest.param(nodes, rate, False, marks=[pytest.mark.nightly, pytest.mark.timeout(3600)])
+            for nodes, rate in ((64, 500), (64, 5000), (256, 2000))
+        ],
+    ],
+)
+def test_frames_of_a_node_have_a_bound_whatever_the_rate(nodes, rooms_per_s, sharded):
+    world = site(nodes, sharded=sharded)
+    Rush(world, rooms_per_s, 3.0, publishes=False)
+    world.run_for(1.0)
+    before = sum(process.frames_sent for process in world.slots)
+    world.run_for(2.0)
+    frames_per_s = (sum(process.frames_sent for process in world.slots) - before) / nodes / 2.0
+    rounds_per_s = max(ROUNDS_PER_S, nodes / INTERVAL_MAX_S)
+    assert frames_per_s < 2.5 * rounds_per_s  # a question, an answer, and the idle traffic
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_overloaded_cluster_misses_no_message_and_recovers(sharded):
+    world = site(12, sharded=sharded)
+    world.throttle(range(12), cores=0.3)
+    rush = Rush(world, 300, 2.0)
+    world.run_until(lambda: len(rush.waits_s) == rush.rooms, within=60.0)
+    assert max(rush.waits_s) > HUNG_S
+    world.run_for(10.0)
+    assert rush.missed() == 0
+    assert not any(world.checks.hidden.values())
+    assert not any(process.gap_times for process in world.slots)
+    world.unthrottle()
+    assert max(subscribe(world, 1, f"calm.{n}") for n in range(5)) < 0.01
+
+
+def test_single_node_that_subscribes_in_a_loop_is_not_paced():
+    world = World(1, 8, settle=True)
+    world.run_for(3.0)
+    assert max(subscribe(world, 0, f"job.{n}") for n in range(200)) < 0.01
+
+
+def test_pacing_delays_no_removal_and_no_leave_of_a_queue_group():
+    world = site(8)
+    remover, observer = world.slots[0], world.slots[1].engine
+    for channel, group in (("jobs", "pack"), ("plain", "")):
+        remover.feed(methodcaller("join", SCOPE, channel, "worker", group))
+    world.slots[2].feed(methodcaller("join", SCOPE, "banned", "ann"))
+    Rush(world, 500, 2.0, publishes=False)
+    world.run_for(1.0)
+    remover.feed(methodcaller("leave", SCOPE, "plain", "worker"))
+    world.run_for(0.01)
+    assert observer.count(SCOPE, "plain")
+    remover.feed(methodcaller("leave", SCOPE, "jobs", "worker"))
+    world.run_for(0.01)
+    assert not observer.count(SCOPE, "jobs")
+    remover.del_channel(SCOPE, "banned")
+    world.run_for(0.01)
+    assert not observer.count(SCOPE, "banned")
+
+
+def test_message_pushes_earlier_changes_only_to_its_receivers_and_only_once(monkeypatch):
+    world = site(8)
+    publisher, receiver, other = world.slots[:3]
+    receiver.feed(methodcaller("join", SCOPE, "news", "reader"))
+    Rush(world, 500, 2.0, publishes=False)
+    world.run_for(1.0)
+    publisher.feed(methodcaller("join", SCOPE, "users", "pushed at once"))
+    listed, sent = [], sent_messages(monkeypatch)
+    receiver.on_delivery = lambda _: listed.append(receiver.engine.count(SCOPE, "users"))
+    for user in ("ann", "bob"):
+        publisher.feed(methodcaller("join", SCOPE, "users", user))
+        for _ in range(2):
+            publisher.publish(Outgoing(SCOPE, "news", b"%d" % len(sent)))
+    pushed = [[*x.deltas[0].entries["users"]] for x in sent if isinstance(x, Deltas)]
+    world.run_for(0.005)
+    assert (pushed, listed) == ([["ann"], ["bob"]], [2, 2, 3, 3])
+    assert other.engine.count(SCOPE, "users") == 1
+    world.run_for(0.3)
+    assert other.engine.count(SCOPE, "users") == 3
+
+
+def test_peer_that_answers_late_is_awaited_while_it_sends_and_is_not_asked_again():
+    world = World(1, 3, settle=True)
+    world.join(0, "news")
+    world.run_for(3.0)
+    subscribe(world, 0, "warm")
+    world.weather = world.network.weather = Weather(delay_s=0.2)
+    subscribe(world, 0, "first")
+    world.lag(0, 1)
+    asked, waiting = world.slots[0].sent["Ask"], begin(world, 0, "second")
+    for number in range(10):
+        world.publish(1, "news", b"%d" % number)
+        world.run_for(0.1)
+    assert not waiting.done
+    world.unlag()
+    world.run_for(1.0)
+    assert (waiting.done, world.slots[0].gap_times) == (True, [])
+    assert world.slots[0].sent["Ask"] - asked <= 1
+
+
+def test_skipped_subscriber_is_told_at_the_answer_to_its_own_round():
+    world = World(1, 3, settle=True)
+    world.run_for(3.0)
+    world.pause(2)
+    subscribe(world, 0, "first", "ann")
+    subscribe(world, 0, "second", "bob")
+    told = []
+    world.slots[0].on_missed = lambda effect: told.append(effect.clients)
+    world.resume(2)
+    world.run_for(0.1)
+    assert told == [("ann",), ("bob",)]
+
+
+@pytest.mark.parametrize("handles_gaps", [False, True])
+def test_skipping_a_peer_warns_unless_the_subscriber_handles_gaps(handles_gaps):
+    world = World(1, 3, settle=True)
+    world.run_for(3.0)
+    world.slots[0].engine.replication.join_acks._handles_gaps = lambda _: handles_gaps
+    world.pause(2)
+    subscribe(world, 0, "news")
+    assert [x.kind for x in world.slots[0].notes] == ["subscribe_skipped"] * (not handles_gaps)
+
+
+@pytest.mark.parametrize(("gone_s", "gaps"), [(0.0, 1), (8.0, 0)])
+def test_killed_peer_behind_a_broker_causes_no_gap_when_it_is_forgotten(gone_s, gaps):
+    world = BrokerWorld(1, 3, config=Config(forget_after_s=20, suspicion_max_mult=1))
+    world.run_for(3.0)
+    world.pause(2)
+    if not gone_s:
+        subscribe(world, 0, "news")
+    world.crash(2)
+    world.run_for(8.0)
+    if gone_s:
+        subscribe(world, 0, "news")
+    assert len(world.slots[0].gap_times) == gaps
+    world.run_for(40.0)
+    assert (len(world.slots[0].engine.peers()), len(world.slots[0].gap_times)) == (1, gaps)
+    assert not received(world, 0)
+
+
+@pytest.mark.parametrize("call", ["converged", "open_scope"])
+def test_digest_rows_grow_with_the_nodes_and_not_with_their_square(call, monkeypatch):
+    world = site(12)
+    world.slots[0].feed(methodcaller("close_scope", SCOPE))
+    world.run_for(3.0)
+    sent, tokens = sent_messages(monkeypatch), world.slots[0].engine.seen_tokens
+    if call == "converged":
+        stamp = world.slots[0].feed(lambda _: tokens.request_digests("default"))
+    else:
+        world.slots[0].feed(methodcaller("open_scope", SCOPE))
+    world.run_for(0.02)
+    assert sum(len(x.rows or ()) for x in sent if isinstance(x, Digest)) <= 10 * 12
+    if call == "converged":
+        assert not tokens.peers_out_of_sync("default", stamp)
+    assert not world.slots[0].engine.missing(SCOPE)
