@@ -16,6 +16,11 @@ GROUP: Final = "group."
 """The consumers of a group are members of this channel, and get what is published."""
 GROUP_OF_NORMAL: Final = "normal."
 """Lists the normal channels of a group, with their names as metadata."""
+GROUP_OF_DIRECT: Final = "direct."
+"""The inboxes of normal channels that get a group's messages by one publication.
+
+The metadata is `[channel name, is active]`, and a message is `[data, names that must skip it]`.
+Releases up to 0.3 neither join this channel nor publish to it."""
 GROUP_OF_LAPSED: Final = "lapsed."
 """Lists the listeners that rejoin a group with their next `receive`, so that any process can still
 discard them."""

@@ -78,7 +78,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
         Args:
             prefix: layers of one project with different prefixes are separate.
             expiry: seconds after which a message that was not received is dropped.
-            group_expiry: accepted and ignored: a consumer stays in its groups while it runs.
+            group_expiry: seconds without a reader after which a normal channel leaves its groups,
+                if the process that added it has read it. A consumer stays while it runs.
             capacity: the maximum number of queued messages per consumer; further ones are refused.
             channel_capacity: a dict of capacities for channel names that match a glob or a compiled
                 regular expression. The first match wins.
@@ -150,7 +151,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
             scope = self._given
         else:
             scope = node.scope(scope_name(self.prefix, self._secret_key))
-        new = LocalLayer(scope, self._suffix, self.expiry)
+        new = LocalLayer(scope, self._suffix, self.expiry, _seconds_or_never(self.group_expiry))
         await new.peers.meet()
         self._local = self._locals.setdefault(node.id, new)  # another task may have been faster
         self._inboxes = self._local.inboxes.by_name
@@ -298,6 +299,11 @@ def _unpack_flat(data: bytes) -> dict[Any, Any] | None:
     message = unpack(data)
     is_flat = isinstance(message, dict) and _IMMUTABLE.issuperset(map(type, message.values()))
     return message if is_flat else None
+
+
+def _seconds_or_never(value: object) -> float:
+    """Releases up to 0.3 accepted any `group_expiry`, such as None."""
+    return value if isinstance(value, int | float) and value > 0 else inf
 
 
 def _check_secret_key(value: object) -> None:

@@ -8,8 +8,9 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 from weakref import ref
 
-from crdtpubsub import Client, Exit
+from crdtpubsub import Client, Exit, Message
 from crdtpubsub.api.undelivered import losses_of
+from crdtpubsub.django.addressing import GROUP_OF_DIRECT
 from crdtpubsub.system import monotonic
 
 GONE_S: Final = 5.0
@@ -25,11 +26,12 @@ class Inbox:
     and each `receive` in a new task (the reader). The inbox watches both tasks.
     """
 
-    def __init__(self, client: Client, capacity: int, *, joined: bool = True) -> None:
+    def __init__(self, channel: str, client: Client, capacity: int, *, joined: bool = True) -> None:
         """Create the inbox, with the current task as its creator.
 
         `joined`: False until the reader of a normal channel has joined its queue group.
         """
+        self.channel = channel
         self.client = client
         self.capacity = capacity
         self.joined = joined
@@ -63,15 +65,21 @@ class Inbox:
                 item = await self.client.get()
                 if item.__class__ is Exit:  # an Exit only reports removal from a group
                     continue
-                self._last_read = "got"
-                data: bytes = item.data  # type: ignore[union-attr]
-                return data
+                if (data := self.data_of(item)) is not None:  # type: ignore[arg-type]
+                    self._last_read = "got"
+                    return data
         except (asyncio.CancelledError, GeneratorExit):  # the latter if nobody kept the task
             self._last_read, self._losses_at_end = "cancelled", losses_of(self.client)
             raise
         finally:
             self._reading -= 1
             self._idle_since = monotonic()
+
+    def data_of(self, message: Message) -> bytes | None:
+        """Return the serialized message; None if its sender reaches this channel in another way."""
+        is_direct = message.channel.startswith(GROUP_OF_DIRECT)
+        data, skipping = message.data if is_direct else (message.data, ())
+        return None if self.channel in skipping else data
 
     def losses(self) -> tuple[int, int]:
         """Return the numbers of skipped and of expired messages, while the consumer ran."""

@@ -69,7 +69,7 @@ class Inboxes:
             overflow="drop_newest",
             max_age_s=self._expiry_s,
         )
-        inbox = Inbox(client, capacity, joined=is_specific)
+        inbox = Inbox(channel, client, capacity, joined=is_specific)
         if self._gap_monitor is None:
             self._gap_monitor = scope.client(max_pending=1, on_gap=self._on_gap)
         if is_specific and self._server is None:
@@ -127,14 +127,16 @@ class Inboxes:
                 run(self._gap_monitor.close())
                 self._gap_monitor = None
         until = monotonic() + self._expiry_s
-        return [Kept(until - item.age_s, item.data) for item in _take_all(inbox.client)]
+        unread = [(item.age_s, inbox.data_of(item)) for item in _take_all(inbox.client)]
+        return [Kept(until - age_s, data) for age_s, data in unread if data is not None]
 
     def close_all(self) -> None:
         """Close all inboxes, and leave no member behind. A waiting reader gets a new inbox."""
         with self._lock:
             for channel in [*self.by_name]:
                 self.close(channel)
-            close_clients(self._lapsed)
+            while self._lapsed:
+                run(self._lapsed.popitem()[1].close())
             if self._server is not None:
                 run(self._server.close())
                 self._server = None
@@ -178,12 +180,6 @@ class Inboxes:
         """Log a warning if the node may have missed messages."""
         if (monitor := self._gap_monitor) is not None:
             _take_all(monitor)  # calls `on_gap`
-
-
-def close_clients(clients: dict[str, Client]) -> None:
-    """Close each client, and remove it from `clients`."""
-    while clients:
-        run(clients.popitem()[1].close())
 
 
 def _take_all(client: Client) -> list[Message]:

@@ -54,7 +54,7 @@ class Peers:
         return Outcome.UNKNOWN
 
     async def publish(
-        self, channel: str, data: bytes, max_age_s: float | None = None
+        self, channel: str, data: object, max_age_s: float | None = None
     ) -> Receipt | None:
         """Publish, and return when the processes of the members have the message.
 

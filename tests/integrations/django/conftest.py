@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from time import monotonic
 
 import pytest
+
+from crdtpubsub.django import inbox, inboxes, kept, listings, local
+from crdtpubsub.runtime.clients import message as message_module
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
 
@@ -12,3 +17,14 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.setti
 @pytest.fixture(autouse=True)
 def _cluster(crdtpubsub_cluster: None) -> None:
     """Use the fixture that users have."""
+
+
+@pytest.fixture
+def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Return a function that sets the clock of the layer ahead by some seconds."""
+
+    def pass_by(seconds: float) -> None:
+        for module in (inbox, inboxes, kept, listings, local, message_module):
+            monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
+
+    return pass_by

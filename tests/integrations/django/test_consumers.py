@@ -20,8 +20,7 @@ from channels.utils import await_many_dispatch
 from django.test import override_settings
 
 from crdtpubsub import Client, ClosedError
-from crdtpubsub.django import ChannelLayer, inbox, inboxes, kept, local
-from crdtpubsub.runtime.clients import message as message_module
+from crdtpubsub.django import ChannelLayer, inbox, inboxes, local
 from crdtpubsub.runtime.reports.throttle import SUBJECTS_MAX
 from tests.cluster.cluster import until
 from tests.integrations.django.helpers import (
@@ -44,17 +43,6 @@ DAY_S: Final = 86_400.0
 @pytest.fixture(autouse=True)
 def _sweep_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "SWEEP_S", 0.002)
-
-
-@pytest.fixture
-def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Return a function that sets the clock of the layer ahead by some seconds."""
-
-    def pass_by(seconds: float) -> None:
-        for module in (inbox, inboxes, kept, local, message_module):
-            monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
-
-    return pass_by
 
 
 class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
@@ -569,4 +557,4 @@ async def test_normal_channel_that_left_all_groups_is_forgotten() -> None:
     await layer.group_discard("room", "leaves")
     await swept(layer)
     assert layer._local is not None
-    assert [*layer._local._listed] == await layer.group_channels("room") == ["stays"]
+    assert [*layer._local.listings.by_name] == await layer.group_channels("room") == ["stays"]

@@ -1,0 +1,155 @@
+"""The group memberships of the normal channels that this process has added.
+
+Each is listed in `GROUP_OF_NORMAL`, where all releases find it, and send to it one by one. If this
+process is the only reader of the channel, its inbox is also a *direct member*, in
+`GROUP_OF_DIRECT`: one publication reaches all of those. `recipients.py` is the sender's side.
+
+A sender may still rely on a direct member that has no reason to stay. So the member first
+*retires*, which makes senders skip it, and leaves when all live peers know that.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from crdtpubsub import Client, ClosedError, ConfigError, NotSeenError, Scope
+from crdtpubsub.api.joining import hung_peers
+from crdtpubsub.concurrency.native import RLock
+from crdtpubsub.concurrency.threads import run
+from crdtpubsub.django.addressing import GROUP_OF_DIRECT, GROUP_OF_NORMAL, READERS
+from crdtpubsub.django.inbox import Inbox
+from crdtpubsub.django.inboxes import Inboxes
+from crdtpubsub.django.recipients import may_lack_members
+from crdtpubsub.system import monotonic
+
+RETIRE_S: Final = 0.5
+"""The longest wait of one sweep for the peers to confirm that they know of retired members."""
+
+
+@dataclass(slots=True)
+class _Listing:
+    client: Client  # the member of `GROUP_OF_NORMAL`
+    used_at: float = 0.0  # when the channel was last added, or had a reader in any process
+    was_read_here: bool = False
+    was_shared: bool = False  # stays set, or workers that take turns would cause constant changes
+    retired: set[str] = field(default_factory=set)  # groups
+
+
+class Listings:
+    """The listings by channel name. Can be used in any thread."""
+
+    def __init__(self, scope: Scope, inboxes: Inboxes, group_expiry_s: float) -> None:
+        self.by_name: dict[str, _Listing] = {}
+        self._scope = scope
+        self._inboxes = inboxes
+        self._group_expiry_s = group_expiry_s
+        self._lock = RLock()
+
+    def add(self, group: str, channel: str) -> None:
+        """List a normal channel in a group."""
+        with self._lock:
+            if channel not in self.by_name:
+                self.by_name[channel] = _Listing(self._scope.client(max_pending=0))
+            run(self.by_name[channel].client.join(GROUP_OF_NORMAL + group, meta=channel))
+            self.note_use(channel)
+
+    def note_use(self, channel: str) -> None:
+        """Restart `group_expiry` for a channel that was added, or has a new reader."""
+        with self._lock:
+            if (listing := self.by_name.get(channel)) is not None:
+                listing.used_at = monotonic()
+                self._join_directly(channel, listing)
+
+    def is_direct(self, channel: str) -> bool:
+        """Return whether the inbox of a channel is a direct member, and so must stay open."""
+        return bool(_groups(self._reader(channel), GROUP_OF_DIRECT))
+
+    def close_all(self) -> None:
+        """End all listings. The direct members end with their inboxes."""
+        with self._lock:
+            while self.by_name:
+                run(self.by_name.popitem()[1].client.close())
+
+    def _reader(self, channel: str) -> Inbox | None:
+        inbox = self._inboxes.by_name.get(channel)
+        return inbox if inbox is not None and inbox.joined else None
+
+    def _join_directly(self, channel: str, listing: _Listing) -> None:
+        if (inbox := self._reader(channel)) is None:
+            return
+        listing.was_read_here = True
+        active = _groups(inbox, GROUP_OF_DIRECT) - listing.retired
+        missing = _groups(listing, GROUP_OF_NORMAL) - active
+        if not missing or listing.was_shared or may_lack_members(self._scope):
+            return
+        if len(self._scope.members(READERS + channel, include_down=True)) == 1:
+            inbox.note_use()  # or a sweep that is under way could close it
+            listing.retired -= missing
+            with suppress(ClosedError):  # the inbox was closed meanwhile
+                for group in sorted(missing):
+                    run(inbox.client.join(GROUP_OF_DIRECT + group, meta=[channel, True]))
+
+    # ---------------------------------------------------------------- maintenance
+
+    def sweep(self) -> None:
+        """End expired listings, and let the direct members follow the listings and readers."""
+        listings = self.by_name.copy()  # other threads change it
+        is_known = any(listing.retired for listing in listings.values()) and self._is_synced()
+        for channel, listing in listings.items():
+            with self._lock:
+                if self.by_name.get(channel) is not listing:
+                    continue
+                if is_known:
+                    self._remove_retired(channel, listing)
+                self._check_readers(channel, listing)
+                self._join_directly(channel, listing)
+                self._retire(channel, listing)
+                if not listing.client.channels and not listing.retired:
+                    run(self.by_name.pop(channel).client.close())
+
+    def _is_synced(self) -> bool:
+        if hung_peers(self._scope):
+            return False
+        try:
+            run(self._scope.synced(timeout=RETIRE_S))
+        except (NotSeenError, TimeoutError):
+            return False
+        return True
+
+    def _check_readers(self, channel: str, listing: _Listing) -> None:
+        """Leave all groups if the channel was read here, and has had no reader for too long."""
+        if not listing.was_read_here:
+            return
+        scope, inbox, now = self._scope, self._reader(channel), monotonic()
+        own = 0 if inbox is None else 1
+        if scope.count(READERS + channel) > own:
+            listing.used_at, listing.was_shared = now, True
+        elif inbox is not None:
+            listing.used_at = max(listing.used_at, now - inbox.idle_s())
+        is_due = now - listing.used_at > self._group_expiry_s
+        if is_due and len(scope.members(READERS + channel, include_down=True)) <= own:
+            for name in listing.client.channels:
+                run(listing.client.leave(name))
+
+    def _retire(self, channel: str, listing: _Listing) -> None:
+        """Retire the direct members of a shared channel, and those that are no longer listed."""
+        if (inbox := self._reader(channel)) is None:
+            return
+        wanted = set() if listing.was_shared else _groups(listing, GROUP_OF_NORMAL)
+        for group in sorted(_groups(inbox, GROUP_OF_DIRECT) - listing.retired - wanted):
+            with suppress(ConfigError):  # another process has just removed it
+                run(inbox.client.update(GROUP_OF_DIRECT + group, meta=[channel, False]))
+                listing.retired.add(group)
+
+    def _remove_retired(self, channel: str, listing: _Listing) -> None:
+        if (inbox := self._reader(channel)) is not None:
+            for group in sorted(listing.retired):
+                run(inbox.client.leave(GROUP_OF_DIRECT + group))
+        listing.retired.clear()
+
+
+def _groups(owner: Inbox | _Listing | None, prefix: str) -> set[str]:
+    channels = () if owner is None else owner.client.channels
+    return {name.removeprefix(prefix) for name in channels if name.startswith(prefix)}
