@@ -26,12 +26,12 @@ class Recipients(NamedTuple):
     """Those that must skip the publication: `single`, and those that have been discarded."""
 
 
-def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients:
-    """Divide the normal channels of a group. Those in `kept` have earlier messages waiting."""
+def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients | None:
+    """Divide the normal channels of a group; return None if it is known to have none."""
     listed = [(x, x.meta) for x in scope.members(GROUP_OF_NORMAL + group, include_down=True)]
+    if not listed and not may_lack_members(scope):
+        return None
     members = [(x, x.meta) for x in scope.members(GROUP_OF_DIRECT + group, include_down=True)]
-    if not listed and not members:
-        return Recipients(0, [], [])
     listers = {(member.node, channel) for member, channel in listed}
     live = {channel for member, channel in listed if not member.down}
     copies = Counter([channel for _, (channel, _) in members])
@@ -41,7 +41,7 @@ def find_recipients(scope: Scope, group: str, kept: KeptMessages) -> Recipients:
         if is_active
         and copies[channel] == 1
         and (member.node, channel) in listers  # earlier releases discard only the listing
-        and channel not in kept
+        and channel not in kept  # or this message would overtake earlier ones
         and not (member.down and channel in live)
         and scope.count(READERS + channel) == (0 if member.down else 1)
     }
