@@ -8,7 +8,7 @@ from time import monotonic
 
 import pytest
 
-from crdtpubsub.django import inbox, inboxes, kept, listings, local
+from crdtpubsub.django import forwarder, inbox, inboxes, kept, listings, local
 from crdtpubsub.runtime.clients import message as message_module
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
@@ -24,7 +24,7 @@ def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that sets the clock of the layer ahead by some seconds."""
 
     def pass_by(seconds: float) -> None:
-        for module in (inbox, inboxes, kept, listings, local, message_module):
+        for module in (forwarder, inbox, inboxes, kept, listings, local, message_module):
             monkeypatch.setattr(module, "monotonic", lambda: monotonic() + seconds)
 
     return pass_by
