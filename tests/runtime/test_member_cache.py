@@ -81,6 +81,24 @@ async def test_channel_that_is_not_read_has_no_cached_members() -> None:
 
 
 @async_test
+@pytest.mark.parametrize("is_read_when_empty", [False, True])
+async def test_ended_rooms_free_their_member_lists(
+    monkeypatch: pytest.MonkeyPatch, is_read_when_empty: bool
+) -> None:
+    monkeypatch.setattr(member_caches, "EMPTY_CHANNELS_MAX", 2)
+    async with Node() as node:
+        clients = [node.client("ann"), node.client("bob")]
+        for n in range(10):
+            for client in clients:
+                await client.join(f"room{n}")
+            assert len(node.members(f"room{n}")) == 2
+            for client in clients:
+                await client.leave(f"room{n}")
+            assert not is_read_when_empty or node.members(f"room{n}") == ()
+        assert list(views_of(node)._cache.entries) == ["room8", "room9"] * is_read_when_empty
+
+
+@async_test
 async def test_channels_beyond_the_cache_limit_can_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -22,9 +22,11 @@ LAYER: Final = get_channel_layer()  # at import, as projects do: servers fork la
 
 
 class Room(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
-    """A browser in a room."""
+    """A browser in the room that its query names, or in "room"."""
 
-    groups: ClassVar = ["room"]
+    async def websocket_connect(self, message: dict[str, Any]) -> None:
+        self.groups = [self.scope["query_string"].decode() or "room"]
+        await super().websocket_connect(message)
 
     async def connect(self) -> None:
         await self.accept()
