@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Final
 
@@ -238,13 +239,13 @@ def test_planted_bug_is_noticed_by_simulated_work(
         (draining_node_routes_by_channel_alone, 1, "the draining"),
         (held_message_called_unsent, 2, "nothing was sent"),
         (addressed_loss_called_harmless, 1, "lost without a report"),
-        (rerouted_job_dropped, 16, "lost without a report"),
+        (rerouted_job_dropped, 19, "lost without a report"),
     ],
 )
 def test_reverted_fix_breaks_a_random_world(revert, seed, failure, monkeypatch):
     """A change of the code may shift the failure to one of the following seeds."""
+    run = partial(run_world, work=True, partition=True, nodes=4)
     with monkeypatch.context() as patch:
         revert(patch)
-        seeds = range(seed, seed + WORLDS)
-        seed = next(x for x in seeds if failure in run_world(x, work=True).failure)
-    assert run_world(seed, work=True).converged
+        seed = next(x for x in range(seed, seed + WORLDS) if failure in run(x).failure)
+    assert run(seed).converged

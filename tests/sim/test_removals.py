@@ -133,6 +133,23 @@ def test_removal_goes_ahead_after_its_limit_with_a_warning(monkeypatch):
     assert (world.members(THIRD, "room"), warnings(world)) == ({"guest@1"}, ["removal_overtakes"])
 
 
+def test_owner_that_was_forgotten_with_a_removal_in_flight_gets_the_next_message():
+    world = World(1, 2, config=Config(forget_after_s=40, suspicion_max_mult=1), settle=True)
+    for client in ("banned", "other", "guest"):
+        world.join(OWNER, "room", client)
+    world.run_for(3.0)
+    ban(world)
+    ban(world, "other")
+    world.run_until(lambda: story(world), within=1.0)
+    world.partition([REMOVER], [OWNER])
+    world.run_until(lambda: not world.slots[REMOVER].engine.peers(), within=90.0)
+    world.heal()
+    world.run_for(10.0)
+    world.publish(REMOVER, "room", b"after")
+    world.run_for(1.0)
+    assert (story(world), story(world, "guest")) == (["exit"], [b"after"])
+
+
 @pytest.mark.parametrize(("channel", "expected"), [("room", ["removal_overtakes"]), ("hall", [])])
 def test_removal_at_a_hidden_owner_warns_only_of_messages_for_the_member(channel, expected):
     world = room()
