@@ -41,11 +41,18 @@ def begin_join(client: Client, channel: str) -> None:
 
 async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
     """Like `join_and_wait`, for a client of any node. Errors are those of `join`."""
-    is_hung = address.node in hung_peers(scope)
-    timeout_s = _INVITE_HUNG_S if is_hung else scope._runtime.consistency.patience_s()
-    await scope.join(channel, address, timeout=timeout_s)
+    consistency, began_at = scope._runtime.consistency, monotonic()
+    timeout_s = _INVITE_HUNG_S if address.node in hung_peers(scope) else consistency.patience_s()
+    while True:
+        try:
+            await scope.join(channel, address, timeout=timeout_s)
+            break
+        except TimeoutError:
+            if not consistency.awaits_owner(address.node, began_at):
+                raise
+            timeout_s *= 2
     member = scope._scope_name, channel, address.node, address.client
-    await _wait_unless_hung(scope, scope._runtime.consistency.membership_token(*member))
+    await _wait_unless_hung(scope, consistency.membership_token(*member))
 
 
 async def remove_members(
@@ -91,6 +98,12 @@ async def _wait_for_owners(scope: ScopeBase, removal: RemovalCall) -> int:
     return removal.count
 
 
+async def wait_for_joins(scope: ScopeBase) -> None:
+    """Wait as `join_and_wait` does, for all joins of this node so far."""
+    runtime = scope._runtime
+    await wait_for_round(runtime, runtime.consistency.round_of_all_joins(scope._scope_name))
+
+
 async def wait_for_changes(scope: ScopeBase) -> None:
     """Wait until the peers that do not hang know all changes of this node."""
     if (token := scope._runtime.consistency.token(scope._scope_name)) is not None:
@@ -101,17 +114,17 @@ async def wait_for_changes(scope: ScopeBase) -> None:
 
 
 async def _wait_unless_hung(scope: ScopeBase, token: Token) -> None:
-    began_at, limit_s = monotonic(), scope._runtime.config.resume_s
+    runtime, began_at = scope._runtime, monotonic()
     while True:
+        patience_s = runtime.consistency.patience_s()
         try:
-            await wait_until_seen(scope._runtime, token, timeout_s=HUNG_S, skip_hung=True)
-        except NotSeenError as error:
-            missing, waited_s = (
-                {*map(NodeId, error.missing)} - {scope.node.id},
-                monotonic() - began_at,
+            await wait_until_seen(
+                runtime, token, timeout_s=patience_s, again_s=patience_s / 5, skip_hung=True
             )
-            skip_peers(scope, missing, waited_s)
-            if waited_s < limit_s and missing - hung_peers(scope):
+        except NotSeenError as error:
+            missing = {*map(NodeId, error.missing)} - {scope.node.id}
+            skip_peers(scope, missing, waited_s := monotonic() - began_at)
+            if waited_s < runtime.config.resume_s and missing - hung_peers(scope):
                 continue
         return
 

@@ -117,6 +117,7 @@ class Presence:
     def token(self) -> Token:
         if (token := self._runtime.consistency.token(self._scope)) is None:
             raise QueueFullError("too many unconfirmed changes for a token; call synced() first")
+        self._runtime.consistency.push_pending_changes(self._scope)  # another node may await them
         return token
 
     async def synced(self, token: Token | None = None, *, timeout: float | None = None) -> None:

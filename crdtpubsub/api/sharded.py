@@ -323,14 +323,6 @@ class ShardedScope(Scope):
             to, data, timeout=left_s, key=key, headers=headers, exclude=exclude, max_age_s=max_age_s
         )
 
-    # ---------------------------------------------------------------- consistency
-
-    def token(self) -> Token:
-        """See `Node.token`."""
-        token = super().token()
-        self._shard.push_pending_changes()  # send the changes ahead of the token
-        return token
-
 
 def _seconds_left(until: float) -> float:
     """Return the remaining seconds, rounded because error messages show them."""

@@ -65,9 +65,10 @@ class Inbox:
                 item = await self.client.get()
                 if item.__class__ is Exit:  # an Exit only reports removal from a group
                     continue
-                if (data := self.data_of(item)) is not None:  # type: ignore[arg-type]
-                    self._last_read = "got"
-                    return data
+                if (data := self.data_of(item)) is None:  # type: ignore[arg-type]
+                    continue
+                self._last_read = "got"
+                return data
         except (asyncio.CancelledError, GeneratorExit):  # the latter if nobody kept the task
             self._last_read, self._losses_at_end = "cancelled", losses_of(self.client)
             raise

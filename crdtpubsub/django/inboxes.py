@@ -135,8 +135,8 @@ class Inboxes:
         with self._lock:
             for channel in [*self.by_name]:
                 self.close(channel)
-            while self._lapsed:
-                run(self._lapsed.popitem()[1].close())
+            for channel in [*self._lapsed]:
+                run(self._lapsed.pop(channel).close())
             if self._server is not None:
                 run(self._server.close())
                 self._server = None

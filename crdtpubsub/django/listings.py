@@ -69,8 +69,8 @@ class Listings:
     def close_all(self) -> None:
         """End all listings. The direct members end with their inboxes."""
         with self._lock:
-            while self.by_name:
-                run(self.by_name.popitem()[1].client.close())
+            for channel in [*self.by_name]:
+                run(self.by_name.pop(channel).client.close())
 
     def _reader(self, channel: str) -> Inbox | None:
         inbox = self._inboxes.by_name.get(channel)

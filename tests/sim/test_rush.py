@@ -29,6 +29,18 @@ def site(nodes, *, sharded=False, **options):
     return world
 
 
+def request_round(process, room):
+    rounds = []
+
+    def command(writer):
+        writer.join(SCOPE, room, "user")
+        seq = writer.scopes[SCOPE].first_receiver(room, "user")
+        rounds.append(writer.join_acks.request(SCOPE, seq))
+
+    process.feed(command)
+    return rounds[0]
+
+
 class Rush:
     """Opens rooms at random nodes. Each gets a message once it is subscribed, and ends later."""
 
@@ -39,15 +51,8 @@ class Rush:
             world.later(self.rng.random() * seconds, self._open, f"room.{number}")
 
     def _open(self, room):
-        process, rounds = self.rng.choice(self.world.slots[1:]), []
-
-        def command(writer):
-            writer.join(SCOPE, room, "user")
-            seq = writer.scopes[SCOPE].first_receiver(room, "user")
-            rounds.append(writer.join_acks.request(SCOPE, seq))
-
-        process.feed(command)
-        self._wait(process, room, rounds[0], self.world.now)
+        process = self.rng.choice(self.world.slots[1:])
+        self._wait(process, room, request_round(process, room), self.world.now)
 
     def _wait(self, process, room, waiting, since):
         world = self.world
@@ -149,6 +154,35 @@ def test_message_pushes_earlier_changes_only_to_its_receivers_and_only_once(monk
     assert other.engine.count(SCOPE, "users") == 3
 
 
+def test_message_of_a_sharded_scope_follows_the_marks_of_earlier_joins():
+    world = site(6, sharded=True)
+    caller, worker = world.slots[:2]
+    worker.feed(methodcaller("join", SCOPE, "questions", "worker"))
+    Rush(world, 300, 1.4, publishes=False)
+    world.run_for(0.8)
+    for number in range(6):
+        caller.feed(methodcaller("join_many", SCOPE, [(f"answers.{number}", "caller")]))
+        world.run_for(0.03)
+        caller.publish(Outgoing(SCOPE, "questions", b"%d" % number))
+        world.run_until(lambda number=number: len(worker.delivered) > number, within=0.1)
+        worker.publish(Outgoing(SCOPE, f"answers.{number}", b"%d" % number))
+    world.run_for(1.0)
+    assert len(caller.delivered) == 6
+
+
+def test_peer_may_exit_while_a_round_waits_for_its_turn():
+    world = site(8)
+    Rush(world, 300, 0.9, publishes=False)
+    world.run_for(0.9)
+    request_round(world.slots[0], "first")
+    world.run_for(0.01)
+    waiting = request_round(world.slots[0], "second")
+    assert not waiting.number
+    world.goodbye(7)
+    world.run_for(0.2)
+    assert waiting.done
+
+
 def test_peer_that_answers_late_is_awaited_while_it_sends_and_is_not_asked_again():
     world = World(1, 3, settle=True)
     world.join(0, "news")
@@ -189,6 +223,20 @@ def test_skipping_a_peer_warns_unless_the_subscriber_handles_gaps(handles_gaps):
     world.pause(2)
     subscribe(world, 0, "news")
     assert [x.kind for x in world.slots[0].notes] == ["subscribe_skipped"] * (not handles_gaps)
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_subscriber_without_on_gap_that_had_no_wait_is_warned_of_too(is_hidden):
+    world = World(1, 3, settle=True)
+    world.run_for(3.0)
+    world.slots[0].engine.replication.join_acks._handles_gaps = "ann".__eq__
+    world.pause(2)
+    world.run_for(15.0 * is_hidden)
+    subscribe(world, 0, "news", "ann")
+    subscribe(world, 0, "news", "bob")
+    world.resume(2)
+    world.run_for(10.0)
+    assert "subscribe_skipped" in [x.kind for x in world.slots[0].notes]
 
 
 @pytest.mark.parametrize(("gone_s", "gaps"), [(0.0, 1), (8.0, 0)])

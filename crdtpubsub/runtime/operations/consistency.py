@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping
 
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.replication.join_acks import HUNG_S as HUNG_S  # noqa: PLC0414
+from crdtpubsub.engine.replication.join_acks import Round
+from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.engine.replication.tokens import NO_LINK as NO_LINK  # noqa: PLC0414  (for `api/`)
 from crdtpubsub.names import NodeId
 from crdtpubsub.runtime.core import Core
@@ -27,6 +29,9 @@ class Consistency:
         self._core.status.check()
         with self._core.lock:
             return self._core.engine.seen_tokens.token(scope, exact=exact)
+
+    def push_pending_changes(self, scope: str) -> None:
+        self._core.write(lambda writer: writer.push_pending_changes(scope), lambda: None)
 
     def tokens(self) -> list[Token]:
         with self._core.lock:
@@ -93,6 +98,15 @@ class Consistency:
     def skip(self, node_ids: Collection[NodeId], waited_s: float) -> None:
         """Count these peers, and the open dials of the start, as hung, unless they are busy."""
         self._core.write(lambda x: x.join_acks.skip(node_ids, x.now - waited_s), float)
+
+    def awaits_owner(self, node_id: NodeId, since: float) -> bool:
+        return self._core.write(lambda x: x.join_acks.awaits_owner(node_id, since), bool)
+
+    def round_of_all_joins(self, scope: str) -> Round | None:
+        def request(writer: Replication) -> Round | None:
+            return writer.join_acks.request(scope, writer.scopes[scope].members.next_seq - 1)
+
+        return self._core.write(request, lambda: None)
 
     def patience_s(self) -> float:
         """Return for how long a healthy peer may be silent, given the load of the cluster."""

@@ -32,9 +32,6 @@ class Shard:
         """Hold all members of `channel`, for a minute from now on."""
         self._core.write(lambda writer: writer.follow(self._scope, channel), lambda: None)
 
-    def push_pending_changes(self) -> None:
-        self._core.write(lambda writer: writer.push_pending_changes(self._scope), lambda: None)
-
     def is_complete(self, channel: str) -> bool:
         """Return whether the channel is followed, and all owners have sent their members."""
         self._core.status.check()

@@ -25,7 +25,7 @@ async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
         peers, burst = Peers(pair.here, 60.0), [bytes([n]) * 20_000 for n in range(100)]
         await pair.cut()
         silence(pair.here, pair.peer)
-        skip_peers(pair.here, [pair.peer] if hung else [])
+        skip_peers(pair.here, [pair.peer] if hung else [], 60.0)
         await asyncio.gather(*[peers.send(pair.ann.address, data) for data in burst])
         await pair.here.send(pair.ann.address, b"\xff")
         pair.line.mend()
@@ -34,11 +34,12 @@ async def test_burst_for_a_hidden_process_arrives_in_call_order(hung):
 
 
 @async_test
-async def test_process_with_a_full_buffer_counts_as_hung():
+async def test_silent_process_with_a_full_buffer_counts_as_hung():
     async with staged() as stage:
         peers = Peers(stage.here, 60.0)
         stage.fill()
-        receipt, hanging = await peers.publish("room", b"it"), peers.hanging()
+        with io_thread_busy(stage.there):
+            receipt, hanging = await peers.publish("room", b"it"), peers.hanging()
         assert await stage.arrived() == [b"it"]
         assert (receipt, hanging) == (None, {stage.there.id})
 
