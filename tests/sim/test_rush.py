@@ -114,6 +114,23 @@ def test_single_node_that_subscribes_in_a_loop_is_not_paced():
     assert max(subscribe(world, 0, f"job.{n}") for n in range(200)) < 0.01
 
 
+def test_nodes_that_all_subscribe_in_loops_are_not_paced():
+    world, done = site(4), []
+
+    def loop(process, left, waiting):
+        if waiting is not None and not waiting.done:
+            world.later(0.0005, loop, process, left, waiting)
+        elif left:
+            loop(process, left - 1, request_round(process, f"room.{left}"))
+        else:
+            done.append(process)
+
+    for process in world.slots:
+        loop(process, 200, None)
+    world.run_for(1.5)
+    assert len(done) == 4
+
+
 def test_pacing_delays_no_removal_and_no_leave_of_a_queue_group():
     world = site(8)
     remover, observer = world.slots[0], world.slots[1].engine

@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import exp
 from typing import Final
 
-ROUNDS_PER_S: Final = 80
+ROUNDS_PER_S: Final = 90
 """In a busy cluster, each node answers at most this many rounds a second, or one for each peer."""
 
 BUSY_PER_S: Final = 30
@@ -57,12 +57,15 @@ class Pace:
         return exp(min(self._answered_at - now, 0.0) / _DELAY_MEMORY_S)
 
     def interval_s(self, peers: int, now: float) -> float:
-        """Return the pause between two rounds of this node: 0 while its peers send few."""
+        """Return the pause between two rounds of this node: 0 while its peers send few.
+
+        With 0 `peers`, only late answers cause a pause.
+        """
         if (rate := self._rate(now)) < LEAVES_BUSY_PER_S:
             return 0.0
         spaced_s = peers / ROUNDS_PER_S * min(rate / BUSY_PER_S - 1, 1.0)
         late_s = self._mean_s * self._decay(now)
-        if rate < BUSY_PER_S:
+        if rate < BUSY_PER_S or not peers:
             late_s -= PROMPT_S
         return min(max(spaced_s, LATENCY_FACTOR * late_s, 0.0), INTERVAL_MAX_S)
 
