@@ -170,6 +170,8 @@ class _ParsedSecrets:
         if bare != line and (unquote(bare) != bare or _KEY.fullmatch(bare)):
             self.forms["before a comment"] = None
             line = bare
+        elif bare != line:  # running clusters depend on that reading
+            self.forms["with a comment that counts as a part of it"] = None
         line = self._unquoted(line)
         parts = [part for part in map(trim, line.split(",")) if part]
         if self._commas or any(_KEY.fullmatch(unquote(part)) for part in parts):
