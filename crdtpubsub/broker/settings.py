@@ -1,15 +1,16 @@
 """Checks a node's broker, and imports the libraries that it needs."""
 
+# ruff: noqa: PLC0415
+
 from __future__ import annotations
 
 import os
 from importlib import import_module
 from pathlib import Path
-from types import ModuleType
 from typing import TYPE_CHECKING
 
 from crdtpubsub.broker.client import Client
-from crdtpubsub.broker.urls import TLS_FILES, read_broker
+from crdtpubsub.broker.urls import FILE_OPTIONS, read_broker
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.support.spelling import spelled
 from crdtpubsub.transport import CurveSecurity
@@ -26,23 +27,36 @@ class BrokerSettings:
         self.urls = read_broker(text)
         self.label = ",".join([url.label for url in self.urls])
         for url in self.urls:
-            for name, path in (url.tls or {}).items():
-                if name in TLS_FILES and not (os.access(path, os.R_OK) and Path(path).is_file()):
+            for name, path in url.options.items():
+                if name in FILE_OPTIONS and not (os.access(path, os.R_OK) and Path(path).is_file()):
                     raise ConfigError(f"{self.argument}: cannot read {name}={path!r}")
-        self.adapter: type[Client] = self._import(self.urls[0].kind).Adapter
         import_module("encodings.idna")  # for lookups and TLS
         self._keys = [] if security is None else security.broker_keys()
-        self._seal: type[Seal] | None = self._import("seal").Seal if self._keys else None
-
-    def new_seal(self) -> Seal | None:
-        return None if self._seal is None else self._seal(self._keys)
-
-    def _import(self, module: str) -> ModuleType:
+        self._seal: type[Seal] | None = None
         try:
-            return import_module(f"crdtpubsub.broker.{module}")
+            self.adapter = self._import_libraries()
         except ImportError as error:
             kind = self.urls[0].kind
             raise ConfigError(
                 f"{self.argument} names {self.label}, which needs the extra `{kind}` of crdtpubsub "
-                f"(pip install {'redis' if kind == 'redis' else 'nats-py'} pynacl): {error}"
+                f"(pip install {'redis' if kind == 'redis' else 'nats-py nkeys'} pynacl): {error}"
             ) from None
+
+    def new_seal(self) -> Seal | None:
+        return None if self._seal is None else self._seal(self._keys)
+
+    def _import_libraries(self) -> type[Client]:
+        """Return the adapter. PyInstaller finds only what an `import` statement names."""
+        if self._keys:
+            from crdtpubsub.broker.seal import Seal
+
+            self._seal = Seal
+        if self.urls[0].kind == "redis":
+            from crdtpubsub.broker import redis
+
+            return redis.Adapter
+        from crdtpubsub.broker import nats
+
+        if any("user_credentials" in url.options for url in self.urls):
+            import_module("nkeys")  # nats-py would import it at the login
+        return nats.Adapter

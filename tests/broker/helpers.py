@@ -1,6 +1,10 @@
-"""Servers with TLS, and samples of the combinations for the daily run."""
+"""Servers with TLS or signed logins, and samples of the combinations for the daily run."""
 
+import base64
+import json
+import os
 import subprocess
+import time
 
 import pytest
 
@@ -36,3 +40,34 @@ def with_mutual_tls(kind, directory):
     broker = Broker(kind, settings)
     broker.url = f"{scheme}://localhost:{broker.port}?ssl_ca_certs={pem}&ssl_certfile={pem}"
     return broker
+
+
+def in_operator_mode(credentials):
+    """Return a NATS that trusts one account, and write the credentials file of a user."""
+    nkeys = pytest.importorskip("nkeys")
+    kinds = nkeys.PREFIX_BYTE_OPERATOR, nkeys.PREFIX_BYTE_ACCOUNT, nkeys.PREFIX_BYTE_USER
+    seeds = [nkeys.encode_seed(os.urandom(32), kind) for kind in kinds]
+    operator, account, user = (nkeys.from_seed(bytearray(seed)) for seed in seeds)
+
+    def encode(data):
+        return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+    def sign(issuer, subject, **claims):
+        names = {"iss": issuer.public_key.decode(), "sub": subject.public_key.decode()}
+        body = {**names, "iat": int(time.time()), "nats": {"version": 2, **claims}}
+        parts = {"typ": "JWT", "alg": "ed25519-nkey"}, body
+        text = b".".join([encode(json.dumps(part).encode()) for part in parts])
+        return (text + b"." + encode(issuer.sign(text))).decode()
+
+    unlimited = dict.fromkeys(("subs", "data", "payload"), -1)
+    blocks = {
+        "NATS USER JWT": sign(account, user, type="user", **unlimited),
+        "USER NKEY SEED": seeds[-1].decode(),
+    }
+    credentials.write_text(
+        "".join([f"-----BEGIN {x}-----\n{y}\n------END {x}------\n\n" for x, y in blocks.items()])
+    )
+    trusted = sign(operator, account, type="account", limits={**unlimited, "conn": -1})
+    settings = f"operator: {sign(operator, operator, type='operator')}\nresolver: MEMORY\n"
+    settings += f"resolver_preload: {{{account.public_key.decode()}: {trusted}}}"
+    return Broker("nats", settings)

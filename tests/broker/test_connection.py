@@ -1,23 +1,29 @@
 """Resolvers, certificates, permissions and states of the server that a connection must handle."""
 
+import asyncio
 import re
 import socket
 import threading
+from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub.broker import loop, session
+from crdtpubsub.broker.roster import CHECK_S, CONFIRM_S
 from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import read_broker
-from tests.broker.helpers import daily, with_mutual_tls, write_certificate
+from crdtpubsub.system import SHORT_TMP
+from tests.broker.helpers import daily, in_operator_mode, with_mutual_tls, write_certificate
 from tests.broker.test_settings import PASSWORD, exchange, rejection
 from tests.cluster.cluster import ROOT
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, until, wait_until
-from tests.support.systems import needs_linux
+from tests.support.nodes import WAIT_S, serving, until, wait_until
+from tests.support.redis_setups import command
+from tests.support.systems import needs_linux, needs_unix
 
 pytestmark = pytest.mark.net
 
@@ -88,6 +94,87 @@ async def test_redis_that_cannot_write_to_its_disk_still_works():
         with pytest.raises(redis.ResponseError, match="MISCONF"):
             client.ping()
         await exchange(broker.url)
+
+
+@async_test
+async def test_redis_that_loads_its_data_still_works():
+    with Broker("redis", "enable-debug-command yes\nkey-load-delay 20000") as broker:
+        command(broker, "DEBUG", "POPULATE", 5000, "key", 1024)
+        command(broker, "CONFIG", "SET", "rdbcompression", "no")
+        command(broker, "SAVE")
+        broker.kill()
+        broker.settings += "\nloading-process-events-interval-bytes 1024"
+        broker.start()
+        await exchange(broker.url)
+        assert b"loading:1" in command(broker, "INFO", "persistence")
+
+
+@needs_unix("Unix sockets")
+@async_test
+async def test_unix_socket():
+    with TemporaryDirectory(dir=SHORT_TMP) as directory:
+        path = Path(directory, "redis.sock")
+        with Broker("redis", f"unixsocket {path}"):
+            await until(path.exists)
+            await exchange(f"unix://{path}?db=1")
+
+
+@async_test
+async def test_password_file_is_read_at_each_connect(tmp_path):
+    (path := tmp_path / "password").write_text("first\r\n", encoding="utf-8-sig")
+    with Broker("redis", "requirepass first") as broker:
+        async with Node(broker=f"{broker.url}?password_file={path}") as node:
+            assert node.connected
+            broker.kill()
+            await until(lambda: not node.connected)
+            broker.settings = "requirepass second"
+            broker.start()
+            path.write_text("second", encoding="utf-16")
+            await until(lambda: node.connected)
+
+
+@async_test
+async def test_nats_credentials_file(tmp_path):
+    with in_operator_mode(credentials := tmp_path / "user.creds") as broker:
+        await exchange(f"{broker.url}?user_credentials={credentials}")
+        assert "Authorization" in await rejection(broker.url)
+
+
+@async_test
+async def test_wildcard_subscriber_is_noticed(broker, caplog):
+    async with Node(broker=broker.url):
+        pass
+    assert "miscounts" not in caplog.text
+    lines = {"redis": b"PSUBSCRIBE *\r\n", "nats": b"CONNECT {}\r\nSUB > 1\r\nPING\r\n"}
+    with socket.create_connection((broker.host, broker.port), WAIT_S) as observer:
+        observer.sendall(lines[broker.kind])
+        next(line for line in observer.makefile("rb") if line.startswith((b"PONG", b":1")))
+        async with Node(broker=broker.url):
+            await until(lambda: "miscounts the receivers" in caplog.text)
+
+
+@async_test
+async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
+    async def answer(reader, writer):
+        with suppress(ConnectionError):
+            while data := await reader.read(65_536):
+                writer.write(re.sub(rb"(?m)^:1\r$", b":0\r", data))
+        writer.close()
+
+    async def forward(reader, writer):
+        back, there = await asyncio.open_connection(broker.host, broker.port)
+        await asyncio.gather(answer(reader, there), answer(back, writer))
+
+    with Broker("redis") as broker:
+        async with serving(forward) as port:
+            url = f"redis://127.0.0.1:{port}"
+            async with Node(broker=url) as one, Node(broker=url) as other:
+                await one.client().join("room")
+                await other.wait_for("room", timeout=WAIT_S)
+                async with other.events() as events:
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(anext(events), 3 * (CHECK_S + CONFIRM_S))
+    assert "miscounts the receivers" in caplog.text
 
 
 def addresses(*ports):

@@ -48,7 +48,7 @@ async def test_broker_sees_no_content_and_replays_deliver_nothing(tapped):
             seen = recorded()
             for text in ("confidential", "annabelle", "boardroom", "via://"):
                 assert not any(text.encode() in subject + data for subject, data in seen)
-            for subject, data in seen:
+            for subject, data in filter(all, seen):  # the test of the count is empty
                 publish(subject, data)
                 publish(subject, data[:-1] + bytes([data[-1] ^ 1]))
             await until(lambda: counted("replayed", reader, writer) >= len(seen))

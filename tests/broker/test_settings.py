@@ -15,7 +15,6 @@ from tests.support import tools
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, Resources, until
-from tests.support.ports import free_port
 from tests.support.systems import count_files
 
 pytestmark = pytest.mark.net
@@ -50,6 +49,12 @@ async def rejection(url):
         ("redis://:a%2Fb@[::1]/2?socket_timeout=5", "redis://[::1]:6379/2", "a/b"),
         ("rediss://h?ssl_cert_reqs=CERT_NONE&db=3&password=a@b", "rediss://h:6379/3", "a@b"),
         (f"nats://u:{PASSWORD}@a, nats://b_1:1,", "nats://a:4222 nats://b_1:1", PASSWORD),
+        (["nats://a", "nats://b"], "nats://a:4222 nats://b:4222", ""),
+        ("redis://:pw@:7001/0?", "redis://localhost:7001", "pw"),
+        ("rediss://h?SSL_CERT_REQS=none", "rediss://h:6379", ""),
+        ("unix://:pw@/run/redis.sock?db=1", "unix:///run/redis.sock", "pw"),
+        ("redis+sentinel://:pw@a,b:1/2/main", "redis+sentinel://a:26379,b:1/2/main", "pw"),
+        ("rediss+sentinel://a/main", "rediss+sentinel://a:26379/0/main", ""),
     ],
 )
 def test_url_is_read_as_people_type_it(text, labels, password):
@@ -68,10 +73,18 @@ def test_url_is_read_as_people_type_it(text, labels, password):
         ("redis://:s3cr@cache:70000", "port from 1 to 65535"),
         ("redis://:s3cr@cache/main", "number of a Redis database"),
         ("redis://:s3cr@a,redis://b", "one Redis server"),
-        ("redis://cache?pasword=s3cr", "unknown option"),
+        ("redis://cache?pasword=s3cr", "unknown option 'pasword'"),
+        ("redis://:pa?ss=s3cr@cache", "write \\? as %3F"),
+        ("redis://:s3cr@cache/0 # the cache", "ends with a comment"),
+        ("${REDIS_URL}", "not expanded"),
+        ("nats://u:s3cr@a:1,u:s3cr@b:2", "repeat nats:// for each server"),
+        ("redis+sentinel://:s3cr@a,b/0", "the name of the primary"),
+        ("unix://redis.sock", "must have the form unix://"),
+        ("rediss://h?ssl_exclude_verify_flags=STRICT", "unknown value"),
+        ("redis://h?password_file=/absent", "cannot read password_file"),
         ("redis://cache?ssl_cert_reqs=none", "must begin with rediss://"),
         ("rediss://cache?ssl_ca_certs=/absent.pem", "cannot read ssl_ca_certs='/absent.pem'"),
-        (["redis://:s3cr@cache"], "got a list"),
+        ({"url": "redis://:s3cr@cache"}, "got a dict"),
     ],
 )
 def test_bad_url_is_rejected_without_its_password(text, rule):
@@ -130,15 +143,14 @@ async def test_tls(kind, tmp_path):
         url, trusted = f"{scheme}://localhost:{broker.port}", f"?ssl_ca_certs={certificate}"
         await exchange(url + trusted)
         await exchange(url + "?ssl_cert_reqs=none")
-        assert "certificate verify failed" in await rejection(url)
+        await exchange(url + trusted + "&ssl_exclude_verify_flags=VERIFY_X509_STRICT")
+        assert re.search("certificate verify failed.*ssl_ca_certs=", await rejection(url))
         assert "mismatch" in await rejection(url.replace("localhost", "127.0.0.1") + trusted)
 
 
 @pytest.mark.parametrize(
     ("kind", "settings", "cause"),
     [
-        ("redis", "cluster-enabled yes\ncluster-port SPARE", "Redis Cluster is not supported"),
-        ("redis", "replicaof 127.0.0.1 SPARE", "a replica is not supported"),
         ("redis", "user default on nopass +@all resetchannels", "permissions"),
         ("nats", "max_payload: 64KB", "max_payload must be at least 1048576, got 65536"),
         (
@@ -150,8 +162,23 @@ async def test_tls(kind, tmp_path):
 )
 @async_test
 async def test_unusable_server_is_named(kind, settings, cause):
-    with Broker(kind, settings.replace("SPARE", str(free_port()))) as broker:
+    with Broker(kind, settings) as broker:
         assert cause in await rejection(broker.url)
+
+
+@async_test
+async def test_nats_account_with_a_small_payload_is_refused():
+    account = "users: [{user: u, password: s3cr}], limits: {max_payload: 32768}"
+    with Broker("nats", f"accounts {{A {{{account}}}}}") as broker:
+        assert "max_payload of this account" in await rejection(
+            broker.url.replace("//", "//u:s3cr@")
+        )
+
+
+def test_empty_variable_warns(monkeypatch):
+    monkeypatch.setenv("CRDTPUBSUB_BROKER", '""')
+    with pytest.warns(UserWarning, match="CRDTPUBSUB_BROKER is empty"):
+        Node.from_env()
 
 
 @pytest.mark.nightly

@@ -47,6 +47,7 @@ class Broker:
         settings = f"{redis if is_redis else f'listen: {self.host}:PORT'}\n{self.settings}\n"
         (directory / "conf").write_text(settings.replace("PORT", str(self.port)))
         command = [self._program, "./conf"] if is_redis else [self._program, "-c", "conf"]
+        command += ["--sentinel"] * ("sentinel monitor" in settings)
         with (directory / "log").open("a") as log:
             self.process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
         wait_until(self._listens, timeout=3 * WAIT_S, why=self.log)

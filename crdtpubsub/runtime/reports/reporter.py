@@ -154,6 +154,11 @@ class Reporter:
             log.log(level, "%s: connected to %s", self._status.name, broker)
             self._warned_of_broker = False
             self._broker_connects += 1
+            if not state.counts_right and self.throttle.allows("broker_counts"):
+                self.warn(
+                    f"{broker} miscounts the receivers of a message, because of a proxy or of a "
+                    "wildcard subscriber; a killed node now takes as long to detect as a hung one"
+                )
             return
         self.causes[broker] = state.why
         if self.throttle.allows("broker", (self._broker_connects, state.why)):

@@ -1,0 +1,134 @@
+"""Connections to Redis, and the search for its primary: behind Sentinels, or in a Cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
+from redis.crc import key_slot
+from redis.exceptions import AuthenticationError, RedisError, ResponseError
+
+from crdtpubsub.broker.client import Listener, UnusableError
+from crdtpubsub.broker.tls import tls_context
+from crdtpubsub.broker.urls import BrokerUrl, Server
+
+SLOT_SUFFIX: Final = ".{crdtpubsub}"
+"""A server counts only its own subscribers, so in a Cluster all subjects share one slot."""
+
+SENTINEL_PAUSE_S: Final = 1.0
+SENTINEL_SILENT_S: Final = 3.0
+OTHER_SENTINELS_S: Final = 0.3
+"""After the first answer, the wait for Sentinels that may know of a later failover."""
+RECHECK_S: Final = 0.1
+"""The shortest interval of the checks that an absent peer causes."""
+
+
+def connection_to(server: Server, url: BrokerUrl, username: str, password: str) -> Any:
+    options: dict[str, Any] = {
+        "username": username or None,
+        "password": password or None,
+        "protocol": 2,
+        "socket_timeout": None,
+        "socket_connect_timeout": None,
+    }
+    host, port = server
+    if not port:
+        return UnixDomainSocketConnection(path=host, **options)
+    if (context := tls_context(url)) is None:
+        return Connection(host=host, port=port, **options)
+    connection = SSLConnection(host=host, port=port, **options)
+    connection.ssl_context.context = context
+    return connection
+
+
+async def ask(connection: Any, *command: object) -> Any:
+    await connection.send_command(*command)
+    return await connection.read_response()
+
+
+def fields_of(reply: list[Any] | bytes) -> dict[bytes, Any]:
+    """Read an answer to HELLO, SENTINEL MASTER or INFO. The mode and version get HELLO's names."""
+    if isinstance(reply, list):
+        return dict(zip(reply[::2], reply[1::2], strict=False))
+    lines = [line.partition(b":") for line in reply.splitlines()]
+    return {name.removeprefix(b"redis_").removeprefix(b"server_"): x for name, _, x in lines}
+
+
+async def slot_owner(connection: Any, asked: Server, url: BrokerUrl) -> Server:
+    """Return the primary for all subjects, and note the other servers in case this one dies."""
+    owner, servers = None, {url.servers[0]: None}
+    for first, last, *nodes in await ask(connection, "CLUSTER", "SLOTS"):
+        shard = [(host.decode() if host else asked[0], port) for host, port, *_ in nodes]
+        servers.update(dict.fromkeys(shard))
+        if first <= key_slot(SLOT_SUFFIX.encode()) <= last:
+            owner = shard[0]
+    if owner is None:
+        raise OSError("no server of this Redis Cluster has the slot for the subjects")
+    if servers.keys() != {*url.cluster_servers}:
+        url.cluster_servers = [*servers]
+    return owner
+
+
+class Sentinels:
+    """Asks all Sentinels of a URL. The answer with the latest failover counts."""
+
+    def __init__(self, url: BrokerUrl) -> None:
+        login = url.options.get("sentinel_username", ""), url.options.get("sentinel_password", "")
+        self.connections = [connection_to(server, url, *login) for server in url.servers]
+        self._service = url.service
+        self._epoch, self._primary = -1, ("", 0)
+        self._doubts = [asyncio.Event() for _ in url.servers]
+
+    async def find_primary(self) -> Server:
+        pending = tasks = {asyncio.create_task(self._ask(x)) for x in self.connections}
+        while pending and self._epoch < 0:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        if self._epoch < 0:
+            raise self._cause([error for task in tasks if (error := task.result())])
+        _, pending = await asyncio.wait(tasks, timeout=OTHER_SENTINELS_S)
+        for task in pending:
+            task.cancel()
+        await asyncio.wait(tasks)
+        return self._primary
+
+    def follow(self, listener: Listener) -> None:
+        """End the connection when a Sentinel names a later primary. Their outages do not end it."""
+        for connection, doubt in zip(self.connections, self._doubts, strict=True):
+            listener.spawn(self._keep_asking(connection, doubt, self._primary))
+
+    def ask_now(self) -> None:
+        for doubt in self._doubts:
+            doubt.set()
+
+    async def _keep_asking(self, connection: Any, doubt: asyncio.Event, used: Server) -> None:
+        while self._primary == used:
+            await asyncio.sleep(RECHECK_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(doubt.wait(), SENTINEL_PAUSE_S)
+            doubt.clear()
+            await self._ask(connection)
+        raise OSError("the Sentinels name another primary")
+
+    async def _ask(self, connection: Any) -> Exception | None:
+        try:
+            async with asyncio.timeout(SENTINEL_SILENT_S):
+                # During a failover, only the second answer has the address of the new epoch.
+                state = fields_of(await ask(connection, "SENTINEL", "MASTER", self._service))
+                found = await ask(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)
+        except (RedisError, OSError) as error:
+            return error
+        if found and (epoch := int(state[b"config-epoch"])) > self._epoch:
+            self._epoch, self._primary = epoch, (found[0].decode(), int(found[1]))
+        return None
+
+    def _cause(self, errors: list[Exception]) -> Exception:
+        text = "; ".join(sorted({str(error).rstrip(".") or "no answer" for error in errors}))
+        text = f"no Sentinel names the primary {self._service!r}: {text}"
+        if any(isinstance(error, AuthenticationError) for error in errors):
+            text += "; check the options sentinel_password and sentinel_username"
+        is_refused = all(isinstance(x, AuthenticationError | ResponseError) for x in errors)
+        cause = UnusableError(text) if is_refused else OSError(text)
+        cause.__cause__ = next(iter(errors), None)  # it may be a rejected certificate
+        return cause

@@ -1,0 +1,180 @@
+"""Redis fails over, or stalls, and the nodes lose nothing."""
+
+import asyncio
+import signal
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from crdtpubsub import Node
+from crdtpubsub.coordination import Election
+from tests.broker.helpers import daily
+from tests.broker.test_settings import exchange, rejection
+from tests.support.brokers import Broker, brokered
+from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S, serving, until, wait_until
+from tests.support.redis_setups import RedisCluster, WithSentinels, command, replicated
+from tests.support.systems import suspends
+
+pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+
+NIGHTLY = pytest.mark.nightly
+
+
+@asynccontextmanager
+async def traffic(url, count=3):
+    """Yield nodes that publish numbers and elect a leader. Check the numbers at the end."""
+    async with brokered(*[url] * count) as nodes, AsyncExitStack() as stack:
+        rooms = [await stack.enter_async_context(node.subscribe("room")) for node in nodes]
+        votes = [await stack.enter_async_context(Election(node, "cron")) for node in nodes]
+        await until(lambda: any(vote.is_leader for vote in votes), timeout=3 * WAIT_S)
+        sent, states, is_over = [], set(), False
+
+        async def publish():
+            while not is_over:
+                await nodes[len(sent) % count].publish("room", len(sent))
+                sent.append(len(sent))
+                leaders = sum(vote.is_leader for vote in votes)
+                states.add((min(node.count("room") for node in nodes), leaders))
+                await asyncio.sleep(0.02)
+
+        publisher = asyncio.create_task(publish())
+        try:
+            yield nodes, states
+            await until(lambda: all(node.connected for node in nodes), timeout=6 * WAIT_S)
+            await until(lambda: sum(vote.is_leader for vote in votes) == 1, timeout=3 * WAIT_S)
+        finally:
+            is_over = True
+            await publisher
+        for room in rooms:
+            got = [(await room.get(timeout=3 * WAIT_S)).data for _ in sent]
+            assert sorted(got, key=lambda number: number % count) == sorted(
+                sent, key=lambda number: number % count
+            )
+        assert {members for members, _ in states} == {count}
+        assert max(leaders for _, leaders in states) == 1
+
+
+def connects(node):
+    return node.stats().counters["transport_broker_connects"]
+
+
+async def until_all_use(server, count=3):
+    def subscribers():
+        lines = command(server, "CLIENT", "LIST", "TYPE", "pubsub").splitlines()
+        return sum(b" sub=3 " in line or b" ssub=3 " in line for line in lines)
+
+    await asyncio.to_thread(wait_until, lambda: subscribers() == count, timeout=6 * WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("setup", "fault"),
+    [
+        (WithSentinels, "fail_over"),
+        pytest.param(WithSentinels, "kill_primary", marks=NIGHTLY),
+        pytest.param(RedisCluster, "fail_over", marks=NIGHTLY),
+        pytest.param(RedisCluster, "move_slot", marks=NIGHTLY),
+        (RedisCluster, "kill_primary"),
+    ],
+)
+@async_test
+async def test_failover_loses_no_message_and_leaves_one_leader(setup, fault):
+    with setup() as servers:
+        async with traffic(servers.url):
+            await asyncio.to_thread(getattr(servers, fault))
+            await until_all_use(servers.replica)
+
+
+@async_test
+async def test_nodes_leave_a_demoted_primary_that_keeps_their_connections():
+    with replicated() as (primary, replica):
+        behind_name = [primary]
+
+        async def forward(reader, writer):
+            back, there = await asyncio.open_connection(primary.host, behind_name[0].port)
+            await asyncio.gather(_copy(reader, there), _copy(back, writer), return_exceptions=True)
+
+        async with serving(forward) as port, traffic(f"redis://127.0.0.1:{port}"):
+            command(replica, "REPLICAOF", "NO", "ONE")
+            behind_name[0] = replica
+            command(primary, "REPLICAOF", replica.host, replica.port)
+            await until_all_use(replica)
+
+
+async def _copy(reader, writer):
+    try:
+        while data := await reader.read(65_536):
+            writer.write(data)
+    finally:
+        writer.transport.abort()
+
+
+@async_test
+async def test_node_on_a_replica_warns_until_that_is_promoted(caplog):
+    with replicated() as (_, replica):
+        async with Node(broker=replica.url) as node:
+            await until(lambda: "this server is a replica" in caplog.text)
+            assert not node.connected
+            command(replica, "REPLICAOF", "NO", "ONE")
+            await until(lambda: node.connected)
+
+
+@async_test
+async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_start():
+    with WithSentinels() as servers:
+        async with traffic(servers.url, count=2) as (nodes, _):
+            for sentinel in servers.sentinels[:2]:
+                sentinel.kill()
+            await exchange(servers.url, cluster="later")
+            servers.sentinels[2].kill()
+            async with Node(broker=servers.url) as late:
+                assert not late.connected
+            assert [*map(connects, nodes)] == [1, 1]
+
+
+@async_test
+async def test_sentinels_and_the_primary_have_their_own_passwords():
+    with WithSentinels("s3cr-primary", "s3cr-sentinel") as servers:
+        url = servers.url.replace("//", "//:s3cr-primary@")
+        await exchange(f"{url}?sentinel_password=s3cr-sentinel")
+        assert "check the options sentinel_password" in await rejection(url)
+        assert "No such master" in await rejection(f"{url}x?sentinel_password=s3cr-sentinel")
+        plain = servers.sentinels[0].url.replace("//", "//:s3cr-sentinel@")
+        assert "use redis+sentinel://" in await rejection(plain)
+
+
+@async_test
+async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
+    with RedisCluster("user app on >pw &* ~* +@all -@dangerous") as cluster:
+        urls = [server.url.replace("//", "//app:pw@") for server in cluster.servers]
+        async with brokered(*urls):
+            await until_all_use(cluster.primary, len(urls))
+
+
+async def until_given_up(nodes):
+    await until(lambda: not any(node.connected for node in nodes), timeout=6 * WAIT_S)
+
+
+@async_test
+async def test_pause_of_writes_hides_no_peer():
+    with Broker("redis") as broker:
+        async with traffic(broker.url, count=2) as (nodes, _):
+            command(broker, "CLIENT", "PAUSE", 120_000, "WRITE")
+            await until_given_up(nodes)
+            failures = [node.stats().counters["transport_broker_failures"] for node in nodes]
+            await until(
+                lambda: nodes[0].stats().counters["transport_broker_failures"] > failures[0],
+                timeout=6 * WAIT_S,
+            )
+            assert [*map(connects, nodes)] == [1, 1]
+            command(broker, "CLIENT", "UNPAUSE")
+
+
+@suspends
+@daily("nats")
+@async_test
+async def test_frozen_broker_hides_no_peer(broker):
+    async with traffic(broker.url, count=2) as (nodes, _):
+        broker.process.send_signal(signal.SIGSTOP)
+        await until_given_up(nodes)
+        broker.process.send_signal(signal.SIGCONT)

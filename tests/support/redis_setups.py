@@ -1,0 +1,145 @@
+"""Redis as teams run it, on loopback: with a replica, with Sentinels, and as a Cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+
+from tests.support.brokers import Broker
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.ports import free_port
+
+redis = pytest.importorskip("redis")
+
+SERVICE = "main"
+_QUICK_SYNC = "repl-diskless-sync-delay 0"
+_CLUSTER = "cluster-enabled yes\ncluster-node-timeout 2000"
+
+
+def command(server, *words, **login):
+    """Return the unparsed answer of a server."""
+    connection = redis.Connection(host=server.host, port=server.port, protocol=2, **login)
+    try:
+        connection.send_command(*words)
+        return connection.read_response()
+    finally:
+        connection.disconnect()
+
+
+def _eventually(condition):
+    def holds():
+        with suppress(redis.RedisError):
+            return condition()
+        return False
+
+    wait_until(holds, timeout=6 * WAIT_S)
+
+
+def _is_in_sync(replica, **login):
+    return b"master_link_status:up" in command(replica, "INFO", "replication", **login)
+
+
+@contextmanager
+def replicated(password=""):
+    """Yield a primary and its replica."""
+    settings = f'{_QUICK_SYNC}\nrequirepass "{password}"\nmasterauth "{password}"'
+    with (
+        Broker("redis", settings) as primary,
+        Broker("redis", f"{settings}\nreplicaof {primary.host} {primary.port}") as replica,
+    ):
+        _eventually(lambda: _is_in_sync(replica, password=password or None))
+        yield primary, replica
+
+
+class WithSentinels:
+    """A primary, a replica and three Sentinels."""
+
+    def __init__(self, password="", sentinel_password=""):
+        self._password, self._sentinel_login = password, {"password": sentinel_password or None}
+
+    def __enter__(self):
+        with ExitStack() as stack:
+            self.primary, self.replica = stack.enter_context(replicated(self._password))
+            settings = [
+                f"sentinel monitor {SERVICE} {self.primary.host} {self.primary.port} 2",
+                f"sentinel down-after-milliseconds {SERVICE} 2000",
+                f"sentinel failover-timeout {SERVICE} 4000",
+                f'sentinel auth-pass {SERVICE} "{self._password}"' * bool(self._password),
+                f'requirepass "{self._sentinel_login["password"] or ""}"',
+            ]
+            self.sentinels = [
+                stack.enter_context(Broker("redis", "\n".join(settings))) for _ in range(3)
+            ]
+            hosts = ",".join([f"{each.host}:{each.port}" for each in self.sentinels])
+            self.url = f"redis+sentinel://{hosts}/0/{SERVICE}"
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_):
+        self._stack.close()
+
+    def _ask(self, sentinel, verb):
+        return command(sentinel, "SENTINEL", verb, SERVICE, **self._sentinel_login)
+
+    def fail_over(self):
+        _eventually(lambda: self._ask(self.sentinels[0], "FAILOVER"))
+
+    def kill_primary(self):
+        for each in self.sentinels:
+            _eventually(lambda x=each: self._ask(x, "REPLICAS") and self._ask(x, "SENTINELS")[1:])
+        self.primary.kill()
+
+
+class RedisCluster:
+    """Two primaries that only vote, and the one with the subjects' slot, which has a replica."""
+
+    def __init__(self, settings=""):
+        self._settings = f"{_QUICK_SYNC}\n{_CLUSTER}\n{settings}"
+
+    def __enter__(self):
+        from crdtpubsub.broker.redis_servers import SLOT_SUFFIX  # noqa: PLC0415  (needs redis)
+
+        with ExitStack() as stack:
+            buses = [free_port() for _ in range(4)]
+            self.servers = [
+                stack.enter_context(Broker("redis", f"{self._settings}\ncluster-port {bus}"))
+                for bus in buses
+            ]
+            self.primary, self.replica, *self.others = self.servers
+            self.url = self.primary.url
+            self._slot = slot = command(self.primary, "CLUSTER", "KEYSLOT", SLOT_SUFFIX)
+            shares = (slot, 16383), (0, 0), (1, slot - 1)
+            for number, server in enumerate([self.primary, *self.others]):
+                command(server, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+                command(server, "CLUSTER", "ADDSLOTSRANGE", *shares[number])
+            for server, bus in zip(self.servers[1:], buses[1:], strict=True):
+                command(self.primary, "CLUSTER", "MEET", server.host, server.port, bus)
+            primary_id = command(self.primary, "CLUSTER", "MYID")
+            _eventually(lambda: command(self.replica, "CLUSTER", "REPLICATE", primary_id))
+            _eventually(lambda: _is_in_sync(self.replica) and all(map(_is_ready, self.servers)))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_):
+        self._stack.close()
+
+    def fail_over(self):
+        command(self.replica, "CLUSTER", "FAILOVER")
+
+    def kill_primary(self):
+        self.primary.kill()
+
+    def move_slot(self):
+        """Give the slot to another shard, which becomes `replica`: the server that takes over."""
+        self.replica = target = self.others[0]
+        source_id, target_id = (command(x, "CLUSTER", "MYID") for x in (self.primary, target))
+        command(target, "CLUSTER", "SETSLOT", self._slot, "IMPORTING", source_id)
+        command(self.primary, "CLUSTER", "SETSLOT", self._slot, "MIGRATING", target_id)
+        for server in (target, self.primary):
+            command(server, "CLUSTER", "SETSLOT", self._slot, "NODE", target_id)
+
+
+def _is_ready(server):
+    has_replica = b"slave" in command(server, "CLUSTER", "NODES")
+    return has_replica and b"cluster_state:ok" in command(server, "CLUSTER", "INFO")
