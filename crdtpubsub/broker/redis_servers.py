@@ -12,7 +12,8 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from crdtpubsub.broker.client import Listener, UnusableError
 from crdtpubsub.broker.tls import tls_context
-from crdtpubsub.broker.urls import BrokerUrl, Server
+from crdtpubsub.broker.urls import BrokerUrl, SentinelAnswer, Server
+from crdtpubsub.system import monotonic
 
 SLOT_SUFFIX: Final = ".{crdtpubsub}"
 """A server counts only its own subscribers, so in a Cluster all subjects share one slot."""
@@ -21,6 +22,8 @@ SENTINEL_PAUSE_S: Final = 1.0
 SENTINEL_SILENT_S: Final = 3.0
 OTHER_SENTINELS_S: Final = 0.3
 """After the first answer, the wait for Sentinels that may know of a later failover."""
+ANSWER_KEPT_S: Final = 30.0
+"""A silent Sentinel outvotes stale ones for so long. Epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
 """The shortest interval of the checks that an absent peer causes."""
 
@@ -76,42 +79,50 @@ class Sentinels:
 
     def __init__(self, url: BrokerUrl) -> None:
         login = url.options.get("sentinel_username", ""), url.options.get("sentinel_password", "")
-        self.connections = [connection_to(server, url, *login) for server in url.servers]
+        self.connections = {x: connection_to(x, url, *login) for x in url.servers}
         self._service = url.service
-        self._epoch, self._primary = -1, ("", 0)
-        self._doubts = [asyncio.Event() for _ in url.servers]
+        self._answers = url.sentinel_answers  # they outlive a connection
+        self._doubts = {server: asyncio.Event() for server in url.servers}
+
+    def _primary(self) -> Server:
+        since = max([answer.at for answer in self._answers.values()]) - ANSWER_KEPT_S
+        return max([answer for answer in self._answers.values() if answer.at > since]).primary
 
     async def find_primary(self) -> Server:
-        pending = tasks = {asyncio.create_task(self._ask(x)) for x in self.connections}
-        while pending and self._epoch < 0:
-            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-        if self._epoch < 0:
-            raise self._cause([error for task in tasks if (error := task.result())])
-        _, pending = await asyncio.wait(tasks, timeout=OTHER_SENTINELS_S)
-        for task in pending:
+        tasks = [asyncio.create_task(self._ask(server)) for server in self.connections]
+        errors = []
+        for answered in asyncio.as_completed(tasks):
+            if (error := await answered) is None:
+                break
+            errors.append(error)
+        else:
+            raise self._cause(errors)
+        await asyncio.wait(tasks, timeout=OTHER_SENTINELS_S)
+        for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        return self._primary
+        return self._primary()
 
     def follow(self, listener: Listener) -> None:
-        """End the connection when a Sentinel names a later primary. Their outages do not end it."""
-        for connection, doubt in zip(self.connections, self._doubts, strict=True):
-            listener.spawn(self._keep_asking(connection, doubt, self._primary))
+        """End the connection when the Sentinels name another primary, but not in their outages."""
+        for server in self.connections:
+            listener.spawn(self._keep_asking(server, self._primary()))
 
     def ask_now(self) -> None:
-        for doubt in self._doubts:
+        for doubt in self._doubts.values():
             doubt.set()
 
-    async def _keep_asking(self, connection: Any, doubt: asyncio.Event, used: Server) -> None:
-        while self._primary == used:
+    async def _keep_asking(self, server: Server, used: Server) -> None:
+        while self._primary() == used:
             await asyncio.sleep(RECHECK_S)
             with suppress(TimeoutError):
-                await asyncio.wait_for(doubt.wait(), SENTINEL_PAUSE_S)
-            doubt.clear()
-            await self._ask(connection)
+                await asyncio.wait_for(self._doubts[server].wait(), SENTINEL_PAUSE_S)
+            self._doubts[server].clear()
+            await self._ask(server)
         raise OSError("the Sentinels name another primary")
 
-    async def _ask(self, connection: Any) -> Exception | None:
+    async def _ask(self, server: Server) -> Exception | None:
+        connection = self.connections[server]
         try:
             async with asyncio.timeout(SENTINEL_SILENT_S):
                 # During a failover, only the second answer has the address of the new epoch.
@@ -119,8 +130,10 @@ class Sentinels:
                 found = await ask(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)
         except (RedisError, OSError) as error:
             return error
-        if found and (epoch := int(state[b"config-epoch"])) > self._epoch:
-            self._epoch, self._primary = epoch, (found[0].decode(), int(found[1]))
+        if not found:
+            return OSError("it has just been removed")
+        primary = found[0].decode(), int(found[1])
+        self._answers[server] = SentinelAnswer(int(state[b"config-epoch"]), primary, monotonic())
         return None
 
     def _cause(self, errors: list[Exception]) -> Exception:

@@ -13,7 +13,7 @@ from tests.broker.test_settings import exchange, rejection
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, serving, until, wait_until
-from tests.support.redis_setups import RedisCluster, WithSentinels, command, replicated
+from tests.support.redis_setups import SERVICE, RedisCluster, WithSentinels, command, replicated
 from tests.support.systems import suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
@@ -130,6 +130,16 @@ async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_star
             async with Node(broker=servers.url) as late:
                 assert not late.connected
             assert [*map(connects, nodes)] == [1, 1]
+
+
+@async_test
+async def test_nodes_follow_sentinels_that_are_given_another_primary():
+    with WithSentinels() as servers, Broker("redis") as other:
+        async with brokered(servers.url, servers.url):
+            for sentinel in servers.sentinels:
+                command(sentinel, "SENTINEL", "REMOVE", SERVICE)
+                command(sentinel, "SENTINEL", "MONITOR", SERVICE, other.host, other.port, 2)
+            await until_all_use(other, 2)
 
 
 @async_test
