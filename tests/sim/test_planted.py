@@ -238,11 +238,11 @@ def _without_flush(patch: pytest.MonkeyPatch, method: str) -> None:
     plain = getattr(Replication, method)
 
     def unflushed(self: Replication, *args: Any, **kwargs: Any) -> None:
-        self.__dict__["flush"] = lambda *_: None
+        self.__dict__["_push_ahead"] = lambda *_: None
         try:
             plain(self, *args, **kwargs)
         finally:
-            del self.__dict__["flush"]
+            del self.__dict__["_push_ahead"]
 
     patch.setattr(Replication, method, unflushed)
     patch.setattr(replication, "PUSH_COST_S", 1.0)  # or there is rarely anything to flush
