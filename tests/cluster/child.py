@@ -142,6 +142,9 @@ class Child:
         receipt = await self.node.publish(channel, data)
         return {"members": receipt.members, "owners": dict(receipt.owners), "held": receipt.held}
 
+    async def flush(self) -> None:
+        await self.node.flush()
+
     async def confirm_many(
         self, channel: str, first: int, count: int, confirm: float
     ) -> dict[str, list[int]]:

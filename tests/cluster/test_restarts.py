@@ -31,6 +31,7 @@ async def test_restart_at_the_same_address() -> None:
         receipt = await a.ask("publish", channel="room", data="nobody but the reader")
         assert (receipt["members"], receipt["owners"][a.id]) == (1, "delivered")
         assert before not in receipt["owners"]  # its successor may get it on a guess
+        await a.ask("flush")  # or it could get it after the next join
         await b.join("room", "new")
         for process in (a, b, c):
             await equals(partial(process.sees, "room"), {("a", "reader"), ("b", "new")})
