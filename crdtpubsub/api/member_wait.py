@@ -167,8 +167,8 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            is_early = message.owner is None and monotonic() < spread_until
-            return not (is_early and runtime.requests.awaits_more_workers(scope))
+            may_spread = message.owner is None and monotonic() < spread_until
+            return not (may_spread and runtime.requests.awaits_more_workers(scope))
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):

@@ -211,7 +211,8 @@ class ShardedScope(Scope):
         def unanswered() -> set[NodeId]:
             nonlocal silent
             silent = shard.unanswered_or_hidden(channel)
-            silent &= silent if owners is None else owners
+            if owners is not None:
+                silent &= owners
             return silent
 
         async def begin(skipped: Container[NodeId]) -> None:
