@@ -12,8 +12,15 @@ from tests.broker.helpers import daily
 from tests.broker.test_settings import exchange, rejection
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, serving, until, wait_until
-from tests.support.redis_setups import SERVICE, RedisCluster, WithSentinels, command, replicated
+from tests.support.nodes import WAIT_S, serving, until
+from tests.support.redis_setups import (
+    SERVICE,
+    RedisCluster,
+    WithSentinels,
+    command,
+    eventually,
+    replicated,
+)
 from tests.support.systems import suspends
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
@@ -64,7 +71,7 @@ async def until_all_use(server, count=3):
         lines = command(server, "CLIENT", "LIST", "TYPE", "pubsub").splitlines()
         return sum(b" sub=3 " in line or b" ssub=3 " in line for line in lines)
 
-    await asyncio.to_thread(wait_until, lambda: subscribers() == count, timeout=6 * WAIT_S)
+    await asyncio.to_thread(eventually, lambda: subscribers() == count)
 
 
 @pytest.mark.parametrize(

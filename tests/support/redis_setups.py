@@ -27,7 +27,9 @@ def command(server, *words, **login):
         connection.disconnect()
 
 
-def _eventually(condition):
+def eventually(condition):
+    """Wait for a condition that asks servers, which drop their clients during a failover."""
+
     def holds():
         with suppress(redis.RedisError):
             return condition()
@@ -48,7 +50,7 @@ def replicated(password=""):
         Broker("redis", settings) as primary,
         Broker("redis", f"{settings}\nreplicaof {primary.host} {primary.port}") as replica,
     ):
-        _eventually(lambda: _is_in_sync(replica, password=password or None))
+        eventually(lambda: _is_in_sync(replica, password=password or None))
         yield primary, replica
 
 
@@ -83,11 +85,11 @@ class WithSentinels:
         return command(sentinel, "SENTINEL", verb, SERVICE, **self._sentinel_login)
 
     def fail_over(self):
-        _eventually(lambda: self._ask(self.sentinels[0], "FAILOVER"))
+        eventually(lambda: self._ask(self.sentinels[0], "FAILOVER"))
 
     def kill_primary(self):
         for each in self.sentinels:
-            _eventually(lambda x=each: self._ask(x, "REPLICAS") and self._ask(x, "SENTINELS")[1:])
+            eventually(lambda x=each: self._ask(x, "REPLICAS") and self._ask(x, "SENTINELS")[1:])
         self.primary.kill()
 
 
@@ -116,8 +118,8 @@ class RedisCluster:
             for server, bus in zip(self.servers[1:], buses[1:], strict=True):
                 command(self.primary, "CLUSTER", "MEET", server.host, server.port, bus)
             primary_id = command(self.primary, "CLUSTER", "MYID")
-            _eventually(lambda: command(self.replica, "CLUSTER", "REPLICATE", primary_id))
-            _eventually(lambda: _is_in_sync(self.replica) and all(map(_is_ready, self.servers)))
+            eventually(lambda: command(self.replica, "CLUSTER", "REPLICATE", primary_id))
+            eventually(lambda: _is_in_sync(self.replica) and all(map(_is_ready, self.servers)))
             self._stack = stack.pop_all()
         return self
 

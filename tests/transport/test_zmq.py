@@ -954,8 +954,8 @@ def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path
         until(here, FrameIn(b"still connected"))
         assert peer.poll(0) == []
 
-    def listeners() -> int:
+    def listeners() -> list[str]:
         rows = Path("/proc/net/unix").read_text().splitlines()
-        return sum(" 00010000 " in row and f" {tmp_path}/" in row for row in rows)
+        return [row for row in rows if " 00010000 " in row and f" {tmp_path}/" in row]
 
-    wait_until(lambda: listeners() == len(peers) + 1)
+    wait_until(lambda: len(listeners()) == len(peers) + 1, why=lambda: "\n".join(listeners()))
