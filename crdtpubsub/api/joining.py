@@ -5,13 +5,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from typing import Final
 
 from crdtpubsub.api.client import Client
 from crdtpubsub.api.removal import RemovalCall
 from crdtpubsub.api.scope_base import ScopeBase
-from crdtpubsub.api.types import Address
+from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.waits import wait_for_round, wait_until_seen
 from crdtpubsub.crdt.delta import HIDDEN
 from crdtpubsub.crdt.token import Token
@@ -41,16 +40,19 @@ def begin_join(client: Client, channel: str) -> None:
 
 async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
     """Like `join_and_wait`, for a client of any node. Errors are those of `join`."""
-    consistency, began_at = scope._runtime.consistency, monotonic()
-    timeout_s = _INVITE_HUNG_S if address.node in hung_peers(scope) else consistency.patience_s()
-    while True:
-        try:
-            await scope.join(channel, address, timeout=timeout_s)
-            break
-        except TimeoutError:
-            if not consistency.awaits_owner(address.node, began_at):
-                raise
-            timeout_s *= 2
+    runtime, began_at = scope._runtime, monotonic()
+    consistency, is_hung = runtime.consistency, address.node in hung_peers(scope)
+    patient_until = began_at + (_INVITE_HUNG_S if is_hung else consistency.patience_s())
+
+    def gives_up() -> bool:
+        return monotonic() >= patient_until and not consistency.awaits_owner(address.node, began_at)
+
+    if address.node == scope.node.id:
+        await scope.join(channel, address)
+    else:
+        invited = Member(check_channel(channel), address.client, address.node)
+        limit_s = max(runtime.config.resume_s, HUNG_S) + HUNG_S  # so `gives_up` warns first
+        await scope._requester.invite(channel, invited, None, "", limit_s, gives_up=gives_up)
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, consistency.membership_token(*member))
 
@@ -106,11 +108,14 @@ async def wait_for_joins(scope: ScopeBase) -> None:
 
 async def wait_for_changes(scope: ScopeBase) -> None:
     """Wait until the peers that do not hang know all changes of this node."""
-    if (token := scope._runtime.consistency.token(scope._scope_name)) is not None:
-        await _wait_unless_hung(scope, token)
-        return
-    with suppress(NotSeenError, TimeoutError):  # too many changes for a token
-        await scope.synced(timeout=HUNG_S)
+    runtime, name = scope._runtime, scope._scope_name
+    token = runtime.consistency.token(name)
+    await _wait_unless_hung(scope, Token(name, ()) if token is None else token)
+    if token is None:  # too many changes: the answers came behind them, unless some were lost
+        try:
+            await scope.synced(timeout=HUNG_S)
+        except (NotSeenError, TimeoutError) as error:
+            runtime.consistency.warn_unconfirmed(str(error))
 
 
 async def _wait_unless_hung(scope: ScopeBase, token: Token) -> None:

@@ -37,8 +37,8 @@ class MemberWait:
         self._scope = scope
 
     @property
-    def never_waits(self) -> bool:
-        """Whether a call need not wait, provided that the node has finished its start."""
+    def is_full_and_idle(self) -> bool:
+        """Whether the scope is not sharded and no call waits. Only the node's start delays then."""
         return self.shard is None and not self.waiting
 
     async def _in_turn(
@@ -121,7 +121,7 @@ class MemberWait:
 
     # ---------------------------------------------------------------- confirmed messages
 
-    def may_delay(self, message: Outgoing) -> bool:
+    def may_lack_receivers(self, message: Outgoing) -> bool:
         """Return whether a confirmed message or a request may have to wait."""
         if self.waiting or self._runtime.missing(self._scope):
             return True

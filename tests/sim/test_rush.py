@@ -171,6 +171,23 @@ def test_message_pushes_earlier_changes_only_to_its_receivers_and_only_once(monk
     assert other.engine.count(SCOPE, "users") == 3
 
 
+def test_job_that_may_be_rerouted_pushes_earlier_changes_to_all_peers():
+    world = site(8)
+    publisher, other = world.slots[:2]
+    world.slots[7].feed(methodcaller("join", SCOPE, "jobs", "worker", "pack"))
+    world.run_for(0.1)
+    world.pause(7)
+    world.run_until(lambda: not publisher.engine.count(SCOPE, "jobs"), within=30.0)
+    publisher.feed(methodcaller("join", SCOPE, "users", "pushed at once"))
+    publisher.engine.replication.scopes[SCOPE].pause_s = 60.0
+    publisher.feed(methodcaller("join", SCOPE, "answers", "caller"))
+    world.run_for(0.002)
+    assert not other.engine.count(SCOPE, "answers")
+    publisher.publish(Outgoing(SCOPE, "jobs", b"1"))
+    world.run_for(0.005)
+    assert other.engine.count(SCOPE, "answers")
+
+
 def test_message_of_a_sharded_scope_follows_the_marks_of_earlier_joins():
     world = site(6, sharded=True)
     caller, worker = world.slots[:2]

@@ -102,6 +102,11 @@ class Consistency:
     def awaits_owner(self, node_id: NodeId, since: float) -> bool:
         return self._core.write(lambda x: x.join_acks.awaits_owner(node_id, since), bool)
 
+    def warn_unconfirmed(self, why: str) -> None:
+        reporter = self._core.reporter
+        if reporter.throttle.allows("changes_unconfirmed"):
+            reporter.warn(f"some peers may list removed members for a little longer: {why}")
+
     def round_of_all_joins(self, scope: str) -> Round | None:
         def request(writer: Replication) -> Round | None:
             return writer.join_acks.request(scope, writer.scopes[scope].members.next_seq - 1)

@@ -1,0 +1,89 @@
+"""What must not wait, or must go on waiting, while a busy cluster spaces its changes."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from math import inf
+
+import pytest
+
+from crdtpubsub.api.joining import wait_for_changes
+from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.pace import Pace
+from crdtpubsub.runtime.io.thread import IOThread
+from tests.integrations.django.helpers import HELLO, got, joined, server
+from tests.support.coroutines import async_test
+from tests.support.nodes import nodes
+
+pytestmark = pytest.mark.net
+
+
+@pytest.fixture
+def busy(monkeypatch):
+    monkeypatch.setattr(Pace, "calm_at", property(lambda _: inf, lambda *_: None))
+    monkeypatch.setattr(Pace, "interval_s", lambda *_: 0.3)
+
+
+@pytest.mark.usefixtures("busy")
+@async_test
+async def test_token_pushes_the_changes_that_another_node_may_wait_for():
+    async with nodes(2) as (writer, _), writer.client() as client:
+        for channel in ("first", "second"):
+            await client.join(channel)
+        writer.token()
+        assert not writer._runtime.core.engine.replication.scopes["default"].gossip.unpushed
+
+
+@pytest.mark.usefixtures("busy")
+@async_test
+async def test_group_add_of_a_self_named_channel_waits_for_its_round():
+    worker, other = server(0), server(1)
+    await other.group_channels("room")
+    for number in range(3):
+        await worker.group_add(f"room{number}", f"page{number}")
+        assert await other.group_channels(f"room{number}") == [f"page{number}"]
+
+
+@async_test
+async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypatch, caplog):
+    owner, caller = server(0), server(1)
+    consumer, listener = await joined(owner, "lobby"), await joined(caller, "beats")
+    await caller.group_channels("lobby")
+    core, receive, backlog = owner._local.node._runtime.core, IOThread._receive, []
+
+    def receive_later(self, data):
+        return backlog.append((self, data)) if self.core is core else receive(self, data)
+
+    def catch_up():
+        monkeypatch.undo()
+        for thread, data in backlog:
+            [*(receive(thread, data) or ())]
+
+    monkeypatch.setattr(IOThread, "_receive", receive_later)
+    adding = asyncio.create_task(caller.group_add("room", consumer))
+    for _ in range(40):  # the owner keeps sending, and reads nothing
+        await owner.send(listener, HELLO)
+        await asyncio.wait([adding], timeout=HUNG_S / 20)
+    assert not adding.done() or "has not answered" in caplog.text  # a busy machine paused it
+    is_skipped = adding.done()
+    core.run_locked(partial(core.call_soon, "frame", catch_up))
+    await adding
+    if not is_skipped:
+        await caller.group_send("room", HELLO)
+        assert await got(owner, consumer) == HELLO
+
+
+@async_test
+async def test_wait_for_more_changes_than_fit_into_a_token_warns_if_it_gives_up(
+    monkeypatch, caplog
+):
+    async with nodes(2) as (remover, peer):
+        monkeypatch.setattr(remover._runtime.consistency, "token", lambda *_, **__: None)
+        receive, deaf = IOThread._receive, peer._runtime.core
+        monkeypatch.setattr(
+            IOThread, "_receive", lambda self, x: None if self.core is deaf else receive(self, x)
+        )
+        await wait_for_changes(remover)
+        monkeypatch.undo()
+        assert "some peers may list removed members" in caplog.text
