@@ -91,6 +91,8 @@ def u64s(packed: object) -> tuple[int, ...]:
 
 def ranges(packed: object) -> Ranges:
     """Read well-formed ranges of sequence numbers."""
+    if packed == b"":
+        return ()
     flat = u64s(packed)
     if not is_ranges(flat) or (flat and flat[-1] > SEQ_MAX + 1):
         refuse("malformed ranges")
@@ -201,19 +203,22 @@ def read_writes(part: object) -> Writes:
     if type(part) is not tuple or len(part) != 5:
         bad("part of a question", part)
     owner, top, written, removed, updates = part
-    flat = u64s(updates)
-    seqs = flat[0::2]
-    if len(flat) % 2 or not all(map(lt, seqs, seqs[1:])) or (seqs and seqs[0] < 1):
-        refuse("updates are not rising sequence numbers with one version each")
-    if max(seqs, default=1) > SEQ_MAX or max(flat[1::2], default=0) > U32_MAX:
-        refuse("an update is out of range")
     return Writes(
         node_id(owner),
-        max(1, number("top", top, SEQ_MAX)),
+        number("top", top, SEQ_MAX) or 1,
         ranges(written),
         ranges(removed),
-        tuple(zip(seqs, flat[1::2], strict=True)),
+        () if updates == b"" else _updates(u64s(updates)),
     )
+
+
+def _updates(flat: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
+    seqs, versions = flat[0::2], flat[1::2]
+    if len(flat) % 2 or not all(map(lt, seqs, seqs[1:])) or seqs[0] < 1:
+        refuse("updates are not rising sequence numbers with one version each")
+    if seqs[-1] > SEQ_MAX or max(versions) > U32_MAX:
+        refuse("an update is out of range")
+    return tuple(zip(seqs, versions, strict=True))
 
 
 def read_digest_entry(entry: object) -> DigestEntry:
@@ -292,7 +297,7 @@ def read_delta(delta: object) -> Delta:
         refuse("a sequence number is listed twice")
     seqs.sort()  # they come sorted within a channel: cheaper than `min` and `max`
     check_inside(seqs, seen)
-    extras = unchunked(packed_extras)
+    extras = None if packed_extras == () else unchunked(packed_extras)
     return Delta(node_id(owner), seen, entries, _extras(extras, live) if extras else {})
 
 
@@ -332,8 +337,8 @@ def write_delta(delta: Delta) -> tuple[object, ...]:
     flat: list[object] = []
     for seq, extra in delta.extras.items():
         flat += (seq, *extra)
-    entries = flat_entries(delta.entries)
-    return bytes.fromhex(delta.owner), write_u64s(delta.ranges), chunked(entries), chunked(flat)
+    entries = chunked(flat_entries(delta.entries))
+    return bytes.fromhex(delta.owner), write_u64s(delta.ranges), entries, flat and chunked(flat)
 
 
 def write_writes(part: Writes) -> tuple[object, ...]:

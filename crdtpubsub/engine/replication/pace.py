@@ -6,7 +6,7 @@ own less often, and each covers more joins: batches grow with the load, and fram
 
 from __future__ import annotations
 
-from math import exp
+from math import exp, inf, log
 from typing import Final
 
 ROUNDS_PER_S: Final = 90
@@ -20,7 +20,7 @@ LATENCY_FACTOR: Final = 4
 """On full cores the answers get late. The interval is at least so many times their mean delay."""
 
 LEAVES_BUSY_PER_S: Final = 8
-LEAVE_DELAY_S: Final = 0.25
+LEAVE_DELAY_S: Final = 0.5
 """From this rate on, a leave waits this long for a round or a message to travel with."""
 
 PROMPT_S: Final = 0.05
@@ -34,14 +34,16 @@ _DELAY_MEMORY_S: Final = 1.0
 class Pace:
     """Times are monotonic. All measures decay, so they are back to normal seconds after a rush."""
 
-    __slots__ = ("_answered_at", "_asked_at", "_asked_per_s", "_longest_s", "_mean_s")
+    __slots__ = ("_answered_at", "_asked_at", "_asked_per_s", "_longest_s", "_mean_s", "calm_at")
 
     def __init__(self) -> None:
+        self.calm_at = -inf  # from then on the rate is below `LEAVES_BUSY_PER_S`
         self._asked_per_s = self._asked_at = 0.0
         self._mean_s = self._longest_s = self._answered_at = 0.0  # of the answers' delays
 
     def on_asked(self, now: float) -> None:
         self._asked_per_s, self._asked_at = self._rate(now) + 1 / _RATE_MEMORY_S, now
+        self.calm_at = now + _RATE_MEMORY_S * log(self._asked_per_s / LEAVES_BUSY_PER_S)
 
     def on_answered(self, delay_s: float, now: float) -> None:
         decay, self._answered_at = self._decay(now), now
@@ -61,8 +63,9 @@ class Pace:
 
         With 0 `peers`, only late answers cause a pause.
         """
-        if (rate := self._rate(now)) < LEAVES_BUSY_PER_S:
+        if now > self.calm_at:
             return 0.0
+        rate = self._rate(now)
         spaced_s = peers / ROUNDS_PER_S * min(rate / BUSY_PER_S - 1, 1.0)
         late_s = self._mean_s * self._decay(now)
         if rate < BUSY_PER_S or not peers:
@@ -70,7 +73,7 @@ class Pace:
         return min(max(spaced_s, LATENCY_FACTOR * late_s, 0.0), INTERVAL_MAX_S)
 
     def leave_delay_s(self, peers: int, now: float) -> float:
-        if self._rate(now) < LEAVES_BUSY_PER_S:
+        if now > self.calm_at:
             return 0.0
         return max(LEAVE_DELAY_S, 2 * self.interval_s(peers, now))
 

@@ -180,7 +180,7 @@ class MemberCaches:
     def touch(self, scope: str, channel: str, owner: NodeId, client: str) -> None:
         """Record that a member joined, left or was updated. Requires the lock."""
         for cache in self._caches:
-            if cache.scope == scope and channel in cache.entries:
+            if channel in cache.entries and cache.scope == scope:
                 cache.touch(channel, owner, client)
         if self.waiters.bells:
             self.waiters.touch(scope, (channel,))
