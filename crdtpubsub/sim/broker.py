@@ -80,7 +80,7 @@ class BrokeredProcess(Process):
     def __init__(self, world: BrokerWorld, index: int, node: NodeId, **options: Any) -> None:
         super().__init__(world, index, node, **options)
         self.address = address_of(self.endpoint)
-        self.roster = Roster(node, self.endpoint, self._publish, self.clock(), self.config.resume_s)
+        self.roster = Roster(node, self.endpoint, self._publish, self.clock(), self.config)
         self.rejected_until = 0.0
         self._connection: object = None  # None while nothing gets through
         self._arrivals = [0.0, 0.0]  # the latest at the broker, and here: TCP keeps the order
@@ -159,7 +159,7 @@ class BrokeredProcess(Process):
             case base.Writable(endpoint):
                 self.sender.writable(endpoint)
                 self.send_queued()
-            case base.BrokerState() | base.Found() | base.Absent():
+            case base.BrokerState() | base.Found() | base.Absent() | base.Unheard():
                 self.receive(for_engine(event))
 
     def resume(self, *, frames_first: bool) -> None:

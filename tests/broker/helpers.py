@@ -19,14 +19,20 @@ def daily(kind):
 
 
 def write_certificate(directory):
-    """Return a file with a self-signed certificate for localhost, and its key."""
+    """Return a file with a self-signed certificate for this host, and its key."""
     if reason := tools.missing("openssl"):
         pytest.skip(reason)
     command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=test"
-    options = "-addext subjectAltName=DNS:localhost -keyout -"
+    options = "-addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout -"
     path = directory / "both.pem"
     path.write_bytes(subprocess.check_output(f"{command} {options}".split()))
     return path
+
+
+def redis_tls(pem):
+    """Return the settings of a Redis that speaks only TLS, also to other servers."""
+    files = f"tls-cert-file {pem}\ntls-key-file {pem}\ntls-ca-cert-file {pem}"
+    return f"port 0\ntls-port PORT\ntls-replication yes\n{files}"
 
 
 def with_mutual_tls(kind, directory):
@@ -35,8 +41,7 @@ def with_mutual_tls(kind, directory):
     files = f'cert_file: "{pem}", key_file: "{pem}", ca_file: "{pem}"'
     scheme, settings = "tls", f"tls {{{files}, verify: true, timeout: 30}}"
     if kind == "redis":
-        files = f"tls-cert-file {pem}\ntls-key-file {pem}\ntls-ca-cert-file {pem}"
-        scheme, settings = "rediss", f"port 0\ntls-port PORT\n{files}"
+        scheme, settings = "rediss", redis_tls(pem)
     broker = Broker(kind, settings)
     broker.url = f"{scheme}://localhost:{broker.port}?ssl_ca_certs={pem}&ssl_certfile={pem}"
     return broker

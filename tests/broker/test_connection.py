@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from crdtpubsub import ConfigError, Node, SyncNode
+from crdtpubsub import ConfigError, Node, PeerDown, SyncNode
 from crdtpubsub.broker import loop, session
 from crdtpubsub.broker.roster import CHECK_S, CONFIRM_S
 from crdtpubsub.broker.tls import tls_context
@@ -172,8 +172,10 @@ async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
                 await one.client().join("room")
                 await other.wait_for("room", timeout=WAIT_S)
                 async with other.events() as events:
-                    with pytest.raises(TimeoutError):
-                        await asyncio.wait_for(anext(events), 3 * (CHECK_S + CONFIRM_S))
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(3 * (CHECK_S + CONFIRM_S)):
+                            async for event in events:
+                                assert not isinstance(event, PeerDown)
     assert "miscounts the receivers" in caplog.text
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.coordination import Election
-from tests.broker.helpers import daily
+from tests.broker.helpers import daily, redis_tls, write_certificate
 from tests.broker.test_settings import exchange, rejection
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
@@ -160,12 +160,52 @@ async def test_sentinels_and_the_primary_have_their_own_passwords():
         assert "use redis+sentinel://" in await rejection(plain)
 
 
+PERMISSIONS = "user app on >pw resetchannels &crdtpubsub.* +publish +subscribe +ping"
+"""Those of the guide, but without INFO."""
+
+
+@pytest.mark.parametrize("setup", [WithSentinels, pytest.param(RedisCluster, marks=NIGHTLY)])
+@async_test
+async def test_failover_with_tls(setup, tmp_path):
+    pem = write_certificate(tmp_path)
+    settings = f"{redis_tls(pem)}\ntls-auth-clients no"
+    with setup(settings=settings + "\ntls-cluster yes" * (setup is RedisCluster)) as servers:
+        url = servers.url.replace("redis", "rediss", 1)
+        assert "certificate verify failed" in await rejection(url)
+        async with traffic(f"{url}?ssl_ca_certs={pem}", count=2):
+            await asyncio.to_thread(servers.fail_over)
+            await until_all_use(servers.replica, 2)
+
+
+@async_test
+async def test_sentinels_need_only_the_permissions_of_the_guide():
+    with WithSentinels(settings=PERMISSIONS) as servers:
+        words = "on >pw +sentinel|master +sentinel|get-master-addr-by-name".split()  # noqa: SIM905
+        for sentinel in servers.sentinels:
+            command(sentinel, "ACL", "SETUSER", "finder", *words)
+        url = servers.url.replace("//", "//app:pw@")
+        await exchange(f"{url}?sentinel_username=finder&sentinel_password=pw")
+
+
 @async_test
 async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
-    with RedisCluster("user app on >pw &* ~* +@all -@dangerous") as cluster:
+    with RedisCluster(f"{PERMISSIONS} +spublish +ssubscribe +cluster|slots") as cluster:
         urls = [server.url.replace("//", "//app:pw@") for server in cluster.servers]
         async with brokered(*urls):
             await until_all_use(cluster.primary, len(urls))
+
+
+@NIGHTLY
+@suspends
+@async_test
+async def test_nodes_leave_a_primary_that_is_cut_off_from_its_cluster():
+    with RedisCluster("cluster-allow-pubsubshard-when-down no") as cluster:
+        async with traffic(cluster.url, count=2) as (nodes, _):
+            for server in cluster.servers[1:]:
+                server.process.send_signal(signal.SIGSTOP)
+            await until_given_up(nodes)
+            for server in cluster.servers[1:]:
+                server.process.send_signal(signal.SIGCONT)
 
 
 async def until_given_up(nodes):

@@ -173,17 +173,12 @@ async def test_unusable_server_is_named(kind, settings, cause):
 
 
 @async_test
-async def test_nats_account_with_a_small_payload_is_refused(caplog):
+async def test_nats_account_with_a_small_payload_is_refused():
     account = "users: [{user: u, password: s3cr}], limits: {max_payload: 32768}"
     with Broker("nats", f"accounts {{A {{{account}}}}}") as broker:
-        try:
-            async with Node(broker=broker.url.replace("//", "//u:s3cr@")) as node:
-                assert not node.connected  # the server's reset has overtaken its error
-                await until(lambda: "cannot use" in caplog.text)
-                said = caplog.text
-        except ConfigError as error:
-            said = str(error)
-    assert "max_payload of this account" in said
+        for _ in range(5):  # in half of them, the server's reset overtakes its error
+            said = await rejection(broker.url.replace("//", "//u:s3cr@"))
+            assert "max_payload of this account" in said
 
 
 def test_empty_variable_warns(monkeypatch):

@@ -18,7 +18,7 @@ from tests.histories import records
 from tests.histories.damage import check_judge
 from tests.histories.driver import run_plan
 from tests.histories.judge import judge
-from tests.histories.plan import BROKER_FAULTS, MESH_FAULTS, SECONDS, TRANSPORTS, Plan, make_plan
+from tests.histories.plan import FAULTS, SECONDS, TRANSPORTS, Plan, make_plan
 from tests.support.network import isolate
 
 
@@ -94,7 +94,7 @@ def _seeds(text: str) -> list[int]:
 
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.histories", description=__doc__)
-    add, faults = parser.add_argument, sorted({*MESH_FAULTS, *BROKER_FAULTS})
+    add, faults = parser.add_argument, sorted(set().union(*FAULTS.values()))
     add("--seeds", type=_seeds, default=[1], help="such as 1-20 or 3,7")
     add("--transport", nargs="+", choices=TRANSPORTS, default=["mesh"])
     add("--jobs", type=int, default=1, help="runs at a time")
@@ -110,7 +110,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
         if not (directory / f"{records.DRIVER}.jsonl").exists():
             parser.error(f"RUN must be the directory of a kept run, got {str(directory)!r}")
     for transport in options.transport:
-        if wrong := {*options.faults} - {*(MESH_FAULTS if transport == "mesh" else BROKER_FAULTS)}:
+        if wrong := {*options.faults} - {*FAULTS[transport]}:
             parser.error(f"--faults must exist over {transport}, got {sorted(wrong)}")
     return options
 

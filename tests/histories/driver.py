@@ -19,7 +19,7 @@ from tests.chaos.mesh import Mesh, ProxiedProcess
 from tests.chaos.schedule import Step
 from tests.cluster.cluster import Gone, Process, until
 from tests.histories import records
-from tests.histories.plan import RESTART_MIN_S, Plan
+from tests.histories.plan import FAILOVERS, RESTART_MIN_S, Plan
 from tests.histories.settings import HOSTS, SCRIPTS, SETTLE_S, UPLINK
 
 PATIENCE_S: Final = 60.0
@@ -127,6 +127,9 @@ class _Driver:
             case "broker_pause" | "broker_restart":
                 async with self._broker_lock:
                     await self._break_broker(step)
+            case kind if kind in FAILOVERS and not self._broker_lock.locked():
+                async with self._broker_lock:
+                    await self._fail_over(step)
 
     async def _wait_until(self, at_s: float) -> None:
         await asyncio.sleep(self._began_at + at_s - time.monotonic())
@@ -178,6 +181,25 @@ class _Driver:
             await self._wait_until(step.at_s + step.lasting_s)
             await asyncio.to_thread(broker.start)
         self._record(records.Fault(step.kind, since))
+
+    async def _fail_over(self, step: Step) -> None:
+        """The fault ends with the promotion. The old primary returns, and may not know of that."""
+        setup = self._arena.broker
+        await asyncio.to_thread(setup.settle)
+        since, old = time.monotonic(), setup.primary
+        if step.kind == "primary_pause":
+            old.process.send_signal(signal.SIGSTOP)
+        else:
+            await asyncio.to_thread(
+                setup.fail_over if step.kind == "failover" else setup.kill_primary
+            )
+        await asyncio.to_thread(setup.wait_for_promotion)
+        self._record(records.Fault(step.kind, since))
+        await self._wait_until(step.at_s + step.lasting_s)
+        if step.kind == "primary_pause":
+            old.process.send_signal(signal.SIGCONT)
+        elif step.kind == "primary_kill":
+            await asyncio.to_thread(old.start)
 
     # ---------------------------------------------------------------- processes
 

@@ -10,7 +10,6 @@ from typing import Final
 from tests.chaos.schedule import Rules, Step, between
 from tests.histories.settings import HOSTS, RESUME_S, SCRIPTS, UPLINK
 
-TRANSPORTS: Final = ("mesh", "redis", "nats")
 SECONDS: Final = 45.0
 COMMON_FAULTS: Final = (
     *("pause", "kill", "drain", "reset", "cut", "split"),
@@ -18,6 +17,15 @@ COMMON_FAULTS: Final = (
 )
 MESH_FAULTS: Final = (*COMMON_FAULTS, "one_way", "seed_restart")
 BROKER_FAULTS: Final = (*COMMON_FAULTS, "broker_restart", "broker_pause")
+FAILOVERS: Final = ("failover", "primary_kill", "primary_pause")
+FAULTS: Final = {
+    "mesh": MESH_FAULTS,
+    "redis": BROKER_FAULTS,
+    "nats": BROKER_FAULTS,
+    "sentinel": (*COMMON_FAULTS, *FAILOVERS),
+    "cluster": (*COMMON_FAULTS, *FAILOVERS),
+}
+TRANSPORTS: Final = tuple(FAULTS)
 RESTART_MIN_S: Final = 1.5
 """Enough to load the next process, so that it starts on time."""
 
@@ -37,7 +45,7 @@ def make_plan(
     """Without `faults`, the seed chooses a few kinds, because faults can mask each other."""
     rng = Random(f"{transport} {seed}")
     is_mesh = transport == "mesh"
-    kinds = rng.sample(MESH_FAULTS if is_mesh else BROKER_FAULTS, rng.randint(2, 6))
+    kinds = rng.sample(FAULTS[transport], rng.randint(2, 6))
     planner = _Planner(rng, seed_hosts=HOSTS[: rng.choice([1, 1, 2, 3])] if is_mesh else ())
     spread_s = rng.choice([0, 0, 0.3, 2])
     planner.steps += [Step(rng.uniform(0, spread_s), "start", (host,), 0) for host in HOSTS]
@@ -49,6 +57,9 @@ def make_plan(
         lasting_s = rng.uniform(RESUME_S - 2, RESUME_S + 12) if is_long else rng.uniform(0.2, 9)
         planner.add_fault(rng.choice(faults or kinds), at_s, min(lasting_s, seconds - at_s))
         at_s += rng.choice([0.3, 2, 5, 10, 15])
+    if not faults and "failover" in FAULTS[transport]:  # each of their runs has one or two
+        for at_s in (rng.uniform(0, 12), rng.uniform(25, 40)):
+            planner.add_fault(rng.choice(FAILOVERS), at_s * seconds / SECONDS, rng.uniform(3, 8))
     steps = sorted(planner.steps, key=lambda step: step.at_s)
     return Plan(transport, seed, seconds, planner.seed_hosts, tuple(steps))
 
@@ -69,7 +80,7 @@ class _Planner:
         host, other = rng.sample(HOSTS, 2)
         script_at_s = at_s + rng.uniform(0, min(lasting_s, 3))
         match kind:
-            case "pause" | "broker_pause" | "broker_restart":
+            case _ if kind in ("pause", "broker_pause", "broker_restart", *FAILOVERS):
                 self.steps.append(Step(at_s, kind, (host,), lasting_s))
             case "reset":
                 self.steps.append(Step(at_s, kind, (host, other), 0))
@@ -91,7 +102,15 @@ class _Planner:
                 self.steps.append(Step(script_at_s, "flood", (other,), 0))
             case _:
                 raise ValueError(f"unknown fault {kind!r}")
-        if kind in ("pause", "cut", "one_way", "split", "broker_pause", "broker_restart"):
+        if kind in (
+            "pause",
+            "cut",
+            "one_way",
+            "split",
+            "broker_pause",
+            "broker_restart",
+            *FAILOVERS,
+        ):
             self.steps.append(Step(at_s + 0.1, "end_meetings", (other,), 0))
             self.steps.append(Step(at_s + lasting_s * 0.8, "end_meetings", (host,), 0))
         if rng.random() < 0.6:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.histories.plan import SECONDS, TRANSPORTS, make_plan
+from tests.histories.plan import FAULTS, SECONDS, TRANSPORTS, make_plan
 
 STEPS = {"start", "script", "pause", "kill", "drain", "reset", "cut", "flood", "end_meetings"}
 
@@ -14,6 +14,6 @@ def test_plans(transport: str) -> None:
     plans = [make_plan(transport, seed) for seed in range(1, 21)]
     assert plans == [make_plan(transport, seed) for seed in range(1, 21)]
     steps = [step for plan in plans for step in plan.steps]
-    broker_steps = set() if transport == "mesh" else {"broker_pause", "broker_restart"}
+    broker_steps = {*FAULTS[transport]} - {*FAULTS["mesh"]}
     assert {step.kind for step in steps} == STEPS | broker_steps
     assert max(step.at_s + step.lasting_s for step in steps) < SECONDS + 4

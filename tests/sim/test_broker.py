@@ -17,6 +17,8 @@ from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
 from tests.conftest import NIGHTLY, scaled
 
+THRIFTY = Config(probe_interval_s=5.0, gossip_interval_s=10.0)
+
 
 class Roomy(BrokerWorld):
     outbox_bytes_max = 2**20
@@ -82,6 +84,29 @@ def test_killed_processes_are_gone_within_a_second(seed):
         world.crash(i)
     world.run_for(0.8)
     assert [*map(len, world.views("room"))] == [11 - seed]
+
+
+@pytest.mark.parametrize("nodes", [2, 3, 12])
+@pytest.mark.parametrize(
+    ("config", "limit"), [(Config(), 5.0), (THRIFTY, 0.65)], ids=["", "thrifty"]
+)
+def test_idle_node_publishes_little(nodes, config, limit, monkeypatch):
+    """The limits leave room for the pings, which the simulator lacks."""
+    world, published = formed(nodes=nodes, config=config), []
+    world.run_for(30.0)
+    route = world.route
+    monkeypatch.setattr(world, "route", lambda *args: (published.append(1), route(*args)))
+    world.run_for(60.0)
+    assert len(published) / nodes / 60.0 < limit
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_missing_check_starts_the_suspicion_of_a_hung_node(seed):
+    world = formed(seed, 12)
+    world.run_for(15.0)
+    world.pause(0)
+    world.run_for(1.25)
+    assert any(x.engine.cluster.detector.suspects() for x in world.slots[1:])
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 1.5, 10.0])

@@ -30,6 +30,7 @@ class Broker:
         self.kind, self.host, self.port = kind, host, free_port()
         self.url = f"{kind}://{host}:{self.port}"
         self.settings = settings
+        self.uses_tls = "tls-port" in settings
         self._program = program or f"{kind}-server"
 
     def __enter__(self):

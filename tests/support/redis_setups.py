@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
@@ -13,13 +14,19 @@ from tests.support.ports import free_port
 redis = pytest.importorskip("redis")
 
 SERVICE = "main"
+_POLL_S = 0.05
+_RETRY_S = 6.0  # a Cluster gives a manual failover up after 5 s
 _QUICK_SYNC = "repl-diskless-sync-delay 0"
 _CLUSTER = "cluster-enabled yes\ncluster-node-timeout 2000"
 
 
 def command(server, *words, **login):
     """Return the unparsed answer of a server."""
-    connection = redis.Connection(host=server.host, port=server.port, protocol=2, **login)
+    options = {"host": server.host, "port": server.port, "protocol": 2, **login}
+    if server.uses_tls:
+        connection = redis.SSLConnection(ssl_cert_reqs="none", **options)
+    else:
+        connection = redis.Connection(**options)
     try:
         connection.send_command(*words)
         return connection.read_response()
@@ -32,10 +39,16 @@ def eventually(condition):
 
     def holds():
         with suppress(redis.RedisError):
-            return condition()
+            if condition():
+                return True
+        time.sleep(_POLL_S)
         return False
 
-    wait_until(holds, timeout=6 * WAIT_S)
+    wait_until(holds, timeout=9 * WAIT_S)
+
+
+def _is_primary(server, **login):
+    return command(server, "ROLE", **login)[0] == b"master"
 
 
 def _is_in_sync(replica, **login):
@@ -43,9 +56,9 @@ def _is_in_sync(replica, **login):
 
 
 @contextmanager
-def replicated(password=""):
+def replicated(password="", settings=""):
     """Yield a primary and its replica."""
-    settings = f'{_QUICK_SYNC}\nrequirepass "{password}"\nmasterauth "{password}"'
+    settings = f'{_QUICK_SYNC}\nrequirepass "{password}"\nmasterauth "{password}"\n{settings}'
     with (
         Broker("redis", settings) as primary,
         Broker("redis", f"{settings}\nreplicaof {primary.host} {primary.port}") as replica,
@@ -54,35 +67,69 @@ def replicated(password=""):
         yield primary, replica
 
 
-class WithSentinels:
+class _Failovers:
+    """`servers` are all processes. The methods wait for the set-up, and so belong in a thread."""
+
+    def __exit__(self, *_):
+        self._stack.close()
+
+    def log(self):
+        return "\n".join([f"port {each.port}\n{each.log()}" for each in self.servers])
+
+    def wait_for_promotion(self):
+        eventually(lambda: _is_primary(self.replica))
+
+    def settle(self):
+        """Wait until another failover is possible, and update `primary` and `replica`."""
+
+        def is_settled():
+            if not _is_primary(self.primary):
+                self.primary, self.replica = self.replica, self.primary
+            return _is_primary(self.primary) and _is_in_sync(self.replica) and self._agrees()
+
+        eventually(is_settled)
+
+
+class WithSentinels(_Failovers):
     """A primary, a replica and three Sentinels."""
 
-    def __init__(self, password="", sentinel_password=""):
+    def __init__(self, password="", sentinel_password="", settings=""):
         self._password, self._sentinel_login = password, {"password": sentinel_password or None}
+        self._settings = settings
 
     def __enter__(self):
         with ExitStack() as stack:
-            self.primary, self.replica = stack.enter_context(replicated(self._password))
+            pair = stack.enter_context(replicated(self._password, self._settings))
+            self.primary, self.replica = pair
             settings = [
                 f"sentinel monitor {SERVICE} {self.primary.host} {self.primary.port} 2",
                 f"sentinel down-after-milliseconds {SERVICE} 2000",
                 f"sentinel failover-timeout {SERVICE} 4000",
                 f'sentinel auth-pass {SERVICE} "{self._password}"' * bool(self._password),
                 f'requirepass "{self._sentinel_login["password"] or ""}"',
+                self._settings,
             ]
             self.sentinels = [
                 stack.enter_context(Broker("redis", "\n".join(settings))) for _ in range(3)
             ]
+            self.servers = [*pair, *self.sentinels]
             hosts = ",".join([f"{each.host}:{each.port}" for each in self.sentinels])
             self.url = f"redis+sentinel://{hosts}/0/{SERVICE}"
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(self, *_):
-        self._stack.close()
-
     def _ask(self, sentinel, verb):
         return command(sentinel, "SENTINEL", verb, SERVICE, **self._sentinel_login)
+
+    def _agrees(self):
+        def sees(sentinel, flags, server):
+            found = self._ask(sentinel, "MASTER" if flags == b"master" else "REPLICAS")
+            rows = [found] if flags == b"master" else found
+            fields = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
+            return [(x[b"flags"], int(x[b"port"])) for x in fields] == [(flags, server.port)]
+
+        roles = (b"master", self.primary), (b"slave", self.replica)
+        return all(sees(each, *role) for each in self.sentinels for role in roles)
 
     def fail_over(self):
         eventually(lambda: self._ask(self.sentinels[0], "FAILOVER"))
@@ -93,7 +140,7 @@ class WithSentinels:
         self.primary.kill()
 
 
-class RedisCluster:
+class RedisCluster(_Failovers):
     """Two primaries that only vote, and the one with the subjects' slot, which has a replica."""
 
     def __init__(self, settings=""):
@@ -123,11 +170,20 @@ class RedisCluster:
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(self, *_):
-        self._stack.close()
+    def _agrees(self):
+        return all(map(_is_ready, self.servers))
 
     def fail_over(self):
-        command(self.replica, "CLUSTER", "FAILOVER")
+        retry_at = 0.0
+
+        def is_promoted():
+            nonlocal retry_at
+            if not (is_done := _is_primary(self.replica)) and time.monotonic() >= retry_at:
+                retry_at = time.monotonic() + _RETRY_S
+                command(self.replica, "CLUSTER", "FAILOVER")
+            return is_done
+
+        eventually(is_promoted)
 
     def kill_primary(self):
         self.primary.kill()
@@ -143,5 +199,6 @@ class RedisCluster:
 
 
 def _is_ready(server):
-    has_replica = b"slave" in command(server, "CLUSTER", "NODES")
+    nodes = command(server, "CLUSTER", "NODES")
+    has_replica = b"slave" in nodes and b"fail" not in nodes
     return has_replica and b"cluster_state:ok" in command(server, "CLUSTER", "INFO")
