@@ -56,6 +56,14 @@ class Status:
         """Refuse all new work but replies and leaves. Requires the lock."""
         self.draining = self.sealed = self.refusing = True
 
+    def check_joining(self, *, outlives_drain: bool) -> None:
+        """Raise if a draining node refuses this client, or its join."""
+        if self.sealed or self.closing:
+            raise self.refusal()
+        if not outlives_drain:
+            advice = "accepted work can subscribe with outlives_drain=True"
+            raise ClosedError(f"{self.refusal()}; {advice}")
+
     def refusal(self) -> ClosedError:
         state = "closed" if self.closing else "draining"
         return ClosedError(f"node {self.name} is {state} and accepts no new work; nothing was done")

@@ -1,4 +1,4 @@
-"""Keeps each stream on the two keepers that rank highest for it, by rendezvous hashing.
+"""Keeps each stream on the two keepers that rank highest for it: see `placement.py`.
 
 The origin sends them its new entries. When a keeper or a holder comes or goes, every holder sends
 them what they lack. A holder drops its copy only after two keepers of higher rank have acknowledged
@@ -8,14 +8,16 @@ all of it, so the holders cannot all drop theirs. This runs in the thread of the
 from __future__ import annotations
 
 import asyncio
-from hashlib import blake2b
+from collections import OrderedDict
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from crdtpubsub import Address, ClosedError, QueueFullError, RemoteError, UnreachableError
 from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams.directory import KEEPERS, newest
-from crdtpubsub.streams.store import Log, Store, size_of
+from crdtpubsub.streams.placement import Keepers
+from crdtpubsub.streams.store import Block, Log, Store, size_of
 from crdtpubsub.system import monotonic
 
 logger: Final = child_log("streams")
@@ -43,28 +45,56 @@ class Offer(NamedTuple):
     end: str | None
     start: int
     payloads: list[bytes]
+    knows_hosts: bool = False  # release 0.3 lacks this field
+
+
+class Due:
+    """The logs that a keeper may lack.
+
+    Those with a writer come first, and take turns. The others are sent whole, one after the other,
+    so that an interrupted hand-over saves complete streams; the sole copies first.
+    """
+
+    def __init__(self) -> None:
+        self._queues: list[OrderedDict[Log, None]] = [OrderedDict() for _ in range(3)]
+
+    def add(self, log: Log, *, is_begun: bool) -> None:
+        chosen = self._queues[0 if log.has_writer else 1 + log.has_copy]
+        if log not in chosen:
+            self.discard(log)
+            chosen[log] = None
+        if is_begun and not log.has_writer:
+            chosen.move_to_end(log, last=False)
+
+    def discard(self, log: Log) -> None:
+        for queue in self._queues:
+            queue.pop(log, None)
+
+    def first(self) -> Log | None:
+        return next((next(iter(queue)) for queue in self._queues if queue), None)
 
 
 class Copies:
     def __init__(self, store: Store, tasks: asyncio.TaskGroup) -> None:
         self._store, self._tasks = store, tasks
-        self._due: dict[Address, dict[Log, None]] = {}  # each keeper here has a task
+        self._due: dict[Address, Due] = {}  # each keeper here has a task
         self._silent: set[Address] = set()
         self._throttle = Throttle()
         self._had_other_keepers = False
+        self._view = Keepers(())
 
     # ---------------------------------------------------------------- sending
 
-    async def review(self) -> None:
-        """Choose the keepers of all logs again, and check what they hold."""
-        self._had_other_keepers |= any(x.node != self._store.address.node for x in self._keepers())
-        for number, log in enumerate(self._store.snapshot(), 1):
+    async def review(self, logs: Iterable[Log] | None = None) -> None:
+        """Choose the keepers of these logs, or of all, again, and check what they hold."""
+        self._had_other_keepers |= any(x != self._store.address for x in self._keepers().hosts)
+        for number, log in enumerate(self._store.snapshot() if logs is None else logs, 1):
             log.targets, log.acked, log.refused, log.copied = None, {}, (), -1
             await self.plan(log)
             if number % 256 == 0:
                 await asyncio.sleep(0)
 
-    async def plan(self, log: Log) -> None:
+    async def plan(self, log: Log, begun_at: Address | None = None) -> None:
         """Queue `log` for the keepers that lack some of it, or drop it if it is a third copy."""
         store = self._store
         if log.dropped:
@@ -72,25 +102,34 @@ class Copies:
         with store.lock:
             progress, has_ended = log.progress, log.end is not None
         if log.targets is None or has_ended:
-            log.targets = self._ranking(log)[:COPIES]
-        lacking = [x for x in log.targets if log.acked.get(x, -1) < progress and x != store.address]
+            log.targets = self._keepers().ranking(log, self._silent)[:COPIES]
+        others = [x for x in log.targets if x != store.address]
+        lacking = [x for x in others if log.acked.get(x, -1) < progress]
+        if len(lacking) < len(others) or log.acked.keys() >= {*others}:
+            log.has_copy = len(lacking) < len(others)
         for keeper in lacking:
             if (due := self._due.get(keeper)) is None:
-                due = self._due[keeper] = {}
+                due = self._due[keeper] = Due()
                 self._tasks.create_task(self._send(keeper, due))
-            due[log] = None
+            due.add(log, is_begun=keeper == begun_at)
         if not lacking or (len(lacking) < len(log.targets) and self._silent.issuperset(lacking)):
             log.copied = progress
             log.bell.ring()
-        if not lacking and store.address not in (log.origin, *log.targets):
-            ranking = self._ranking(log)
-            if ranking[:COPIES] == log.targets and store.address in ranking:
-                await store.drop(log)
+        if not lacking and store.address not in (log.origin, *log.targets) and self._is_spare(log):
+            await store.drop(log)
 
-    def warn_of_last_copies(self) -> None:
+    def _is_spare(self, log: Log) -> bool:
+        keepers, here = self._keepers(), self._store.address
+        ranking = keepers.ranking(log, self._silent)
+        if ranking[:COPIES] != log.targets or here not in ranking:
+            return False
+        is_offered_again = here in keepers.ranking(log, self._silent, by_host=False)[:COPIES]
+        return not (log.is_from_old_release and is_offered_again)
+
+    def warn_of_last_copies(self, logs: Iterable[Log]) -> None:
         """Log the streams that no keeper took over, unless this has always been the only server."""
-        store, keepers = self._store, self._keepers()
-        last = [log for log in store.snapshot() if log.targets == [] and log.origin not in keepers]
+        store, keepers = self._store, self._keepers().hosts
+        last = [x for x in logs if x.targets == [] and x.origin not in keepers and not x.dropped]
         if last and self._had_other_keepers:
             logger.warning(
                 "%s: %d stream(s), such as %r, may be lost: the other nodes with Streams have "
@@ -100,21 +139,15 @@ class Copies:
                 last[0].channel,
             )
 
-    def _keepers(self) -> list[Address]:
-        by_node = {x.node: Address(x.node, x.id) for x in self._store.scope.members(KEEPERS)}
-        return [*by_node.values()]
+    def _keepers(self) -> Keepers:
+        if (members := self._store.scope.members(KEEPERS)) is not self._view.members:
+            self._view = Keepers(members)
+        return self._view
 
-    def _ranking(self, log: Log) -> list[Address]:
-        def rank(keeper: Address) -> tuple[bool, bool, bytes]:
-            score = blake2b(f"{log.epoch}{keeper.node}".encode(), digest_size=8).digest()
-            return keeper in self._silent, keeper.node == log.origin.node, score
-
-        return sorted({*self._keepers()} - {log.origin, *log.refused}, key=rank)
-
-    async def _send(self, keeper: Address, due: dict[Log, None]) -> None:
+    async def _send(self, keeper: Address, due: Due) -> None:
         """Send one batch at a time, so that nothing piles up for a slow keeper."""
         scope, answer_s = self._store.scope, ANSWER_S
-        while (due or keeper in self._silent) and keeper in self._keepers():
+        while (due.first() or keeper in self._silent) and keeper in self._keepers().hosts:
             with self._store.lock:
                 batch = self._take_batch(keeper, due)
             acks = [log.acked for log in batch]  # a review replaces them, and so voids the answers
@@ -123,31 +156,32 @@ class Copies:
                 reply = await scope.request(keeper, request, timeout=answer_s, max_age_s=answer_s)
             except NO_ANSWER:
                 answer_s = min(2 * answer_s, ANSWER_MAX_S)
-                due.update(dict.fromkeys(batch))
+                for log in reversed(batch):
+                    due.add(log, is_begun=True)
                 if keeper not in self._silent:
                     self._silent.add(keeper)
                     await self.review()
                 await asyncio.sleep(RETRY_S)
                 continue
-            for (log, offer), acked, progress in zip(batch.items(), acks, reply.data, strict=True):
+            answers = [*zip(batch.items(), acks, reply.data, strict=True)]
+            for (log, offer), acked, progress in reversed(answers):  # each goes to the front
                 if progress is None:
                     log.targets, log.refused = None, (*log.refused, keeper)
-                else:
-                    acked[keeper] = progress
-                if progress != offer.total or log.origin != self._store.address:
-                    await self.plan(log)  # otherwise newer entries wait for the next round
+                elif progress != acked.get(keeper):
+                    acked[keeper], log.block.progress_at = progress, monotonic()
+                if progress != offer.total or not log.has_writer or offer.end is not None:
+                    await self.plan(log, keeper)  # otherwise newer entries wait for the next round
             if keeper in self._silent:
                 self._silent.remove(keeper)
                 await self.review()
         self._silent.discard(keeper)
         del self._due[keeper]
 
-    def _take_batch(self, keeper: Address, due: dict[Log, None]) -> dict[Log, Offer]:
+    def _take_batch(self, keeper: Address, due: Due) -> dict[Log, Offer]:
         store, now = self._store, monotonic()
         batch: dict[Log, Offer] = {}
         room_bytes = store.page_bytes
-        while due:
-            log = next(iter(due))
+        while (log := due.first()) is not None:
             if not log.dropped and log.expires_at > now and keeper in (log.targets or ()):
                 count = log.count
                 start = max(log.acked.get(keeper, count), log.first)  # unknown: only ask
@@ -158,9 +192,9 @@ class Copies:
                 left_s = min(log.keep_s, log.expires_at - now)
                 batch[log] = Offer(
                     log.channel, log.epoch, str(log.origin), log.keep_s, left_s,
-                    log.size_bytes, log.first, count, log.end, start, page,
+                    log.size_bytes, log.first, count, log.end, start, page, knows_hosts=True,
                 )  # fmt: skip
-            del due[log]
+            due.discard(log)
         return batch
 
     # ---------------------------------------------------------------- receiving
@@ -168,15 +202,18 @@ class Copies:
     async def accept(self, row: list[Any], sent_at: float) -> int | None:
         """Merge an offer. Return the `progress` of this node's copy, or None to refuse it."""
         store, offer = self._store, Offer(*row[: len(Offer._fields)])
-        if store.closing:
+        if (block := store.keeper()) is None:
             return None
         log = store.logs.get(offer.channel)
         if log is not None and log.epoch != offer.epoch:
             log = None
         try:
-            if log is None and (log := await self._create(offer, sent_at)) is None:
+            if log is None and (log := await self._create(offer, sent_at, block)) is None:
                 return None
+            log.is_from_old_release |= not offer.knows_hosts
             with store.lock:
+                if log.block is store.leftovers and log.end is None and not log.dropped:
+                    log.move_to(block)
                 return None if log.dropped else self._merge(log, offer, sent_at)
         except ClosedError:
             return None
@@ -187,13 +224,14 @@ class Copies:
                 await store.drop(log)
             return None
 
-    async def _create(self, offer: Offer, sent_at: float) -> Log | None:
+    async def _create(self, offer: Offer, sent_at: float, block: Block) -> Log | None:
         store = self._store
         latest = newest(store.scope, offer.channel)
         if store.scope.node.draining or (latest and latest.epoch > offer.epoch):
             return None
-        self._check_room(offer.size_bytes)
-        log = Log(offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s)
+        with store.lock:
+            self._make_room(block, offer.size_bytes)
+        log = Log(offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s, block)
         log.expires_at = sent_at + offer.left_s
         return log if await store.add(log) else None
 
@@ -202,16 +240,16 @@ class Copies:
         if log.end is not None:
             return log.progress
         if offer.first > log.first:
-            store.used_bytes += log.update(offer.first, ())
+            log.update(offer.first, ())
         if (known := log.count - offer.start) >= 0 and (new := offer.payloads[known:]):
             if max(map(len, new)) > store.entry_bytes_max:
                 raise QueueFullError("an entry exceeds Config.payload_bytes_max of this node")
-            self._check_room(size_of(new))
-            store.used_bytes += log.update(0, new)
+            self._make_room(log.block, size_of(new))
+            log.update(0, new)
         log.expires_at = max(log.expires_at, sent_at + offer.left_s)
         if offer.end is not None and log.count == offer.total:
             log.end, log.expires_at = offer.end, sent_at + offer.left_s
         return log.progress
 
-    def _check_room(self, size_bytes: int) -> None:
-        self._store.check_room(size_bytes + int(self._store.max_bytes * (1 - SHARE)))
+    def _make_room(self, block: Block, size_bytes: int) -> None:
+        self._store.make_room(block, size_bytes + int(block.max_bytes * (1 - SHARE)))

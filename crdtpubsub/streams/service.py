@@ -1,12 +1,14 @@
-"""The thread of a `Streams`: it answers readers, sends copies, and drops expired streams.
+"""The streams of one node: a thread answers readers, sends copies, and drops expired streams.
 
-In a thread of its own, it does so while the application computes or blocks its event loop.
+In a thread of its own, it does so while the application computes or blocks its event loop. The
+first `Streams` block starts it, and it ends with the node.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -26,10 +28,11 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.waits import next_signal, wait_until
 from crdtpubsub.names import STREAMS_SCOPE
-from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams import directory
 from crdtpubsub.streams.copies import Copies, logger
-from crdtpubsub.streams.store import ENTRY_BYTES, Log, Store
+from crdtpubsub.streams.handover import Handover
+from crdtpubsub.streams.placement import host_of
+from crdtpubsub.streams.store import ENTRY_BYTES, Block, Log, Store
 from crdtpubsub.system import monotonic
 
 ROUND_S: Final = 0.05
@@ -40,7 +43,6 @@ writer does not fill the send buffers."""
 SWEEP_S: Final = 1.0
 REVIEW_SWEEPS: Final = 30
 DISCOVERY_S: Final = 5.0
-HANDOVER_S: Final = 5.0
 
 
 class _WeakBell(Bell):
@@ -50,37 +52,75 @@ class _WeakBell(Bell):
 class Service:
     """Any thread may use the public names."""
 
-    def __init__(self, node: Node, max_bytes: int, *, keep_copies: bool) -> None:
+    def __init__(self, node: Node) -> None:
         self.scope = node.scope(STREAMS_SCOPE)
-        self._client = self.scope.client()
-        self.store = Store(self.scope, self._client.address, max_bytes)
-        self._keep_copies = keep_copies
+        # A drain ends its membership among the keepers, and requests still reach its address.
+        self._client = self.scope._open_client(outlives_drain=node.draining)  # noqa: SLF001
+        self.store = Store(self.scope, self._client.address)
+        self.handover = Handover(self.store)
+        self.runtime = node._runtime  # noqa: SLF001  (the API has no hooks, and no dead peers)
         self._pid = os.getpid()
         self._changed: dict[Log, None] = {}
+        self._closed_blocks = deque[Block]()
         self._awaited = WeakValueDictionary[str, Bell]()
-        self._urgent = self._ended = False
+        self._urgent = self._ended = self._knows_members = False
         self._bell = Bell()
-        self._throttle = Throttle()
-        self._drain = node._runtime.drain  # noqa: SLF001  (the API has no such hook)
-        self._thread = thread(self._run, "crdtpubsub-streams")
 
-    async def start(self) -> None:
+    @classmethod
+    async def of(cls, node: Node) -> Service:
+        """Return the service of a node; start it if there is none."""
+        runtime = node._runtime  # noqa: SLF001
+        runtime.status.check()
+        service: Service | None = runtime.singletons.get(cls)
+        if service is None:
+            new = cls(node)
+            try:
+                service = runtime.singletons.setdefault(cls, new)
+                if service is new:
+                    runtime.drain.services.add(new._stop)
+                    thread(new._run, "crdtpubsub-streams").start()
+                else:  # another thread was faster
+                    await new._client.close()
+            except BaseException:
+                new._on_ended()
+                await new._client.close()  # ends the thread, if it runs
+                raise
+        assert service is not None
+        return service
+
+    async def open(self, block: Block) -> None:
+        with self.store.lock:
+            self.check(block)
+            self.store.blocks[block] = None
         try:
-            self._thread.start()
-            if self._keep_copies:
-                await self._client.join(directory.KEEPERS)
-            # This waits for the scope's members. `met` would also wait for all churn to stop.
-            await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
-            with suppress(TimeoutError):
-                await self.scope.synced(timeout=0.5)
+            if block.keeps_copies:
+                await self._join_keepers()
+            if block.keeps_copies or not self._knows_members:
+                # This waits for the scope's members. `met` would also wait for all churn to stop.
+                await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
+                with suppress(TimeoutError):
+                    await self.scope.synced(timeout=0.5)
+                self._knows_members = True
         except BaseException:
-            await self._client.close()  # ends the thread
+            self._begin_closing(block)
             raise
 
-    async def close(self) -> None:
+    async def close(self, block: Block) -> None:
         if not self.is_forked():
-            self._stop()
-            await wait_until(self._bell, lambda: self._ended)
+            self._begin_closing(block)
+            await wait_until(self._bell, lambda: block.handed_over or self._ended)
+
+    def _begin_closing(self, block: Block) -> None:
+        with self.store.lock:
+            if not block.closed:
+                self._closed_blocks.append(block)
+                block.closed = True
+        self._bell.ring()
+
+    async def _join_keepers(self) -> None:
+        if not self.scope.node.draining:
+            with suppress(ClosedError):  # the drain has just begun
+                await self._client.join(directory.KEEPERS, meta=host_of(self.scope.node.endpoint))
 
     def _stop(self) -> None:
         self.store.closing = True
@@ -89,16 +129,16 @@ class Service:
     def is_forked(self) -> bool:
         return os.getpid() != self._pid
 
-    def check(self) -> None:
+    def check(self, block: Block) -> None:
         if self.is_forked():
             raise ForkedError("this Streams was opened before os.fork; open one in each process")
-        if self.store.closing:
+        if block.closed or self.store.closing:
             raise ClosedError("this Streams, or its node, is closed")
 
     async def fetch(
         self, holder: Address, channel: str, epoch: str, start: int, timeout_s: float
     ) -> Any:
-        """Return the holder's `[start, payloads, total, end]`, or None if it lacks the stream."""
+        """Return the holder's page, as `_page` does."""
         if holder == self.store.address:
             return self._page(channel, epoch, start)
         ask = ["fetch", channel, epoch, start]
@@ -117,9 +157,9 @@ class Service:
             if log.dropped or log.end is not None:
                 return 0
             first, freed_bytes = log.excess(limit_bytes - size_bytes)
-            store.check_room(size_bytes - freed_bytes)
+            store.make_room(log.block, size_bytes - freed_bytes)
             was_idle, self._changed[log] = not self._changed, None
-            store.used_bytes += log.update(first, (payload,))
+            log.update(first, (payload,))
             log.live_bytes += size_bytes
             total, is_live = log.count, log.live_bytes <= LIVE_BYTES
         if is_live:
@@ -143,22 +183,6 @@ class Service:
             self._changed[log], self._urgent = None, True
         self._bell.ring()
 
-    async def wait_for_copies(self, log: Log, waited_s: float = 0.0) -> None:
-        timeout_s = HANDOVER_S - waited_s
-        try:
-            await wait_until(
-                log.bell, lambda: log.dropped or log.copied >= log.progress, timeout_s=timeout_s
-            )
-        except TimeoutError:
-            self._warn_of_loss(log, f"its copies were not complete after {HANDOVER_S:g} s")
-        if log.targets == [] and not self._keep_copies:  # a server may well be the only one
-            self._warn_of_loss(log, "no other node with Streams keeps a copy")
-
-    def _warn_of_loss(self, log: Log, cause: str) -> None:
-        if self._throttle.allows(cause):
-            text = "%s: %r may end with this process: %s"
-            logger.warning(text, self.scope.node.name, log.channel, cause)
-
     def _publish(self, log: Log, total: int, payloads: list[bytes], end: str | None) -> None:
         page = [total - len(payloads), payloads, total, end]
         try:
@@ -167,27 +191,33 @@ class Service:
             return  # readers fetch what they miss
 
     def _page(self, channel: str, epoch: str, start: int) -> list[object] | None:
+        """Return `[start, payloads, total, end, whether the writer may run]`; None if unknown."""
         with self.store.lock:
             if (log := self.store.logs.get(channel)) is None or log.epoch != epoch:
                 return None
-            if start < log.first:
-                return [log.first, [], log.count, log.end]
-            return [start, log.page(start, self.store.page_bytes), log.count, log.end]
+            payloads = [] if start < log.first else log.page(start, self.store.page_bytes)
+            page: list[object] = [max(start, log.first), payloads, log.count, log.end]
+        return [*page, bool(self.runtime.queries.may_return(log.origin.node))]
 
     # ---------------------------------------------------------------- in the thread
 
     def _run(self) -> None:
-        self._drain.services.add(self._stop)
         try:
             asyncio.run(self._serve())
         except* ClosedError:
             pass
-        except* Exception:  # noqa: BLE001  (all later calls raise `ClosedError`)
+        except* Exception:  # noqa: BLE001  (all later calls of its blocks raise `ClosedError`)
             logger.exception("%s: Streams has failed", self.scope.node.name)
         finally:
-            self._drain.services.discard(self._stop)
-            self.store.closing = self._ended = True
-            self._bell.ring()
+            self._on_ended()
+
+    def _on_ended(self) -> None:
+        singletons = self.runtime.singletons
+        if singletons.get(Service) is self and not self.scope.node.draining:
+            del singletons[Service]  # the next block starts anew
+        self.runtime.drain.services.discard(self._stop)
+        self.store.closing = self._ended = True
+        self._bell.ring()
 
     async def _serve(self) -> None:
         store = self.store
@@ -196,32 +226,40 @@ class Service:
                 self._copies = Copies(store, tasks)
                 for work in (self._answer, self._copy, self._sweep, self._keepers, self._holders):
                     tasks.create_task(work())
-                await wait_until(self._bell, lambda: store.closing)
-                await self._hand_over()
+                while not store.closing:
+                    await wait_until(self._bell, lambda: store.closing or bool(self._closed_blocks))
+                    while self._closed_blocks:
+                        tasks.create_task(self._retire(self._closed_blocks.popleft()))
+                with store.lock:
+                    blocks = [*store.blocks, store.leftovers]
+                await self._hand_over(blocks, are_keepers=True)
                 raise ClosedError  # ends the other tasks
         finally:
             store.closing = True
-            for log in store.snapshot():
+            for log in (*store.snapshot(), *store.evicted):
                 await store.drop(log)
 
-    async def _hand_over(self) -> None:
-        await self._client.leave(directory.KEEPERS)
-        logs, began_at = self.store.snapshot(), monotonic()
-        own = [log for log in logs if log.origin == self.store.address]
+    async def _retire(self, block: Block) -> None:
+        await self._hand_over([block], are_keepers=block.keeps_copies)
+        self.store.retire(block)
+        self._bell.ring()
+
+    async def _hand_over(self, blocks: list[Block], *, are_keepers: bool) -> None:
+        store = self.store
+        with store.lock:
+            logs = [log for block in blocks for log in block.logs]
+        own = [log for log in logs if log.origin == store.address]
         if failed := [log for log in own if self.finish(log, "its Streams was closed")]:
-            logger.warning(
-                "%s: Streams closed with %d open writer(s), such as %r, so their readers fail; "
-                "let the writers finish first. A worker does so by calling drain before it closes "
-                "Streams",
-                self.scope.node.name,
-                len(failed),
-                failed[0].channel,
-            )
-        await self._copies.review()
-        for log in logs:
-            await self.wait_for_copies(log, monotonic() - began_at)
-        if self._keep_copies:  # otherwise `wait_for_copies` has warned
-            self._copies.warn_of_last_copies()
+            self.handover.warn_of_open_writers(failed)
+        if is_leaving := are_keepers and store.keeper() is None:
+            await self._client.leave(directory.KEEPERS)
+            if store.keeper() is not None:  # another block has just begun
+                await self._join_keepers()
+            await self._copies.review(logs)
+        await self.handover.wait(logs, blocks)
+        if is_leaving:  # `wait` has warned of the logs of the other blocks
+            kept = [log for log in logs if log.block.keeps_copies or log.block is store.leftovers]
+            self._copies.warn_of_last_copies(kept)
 
     async def _answer(self) -> None:
         while True:
@@ -262,6 +300,8 @@ class Service:
     async def _sweep(self) -> None:
         for number in count(1):
             await asyncio.sleep(SWEEP_S)
+            while self.store.evicted:
+                await self.store.drop(self.store.evicted.pop())
             now = monotonic()
             for log in self.store.snapshot():
                 if log.end is None and self._is_idle(log, now) and self._has_writer(log):

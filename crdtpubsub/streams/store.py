@@ -1,4 +1,4 @@
-"""The entries that one node holds, within its memory limit."""
+"""The entries that one node holds, within the memory limits of its `Streams` blocks."""
 
 from __future__ import annotations
 
@@ -30,6 +30,19 @@ def size_of(payloads: Sequence[bytes]) -> int:
 
 
 @dataclass(slots=True, eq=False)
+class Block:
+    """The share of one `Streams` block in the store: what it has written, or taken as copies."""
+
+    max_bytes: int
+    keeps_copies: bool
+    logs: dict[Log, None] = field(default_factory=dict)
+    used_bytes: int = 0
+    closed: bool = False
+    handed_over: bool = False
+    progress_at: float = -inf  # when a keeper last acknowledged more of its logs
+
+
+@dataclass(slots=True, eq=False)
 class Log:
     """The entries `first` to `count - 1` of a stream. A position has one value on all nodes."""
 
@@ -37,6 +50,7 @@ class Log:
     epoch: str
     origin: Address
     keep_s: float
+    block: Block
     first: int = 0
     end: str | None = None  # None while open, '' if finished, or else the writer's error
     size_bytes: int = LOG_BYTES
@@ -44,11 +58,14 @@ class Log:
     listing: Client | None = None
     dropped: bool = False
     live_bytes: int = 0  # appended since the last round of copying
+    has_writer: bool = False  # it is open here, or its writer waits for the copies
 
     targets: list[Address] | None = None  # the keepers that should hold it
     acked: dict[Address, int] = field(default_factory=dict)  # the `progress` of each
     refused: tuple[Address, ...] = ()
     copied: int = -1  # the `progress` that is safe without this node
+    has_copy: bool = False  # another keeper had all of it, at the latest answers
+    is_from_old_release: bool = False  # a node that ignores hosts has offered it
     bell: Bell = field(default_factory=Bell)  # rings for `copied` and `dropped`
 
     # One buffer: an object for each token would triple the memory, and fragment the heap.
@@ -89,8 +106,8 @@ class Log:
             freed_bytes = self._size(self.first, first)
         return first, freed_bytes
 
-    def update(self, first: int, payloads: Sequence[bytes]) -> int:
-        """Drop the entries before `first`, append `payloads`, and return the growth in bytes."""
+    def update(self, first: int, payloads: Sequence[bytes]) -> None:
+        """Drop the entries before `first`, and append `payloads`."""
         if first > self.first:
             self.first, kept = first, min(first, self.count)
             # Not at each trim, since it copies the rest.
@@ -102,19 +119,35 @@ class Log:
         for payload in payloads:
             self._data[bounds[-1] - bounds[0] :] = payload  # also over an interrupted append
             bounds.append(bounds[-1] + len(payload))
-        before_bytes = self.size_bytes
-        self.size_bytes = LOG_BYTES + self._size(self.first, self.count)
-        return self.size_bytes - before_bytes
+        size_bytes = LOG_BYTES + self._size(self.first, self.count)
+        if not self.dropped:
+            self.block.used_bytes += size_bytes - self.size_bytes
+        self.size_bytes = size_bytes
+
+    def charge(self) -> None:
+        self.block.logs[self] = None
+        self.block.used_bytes += self.size_bytes
+
+    def refund(self) -> None:
+        del self.block.logs[self]
+        self.block.used_bytes -= self.size_bytes
+
+    def move_to(self, block: Block) -> None:
+        self.refund()
+        self.block = block
+        self.charge()
 
 
 class Store:
     """The latest log of each name. `lock` guards them, and is never held in a call of the node."""
 
-    def __init__(self, scope: Scope, address: Address, max_bytes: int) -> None:
-        self.scope, self.address, self.max_bytes = scope, address, max_bytes
+    def __init__(self, scope: Scope, address: Address) -> None:
+        self.scope, self.address = scope, address
         self.lock = RLock()
         self.logs: dict[str, Log] = {}  # by channel
-        self.used_bytes = 0
+        self.blocks: dict[Block, None] = {}  # those that have not handed over yet
+        self.leftovers = Block(0, keeps_copies=False, closed=True)  # the logs of ended blocks
+        self.evicted: list[Log] = []  # they are still listed
         self.closing = False
         self.entry_bytes_max = scope.node.config.payload_bytes_max - HEADER_BYTES
         self.page_bytes = min(PAGE_BYTES, self.entry_bytes_max)
@@ -123,29 +156,57 @@ class Store:
         with self.lock:
             return [*self.logs.values()]
 
-    def check_room(self, size_bytes: int) -> None:
-        if self.used_bytes + size_bytes > self.max_bytes:
+    def keeper(self) -> Block | None:
+        """Return the block that takes copies now."""
+        with self.lock:
+            blocks = () if self.closing else self.blocks
+            return next((x for x in blocks if x.keeps_copies and not x.closed), None)
+
+    def retire(self, block: Block) -> None:
+        with self.lock:
+            for log in [*block.logs]:
+                log.move_to(self.leftovers)
+            self.blocks.pop(block, None)
+            block.handed_over = True
+
+    def make_room(self, block: Block, size_bytes: int, *, but: Log | None = None) -> None:
+        """Evict leftovers that have a copy, or else raise `QueueFullError`. Requires the lock."""
+        excess_bytes = block.used_bytes + self.leftovers.used_bytes + size_bytes - block.max_bytes
+        if excess_bytes <= 0:
+            return
+        spare = []
+        for log in self.leftovers.logs:
+            if log.has_copy and log is not but:
+                spare.append(log)
+                if (excess_bytes := excess_bytes - log.size_bytes) <= 0:
+                    break
+        else:
             raise QueueFullError(
                 f"the streams of node {self.scope.node.name!r} have reached "
-                f"max_bytes={self.max_bytes}; raise it, or lower keep_s"
+                f"max_bytes={block.max_bytes}; raise it, or lower keep_s"
             )
+        self.evicted += spare
+        for log in spare:
+            self._remove(log)
 
     async def add(self, log: Log) -> bool:
         """Hold and list `log` in place of an earlier one. Return False if a rival has its name."""
         with self.lock:
-            if self.closing:
+            if self.closing or log.block.closed:
                 raise ClosedError("this Streams is closed")
             old = self.logs.get(log.channel)
             if old and (old.epoch > log.epoch or self._is_written_here(old, log)):
                 return False
-            self.check_room(LOG_BYTES - (old.size_bytes if old else 0))
+            freed_bytes = old.size_bytes if old and old.block in (log.block, self.leftovers) else 0
+            self.make_room(log.block, LOG_BYTES - freed_bytes, but=old)
             if old:
                 self._remove(old)
             self.logs[log.channel] = log
-            self.used_bytes += LOG_BYTES
-        with suppress(ClosedError):  # a draining node still writes, and the copies are listed
-            client_id = listing_id(log.epoch, self.address, log.origin)
-            log.listing = self.scope.client(client_id, max_pending=0)
+            log.charge()
+        log.listing = self.scope._open_client(  # noqa: SLF001  (`client` lacks this option)
+            listing_id(log.epoch, self.address, log.origin), max_pending=0, outlives_drain=True
+        )
+        with suppress(ClosedError):  # another thread has dropped `log`
             await log.listing.join(log.channel)
         for each in (old, log):  # another thread may have dropped `log` before it had a listing
             if each and each.dropped:
@@ -166,5 +227,5 @@ class Store:
         log.dropped = True
         if self.logs.get(log.channel) is log:
             del self.logs[log.channel]
-            self.used_bytes -= log.size_bytes
+            log.refund()
             log.update(log.count, ())  # a `Writer` may refer to it for long

@@ -24,7 +24,7 @@ from fastapi.responses import FileResponse
 from fastapi.staticfiles import StaticFiles
 from sse_starlette import EventSourceResponse, ServerSentEvent
 
-from crdtpubsub import Node
+from crdtpubsub import Node, PayloadError
 from crdtpubsub.asgi import node_lifespan
 from crdtpubsub.streams import StreamError, Streams
 from examples.answers.job import CODEC
@@ -68,12 +68,12 @@ async def stop(job: UUID) -> None:
 
 
 @app.get("/answers/{job}")
-async def answer(job: UUID, request: Request) -> EventSourceResponse:
+async def answer(job: UUID, request: Request, after: str = "") -> EventSourceResponse:
     streams: Streams = request.state.streams
-    after = request.headers.get("last-event-id")
+    after = request.headers.get("last-event-id", after)
 
     async def events() -> AsyncIterator[ServerSentEvent]:
-        yield ServerSentEvent(os.getpid(), event="worker", id=after, retry=500)
+        yield ServerSentEvent(os.getpid(), event="worker", id=after or None, retry=500)
         try:
             async for entry in streams.read(f"answer.{job}", after=after):
                 kind = type(entry.data).__name__.lower()
@@ -81,5 +81,7 @@ async def answer(job: UUID, request: Request) -> EventSourceResponse:
             yield ServerSentEvent("finished", event="end")
         except StreamError as error:
             yield ServerSentEvent(error.reason, event="end")
+        except PayloadError:
+            yield ServerSentEvent("undecodable", event="end")
 
     return EventSourceResponse(events())

@@ -43,11 +43,13 @@ function showIdle(text) {
 }
 
 // A reload reads from the start. After a broken connection, EventSource sends Last-Event-ID.
-function follow(path) {
-  const source = new EventSource(path)
-  const answer = make("p", { id: "answer" })
-  let stopped = false
-  const on = (event, handle) => source.addEventListener(event, ({ data }) => {
+const answer = make("p", { id: "answer" })
+let stopped = false
+
+function follow(path, after = "") {
+  const source = new EventSource(`${path}?after=${after}`)
+  const on = (event, handle) => source.addEventListener(event, ({ data, lastEventId }) => {
+    after = lastEventId || after
     handle(data)
     $("messages").scrollTop = $("messages").scrollHeight
   })
@@ -71,8 +73,14 @@ function follow(path) {
     showGone("Job")
     showIdle(stopped ? "Stopped." : ENDINGS[reason] ?? `This answer cannot be read: ${reason}.`)
   })
-  on("error", () => source.readyState === EventSource.CLOSED
-    ? showIdle("The server refused the request for this answer.") : showDisconnected())
+  source.onerror = async () => {
+    showDisconnected()
+    if (source.readyState !== EventSource.CLOSED) return // it reconnects by itself
+    const reply = await fetch(source.url).catch(() => null) // EventSource hides the status
+    reply?.body.cancel()
+    if (reply?.status >= 400 && reply.status < 500) showIdle("The server refused the request for this answer.")
+    else setTimeout(follow, 1000, path, after) // as after a proxy's 502
+  }
   $("stop").onclick = () => post(`${path}/stop`)
 }
 

@@ -53,7 +53,7 @@ def generate() -> Iterator[str]:
 def main(job: str, question: str) -> None:
     with (
         SyncNode.from_env(codec=CODEC) as node,
-        node.subscribe(f"stop.{job}") as stop,
+        node.subscribe(f"stop.{job}", outlives_drain=True) as stop,
         SyncStreams(node, keep_copies=False) as streams,
         streams.writer(f"answer.{job}") as answer,
     ):

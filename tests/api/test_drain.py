@@ -353,3 +353,40 @@ async def test_peers_stop_sending_to_a_draining_node_in_a_sharded_scope(monkeypa
             assert (await scope.publish("room", 1, confirm=WAIT_S)).members == 1
             tasks.create_task(work())
             await worker.drain(timeout=FOR_EVER_S)
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@async_test
+async def test_job_listens_during_a_drain(sharded: bool) -> None:
+    async with nodes(2) as (worker, web), worker.subscribe("jobs") as jobs:
+        here, there = (node.scope("site", sharded=sharded) for node in (worker, web))
+        early = await here.subscribe("stop", outlives_drain=True)
+        endless = asyncio.create_task(early.handle(lambda _: None))
+        await worker.publish("jobs", None)
+        async for _ in jobs:
+            await worker.drain(timeout=FOR_EVER_S, wait=False)
+            await until(lambda: not jobs.client.channels)
+            with pytest.raises(ClosedError, match="outlives_drain=True"):
+                here.subscribe("results")
+            async with here.subscribe("results", outlives_drain=True) as results:
+                await there.publish("results", 1)
+                assert (await results.get(timeout=WAIT_S)).data == 1
+            (await there.publish("stop", None, confirm=WAIT_S)).check()
+            busy = asyncio.create_task(
+                work_for_ever(await here.subscribe("x", outlives_drain=True))
+            )
+            await there.publish("x", None, confirm=WAIT_S)
+            unread = asyncio.create_task(there.request("x", None, timeout=FOR_EVER_S))
+            await asyncio.sleep(0)
+            await web.flush()
+        await endless
+        with pytest.raises(UnreachableError):
+            await unread
+        busy.cancel()
+        with pytest.raises(ConfigError, match="outlives_drain cannot"):
+            web.subscribe("jobs", queue="workers", outlives_drain=True)
+
+
+async def work_for_ever(messages) -> None:
+    async for _ in messages:
+        await asyncio.Event().wait()

@@ -7,31 +7,43 @@ import json
 import random
 import subprocess
 import sys
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from crdtpubsub.streams import StreamError, Streams, Writer, directory, reader, service, store
+from crdtpubsub import DrainError
+from crdtpubsub.streams import StreamError, Streams, Writer, directory, handover, reader, store
 from crdtpubsub.streams.service import Service
 from tests.streams.helpers import WAIT_S, held, new_node
 from tests.streams.planted import plant
 
 
 class Child:
-    def __init__(self, seed: int = 0, *, keeps: bool = True, bug: str = "") -> None:
+    def __init__(self, seed: int = 0, *, keeps: bool = True, bug: str = "", **options: Any) -> None:
+        """Its node, which has these `options`, starts at the first command."""
         self.keeps = keeps
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "tests.streams.child", json.dumps([seed, keeps, bug])],
+            [sys.executable, "-m", "tests.streams.child", json.dumps([seed, keeps, bug, options])],
             cwd=Path(__file__).parents[2],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
 
+    @cached_property
+    def node(self) -> str:
+        return self.process.stdout.readline().strip()
+
     def __call__(self, *command: object) -> Any:
+        assert self.node
         print(json.dumps(command), file=self.process.stdin, flush=True)
         return json.loads(self.process.stdout.readline())
 
-    def stop(self) -> None:
+    def begin_stopping(self, *, drains: bool) -> None:
+        print(json.dumps(["drain" if drains else "exit"]), file=self.process.stdin, flush=True)
+
+    def wait(self) -> None:
         self.process.communicate()
         assert self.process.returncode == 0
 
@@ -46,9 +58,6 @@ class Commands:
         self.writers: dict[str, Writer] = {}
         self.readers: list[dict[str, Any]] = []
         self.tasks: list[asyncio.Task[None]] = []
-
-    async def node(self) -> str:
-        return self.scope.node.id
 
     async def keepers(self) -> list[str]:
         return [member.node for member in self.scope.members(directory.KEEPERS)]
@@ -84,16 +93,21 @@ class Commands:
         error = ValueError() if how == "failed" else None
         await self.writers.pop(name).__aexit__(None, error, None)
 
-    async def read(self, name: str, after: str | None, timeout: float | None = None) -> int:
+    async def read(
+        self, name: str, after: str | None, timeout: float | None = None, step_s=None
+    ) -> int:
+        """With `step_s`, cancel the steps as a view does that sends heartbeats."""
         state = {"data": [], "cursor": after, "end": None}
 
         async def read() -> None:
+            entries = self.streams.read(name, after=after, timeout=timeout or WAIT_S / 2)
             try:
-                async for entry in self.streams.read(
-                    name, after=after, timeout=timeout or WAIT_S / 3
-                ):
-                    state["data"].append(entry.data)
-                    state["cursor"] = entry.id
+                while True:
+                    with suppress(TimeoutError):
+                        entry = await asyncio.wait_for(anext(entries), step_s)
+                        state["data"].append(entry.data)
+                        state["cursor"] = entry.id
+            except StopAsyncIteration:
                 state["end"] = "finished"
             except StreamError as error:
                 state["end"] = error.reason
@@ -106,21 +120,27 @@ class Commands:
         return self.readers[number]
 
 
-async def main(seed: int, keeps: bool, bug: str) -> None:
+async def main(seed: int, keeps: bool, bug: str, options: dict[str, Any]) -> None:
     if bug:
         plant(bug)
     rng, publish = random.Random(seed), Service._publish
     # Small pages and lost live messages make the rare paths common.
     store.PAGE_BYTES, reader.QUIET_S = 4096, 0.5
-    service.HANDOVER_S = 5 if bug else WAIT_S  # for a busy machine
+    handover.PATIENCE_S = 5 if bug else WAIT_S  # for a busy machine
     Service._publish = lambda *arguments: rng.random() < 0.1 or publish(*arguments)
-    async with new_node() as node, Streams(node, keep_copies=keeps, keep_s=3600) as streams:
+    node = new_node(**options)
+    print(node.id, flush=True)
+    line = await asyncio.to_thread(sys.stdin.readline)
+    async with node, Streams(node, keep_copies=keeps, keep_s=3600) as streams:
         commands = Commands(streams)
-        while line := await asyncio.to_thread(sys.stdin.readline):
-            name, *arguments = json.loads(line)
-            print(json.dumps(await getattr(commands, name)(*arguments)), flush=True)
+        while (command := json.loads(line or '["exit"]'))[0] not in ("exit", "drain"):
+            print(json.dumps(await getattr(commands, command[0])(*command[1:])), flush=True)
+            line = await asyncio.to_thread(sys.stdin.readline)
         for task in commands.tasks:
             task.cancel()
+        if command == ["drain"]:
+            with suppress(DrainError):  # a peer stops too
+                await node.drain(timeout=WAIT_S)
 
 
 if __name__ == "__main__":

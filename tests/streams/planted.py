@@ -13,10 +13,11 @@ BUGS = {
     "reader skips a gap": (Reader, "_accept", ">= 0:", ">= -99:"),
     "kill looks like the end": (
         Reader,
-        "_fetch",
+        "_give_up_if_due",
         'StreamError(self._name, "lost",',
         "StopAsyncIteration(",
     ),
+    "hidden writer counts as dead": (Reader, "_give_up_if_due", "and may_return", "and False"),
     "copy ends early": (Copies, "_merge", " and log.count == offer.total", ""),
     "copy forgets the failure": (Copies, "_merge", "= offer.end,", '= "",'),
     "only the writer copies": (Copies, "plan", "log.dropped:", "log.origin != store.address:"),

@@ -33,7 +33,7 @@ pytestmark = pytest.mark.net
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("crdtpubsub.streams.service.HANDOVER_S", WAIT_S)
+    monkeypatch.setattr("crdtpubsub.streams.handover.PATIENCE_S", WAIT_S)
 
 
 async def until(holds: Any) -> None:
@@ -85,7 +85,8 @@ async def test_failed_writer_is_reported_after_its_entries(error: BaseException)
 async def test_wrong_cursors(monkeypatch: pytest.MonkeyPatch) -> None:
     async with cluster(2) as (a, b):
         (old,) = await write(a, "s", [1])
-        for cursor in ("", "1", old + "\n", old[:-1] + "0", old + "9" * 5000, old[:-1] + "١"):
+        assert await outcome(b.read("s", after="")) == ([1], "finished")
+        for cursor in ("1", old + "\n", old[:-1] + "0", old + "9" * 5000, old[:-1] + "١"):
             with pytest.raises(StreamError, match="after must be"):
                 b.read("s", after=cursor)
         assert await outcome(b.read("s", after=old + "0")) == ([], "bad_cursor")
@@ -144,6 +145,8 @@ async def test_two_copies_outlive_the_writer_and_then_every_node() -> None:
             for keeper in keepers:
                 await meet(keeper, 5)
             await asyncio.gather(*[keeper.__aexit__() for keeper in keepers])
+            for keeper in keepers:
+                await keeper._node.close()
             await settled(guest)
             assert await outcome(guest.read("s")) == (items, "finished")
         assert held(guest) == {}
@@ -159,9 +162,11 @@ async def test_expiry_frees_everything_but_open_streams() -> None:
             await settled(b)
             assert await outcome(b.read("s", after=cursor, timeout=0)) == ([], "not_found")
             assert (await anext(b.read("open"))).data == 1  # and abandoned
-        for service in (a._service, b._service):
+        for service, block in ((x._service, x._block) for x in (a, b)):
             await until(lambda x=service: x.scope.channels() == (directory.KEEPERS,))
-            await until(lambda x=service: (x.store.used_bytes, x.scope.stats().clients) == (0, 1))
+            await until(
+                lambda x=service, y=block: (y.used_bytes, x.scope.stats().clients) == (0, 1)
+            )
 
 
 @async_test
@@ -184,7 +189,7 @@ async def test_slow_reader_holds_up_nobody_and_is_told_of_trimming() -> None:
             await anext(b.read("s"))
         rest = b.read("s", after=raised.value.cursor)
         assert await outcome(rest) == ([*range(6000, 9000)], "finished")
-        assert a._service.store.used_bytes == b._service.store.used_bytes == 67 * 3000 + 4096
+        assert a._block.used_bytes == b._block.used_bytes == 67 * 3000 + 4096
 
 
 @async_test
@@ -374,7 +379,7 @@ async def test_last_job_of_a_draining_worker_reads_live_streams() -> None:
         async for _ in jobs:
             await a._node.drain(timeout=WAIT_S, wait=False)
             late = asyncio.create_task(anext(reader))
-            await until(lambda: reader._source)  # it has caught up
+            await until(lambda: reader._listen_until)  # it has caught up
             await writer.append(1)
             assert (await late).data == 1
             await early

@@ -16,18 +16,19 @@ from tests.integrations.asgi.workers import workers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
 from tests.project.test_docs import save_programs
-from tests.streams.helpers import WAIT_S, cluster, meet
+from tests.streams.helpers import WAIT_S, cluster, meet, write
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
-PROJECT = """
+SETTINGS = 'SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]'
+PROJECT = f"""
 from celery import Celery
 import tasks
-SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "urls", ["*"]
+{SETTINGS}
 app = Celery(broker="filesystem://")
 app.conf.worker_enable_remote_control = False
-app.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue"}
+app.conf.broker_transport_options = dict(data_folder_in="queue", data_folder_out="queue")
 """
 
 
@@ -68,6 +69,10 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         rest = await get(two.port, "/jobs/7", cursor)
         assert values(rest, "data") == ['{"percent":2}', "finished"]
         assert values(await get(two.port, "/jobs/7", "nonsense"), "data") == ["bad_cursor"]
+        assert values(await get(two.port, f"/jobs/7?after={cursor}"), "id") == values(rest, "id")
+        async with cluster(1, keep_copies=False) as (job,):
+            await write(job, "job.8", [{"$type": "Progress", "percent": "many"}])
+        assert values(await get(two.port, "/jobs/8"), "data") == ["undecodable"]
 
 
 @async_test
@@ -125,6 +130,26 @@ async def test_browser_resumes_its_job_after_a_reload(tmp_path: Path) -> None:
             await writer.append({"$type": "Progress", "percent": 2})
             await evaluates(tab, "window.logged", lambda seen: seen == [1, 2])
         assert jobs.client.pending == 0
+
+
+@async_test
+async def test_django_view_sends_heartbeats(tmp_path: Path, monkeypatch) -> None:
+    save_programs("docs/guide/streams/django.md", tmp_path)
+    urls = tmp_path / "urls.py"
+    urls.write_text(urls.read_text().replace("HEARTBEAT_S = 15", "HEARTBEAT_S = 0.1"))
+    (tmp_path / "project.py").write_text(SETTINGS)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "project")
+    command, job = ("uvicorn", "asgi:application", "--lifespan", "on", "--port", "{port}"), uuid4()
+    async with (
+        workers(1, command, tmp_path) as (web,),
+        cluster(1, keep_copies=False) as (streams,),
+        aiohttp.request("GET", f"http://127.0.0.1:{web.port}/answers/{job}?after=") as reply,
+    ):
+        async with streams.writer(f"answer.{job}") as writer:
+            await writer.append("a")
+            await reply.content.readuntil(b'data: "a"\n\n: heartbeat\n\n')
+            await writer.append("b")
+        assert values(await reply.text(), "data") == ['"b"', "finished"]
 
 
 @pytest.mark.nightly

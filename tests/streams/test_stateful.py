@@ -1,10 +1,11 @@
-"""Random writers, readers, pauses, kills and restarts on real processes, compared with a model.
+"""Random writers, readers, pauses, partitions, kills and restarts, compared with a model.
 
 A seed gives one sequence of operations; how they interleave is up to the machine.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import signal
 import time
@@ -18,12 +19,13 @@ import pytest
 from tests.conftest import NIGHTLY, scaled
 from tests.streams.child import Child
 from tests.streams.helpers import WAIT_S
+from tests.streams.network import Proxies
 from tests.streams.planted import BUGS
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600)]
 
 RULES = {"open": 5, "append": 14, "end": 3, "read": 8, "rival": 2, "pause": 2, "resume": 2}
-RULES |= {"kill": 2, "restart": 2}
+RULES |= {"kill": 2, "restart": 1, "drain": 1, "stop_two_keepers": 1, "partition": 1}
 """How often each occurs in a round."""
 
 
@@ -57,6 +59,8 @@ class Reading:
 class Machine:
     def __init__(self, stack: ExitStack, seed: int, bug: str = "") -> None:
         self.stack, self.rng, self.bug = stack, random.Random(seed), bug
+        is_mesh = "CRDTPUBSUB_BROKER" not in os.environ
+        self.proxies = stack.enter_context(Proxies()) if is_mesh else None
         self.children = [self.start(keeps=n < 3) for n in range(4)]
         self.endings = cycle(["finished", "failed"])
         self.paused: Child | None = None
@@ -65,12 +69,13 @@ class Machine:
         self.meet()
 
     def start(self, *, keeps: bool) -> Child:
-        child = Child(self.rng.getrandbits(32), keeps=keeps, bug=self.bug)
+        start = self.proxies.start if self.proxies else Child
+        child = start(self.rng.getrandbits(32), keeps=keeps, bug=self.bug)
         self.stack.callback(child.kill)
         return child
 
     def meet(self) -> None:
-        keepers = {child("node") for child in self.children if child.keeps}
+        keepers = {child.node for child in self.children if child.keeps}
         until(lambda: all(keepers <= {*x("keepers")} for x in self.children), "discovery")
 
     def run(self, rounds: int) -> None:
@@ -140,22 +145,59 @@ class Machine:
         self.resume()
         child = self.rng.choice([self.running(), self.writable().writer])
         self.check_copies()
-        self.replace(child, "lost")
+        self.replace({child: "kill"})
 
     def restart(self) -> None:
         self.resume()
-        self.replace(self.running(), "failed")
+        self.replace({self.running(): "exit"})
 
-    def replace(self, child: Child, end: str) -> None:
-        moved = [(x, self.check(x)) for x in self.readings if x.child is child]
-        self.readings = [x for x in self.readings if x.child is not child]
+    def drain(self) -> None:
+        self.resume()
+        self.replace({self.writable().writer: "drain"})
+
+    def stop_two_keepers(self) -> None:
+        self.resume()
+        keepers = self.rng.sample([child for child in self.children if child.keeps], 2)
+        self.replace({child: self.rng.choice(["exit", "drain"]) for child in keepers})
+
+    def partition(self) -> None:
+        """Cut a writer off until it is hidden. Its readers wait for their timeouts."""
+        self.resume()
+        if self.proxies is None:
+            return
+        stream = self.writable()
+        writer = stream.writer
+        reader = self.rng.choice([child for child in self.children if child is not writer])
+        until(lambda: reader("sees_writer", stream.name), "the listing")
+        self.check_copies()
+        self.proxies.cut(writer)
+        stream.ids += writer("append", stream.name, len(stream.ids), len(stream.ids) + 30)
+        until(lambda: not reader("sees_writer", stream.name), "failure detection")
+        began_at, hasty = time.monotonic(), reader("read", stream.name, None, 6, 0.4)
+        until(lambda: reader("state", hasty)["end"], "the timeout")
+        assert (reader("state", hasty)["end"], time.monotonic() > began_at + 6) == ("lost", True)
+        self.proxies.heal()
+        self.meet()
+        self.check_copies()
+
+    def replace(self, endings: dict[Child, str]) -> None:
+        """End these processes together, and start their successors."""
+        moved = [(x, self.check(x)) for x in self.readings if x.child in endings]
+        self.readings = [x for x in self.readings if x.child not in endings]
         for stream in self.streams:
-            if stream.writer is child and stream.end is None:
-                stream.end = end
-                if end == "lost":
-                    child("flood", stream.name, len(stream.ids))
-        (child.kill if end == "lost" else child.stop)()
-        self.children[self.children.index(child)] = self.start(keeps=child.keeps)
+            if stream.writer in endings and stream.end is None:
+                stream.end = "lost" if endings[stream.writer] == "kill" else "failed"
+                if stream.end == "lost":
+                    stream.writer("flood", stream.name, len(stream.ids))
+        for child, ending in endings.items():
+            if ending != "kill":
+                child.begin_stopping(drains=ending == "drain")
+        for child, ending in endings.items():
+            (child.kill if ending == "kill" else child.wait)()
+            if self.proxies:
+                self.proxies.forget(child)
+        for child in endings:
+            self.children[self.children.index(child)] = self.start(keeps=child.keeps)
         for reading, state in moved:  # as a browser reconnects
             start = reading.start + len(state["data"])
             self.begin_reading(reading.stream, self.running(), start, state["cursor"])

@@ -2,11 +2,11 @@
 
 import random
 
-from crdtpubsub.streams.store import LOG_BYTES, Log, size_of
+from crdtpubsub.streams.store import LOG_BYTES, Block, Log, size_of
 
 
 def test_appends_trims_and_pages() -> None:
-    rng, log, model = random.Random(1), Log("", "", None, 1), {}
+    rng, log, model = random.Random(1), Log("", "", None, 1, Block(0, False)), {}
     first = count = 0
     for _ in range(2000):
         step = rng.choice([0, 1, 2]) if rng.random() < 0.98 else rng.randrange(200)
@@ -15,7 +15,8 @@ def test_appends_trims_and_pages() -> None:
         model = {at: x for at, x in model.items() if at >= first}
         model.update(enumerate(new, max(first, count)))
         count = max(first, count) + len(new)
-        assert log.size_bytes + log.update(first, new) == LOG_BYTES + size_of([*model.values()])
+        log.update(first, new)
+        assert log.size_bytes == LOG_BYTES + size_of([*model.values()])
         assert (log.first, log.count) == (first, count)
         assert len(log._data) <= log.size_bytes * 9 / 8
         start, limit = rng.randint(first, count + 1), rng.randrange(2000)

@@ -23,6 +23,7 @@ PACKAGES: Final = {
     "ip": "apt-get install iproute2",
     "nats-server": "apt-get install nats-server",
     "nft": "apt-get install nftables",
+    "nginx": "apt-get download nginx, dpkg -x it, and put its usr/sbin on PATH",
     "openssl": "apt-get install openssl",
     "redis-server": "apt-get install redis-server",
     "promtool": "apt-get download prometheus, dpkg -x it, and put its usr/bin on PATH",

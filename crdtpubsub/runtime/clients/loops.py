@@ -29,9 +29,9 @@ class ReadLoop:
 
     def is_busy(self) -> bool:
         """Return whether the loop has a current item, or queued ones. Requires the node's lock."""
-        if self.reader is None or self.calls_drain or not self.reader.is_running():
+        if self.reader is None or self.calls_drain or self.mailbox.outlives_drain:
             return False
-        return not self.waiting or len(self.mailbox) > 0
+        return self.reader.is_running() and (not self.waiting or len(self.mailbox) > 0)
 
 
 class ReadLoops:

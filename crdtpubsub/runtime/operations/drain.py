@@ -41,7 +41,7 @@ class Drain:
                 loop.calls_drain = True
 
     def leave_channels(self) -> Iterator[None]:
-        """Refuse new clients and joins, and end all memberships: one batch for each step."""
+        """Refuse new clients and joins, and end the memberships: one batch for each step."""
         core, status = self._core, self._core.status
         status.check()
         with core.lock:
@@ -50,9 +50,10 @@ class Drain:
             listings = [
                 (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
             ]
-        leaders = core.leader_jobs.stop()  # these leave when their jobs have ended
+            staying = {x.client for x in core.mailboxes.values() if x.outlives_drain}
+        staying |= core.leader_jobs.stop()  # these leave when their jobs have ended
         for scope, listing in listings:
-            rows = (row for row in listing if row[1] not in leaders)
+            rows = (row for row in listing if row[1] not in staying)
             while batch := list(islice(rows, core.config.slice_births)):
                 with contextlib.suppress(ClosedError):  # a scope that was closed meanwhile
                     core.submit(partial(self._depart, scope, batch), int, while_sealed=True)

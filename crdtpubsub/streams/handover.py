@@ -1,0 +1,54 @@
+"""Waits for the copies of streams: at the end of a writer, of a `Streams` block, and of a drain."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from crdtpubsub.concurrency.waits import next_signal
+from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.streams.copies import logger
+from crdtpubsub.streams.store import Block, Log, Store
+from crdtpubsub.system import monotonic
+
+PATIENCE_S: Final = 5.0
+
+
+class Handover:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._throttle = Throttle()
+
+    async def wait(self, logs: Sequence[Log], blocks: Sequence[Block] = ()) -> None:
+        """Wait `PATIENCE_S` for the copies, and longer while those of `blocks` make progress."""
+        began_at = monotonic()
+        for log in logs:
+            while not _is_safe(log):
+                progress_at = max([began_at, *[block.progress_at for block in blocks]])
+                if (left_s := progress_at + PATIENCE_S - monotonic()) <= 0:
+                    self._warn(
+                        log, f"its copies were not complete after a wait of {PATIENCE_S:g} s"
+                    )
+                    break
+                await next_signal(log.bell, lambda: _is_safe(log), left_s)  # noqa: B023
+            is_server = log.block.keeps_copies or self._store.keeper()  # it may be the only one
+            if log.targets == [] and not (is_server or log.block is self._store.leftovers):
+                self._warn(log, "no other node with Streams keeps a copy")
+
+    def warn_of_open_writers(self, logs: Sequence[Log]) -> None:
+        logger.warning(
+            "%s: Streams closed with %d open writer(s), such as %r, so their readers fail; let the "
+            "writers finish first. A worker does so by calling drain before it closes Streams",
+            self._store.scope.node.name,
+            len(logs),
+            logs[0].channel,
+        )
+
+    def _warn(self, log: Log, cause: str) -> None:
+        if self._throttle.allows(cause):
+            text = "%s: %r may end with this process: %s"
+            logger.warning(text, self._store.scope.node.name, log.channel, cause)
+
+
+def _is_safe(log: Log) -> bool:
+    return log.dropped or log.copied >= log.progress

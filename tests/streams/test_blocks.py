@@ -1,0 +1,166 @@
+"""Several `Streams` blocks on one node, hand-overs, and the choice of keepers."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import aclosing, closing
+from itertools import cycle
+
+import pytest
+
+from crdtpubsub import ClosedError, QueueFullError, SyncNode
+from crdtpubsub.streams import StreamError, Streams, SyncStreams, handover, service
+from crdtpubsub.streams.copies import Copies, Due
+from crdtpubsub.streams.store import Log
+from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
+from tests.streams.test_api import _patient, until  # noqa: F401  (an automatic fixture)
+from tests.support.coroutines import async_test
+
+pytestmark = pytest.mark.net
+
+
+async def task(node, name, items, **options):
+    async with Streams(node, keep_copies=False, **options) as streams:
+        await write(streams, name, items)
+    return streams
+
+
+@async_test
+async def test_streams_of_ended_blocks_survive_the_restart_of_all_keepers():
+    async with new_node() as worker:
+        async with cluster(2):
+            tasks = [await task(worker, f"s{n}", [n]) for n in range(3)]
+        assert len({x._service for x in tasks}) == 1
+        with pytest.raises(ClosedError):
+            tasks[0].read("s0")
+        async with cluster(1) as (web,):
+            await until(lambda: held(web) == {"s0": 2, "s1": 2, "s2": 2})
+            await worker.close()
+            assert await outcome(web.read("s1")) == ([1], "finished")
+
+
+def test_concurrent_blocks_share_one_thread():
+    def run(number):
+        barrier.wait()
+        with SyncStreams(node, keep_copies=False) as streams, streams.writer(f"s{number}"):
+            services.add(streams._streams._service)
+
+    with new_node(SyncNode) as node:
+        barrier, services = threading.Barrier(8), set()
+        threads = [threading.Thread(target=run, args=(n,)) for n in range(8)]
+        [x.start() for x in threads], [x.join() for x in threads]
+        (only,) = services
+        assert (len(only.store.logs), only.scope.stats().clients) == (8, 9)
+
+
+@async_test
+async def test_end_of_a_block_affects_no_other_block():
+    async with cluster(1) as (server,), server.writer("stays") as stays:
+        async with Streams(server._node) as other:
+            await other.writer("fails").__aenter__()
+            waiting = asyncio.create_task(outcome(other.read("stays", timeout=None)))
+            with pytest.raises(StreamError, match="has a writer"):
+                await write(other, "stays", [])
+        with pytest.raises(ClosedError):
+            await waiting
+        await stays.append(1)
+        assert await outcome(server.read("fails")) == ([], "failed")
+        assert server._service.scope.count("keepers") == 1
+
+
+@async_test
+async def test_leftovers_with_a_copy_make_room_and_sole_copies_do_not():
+    entry, options = [bytes(10_000)], {"max_bytes": 40_000}
+    async with new_node() as worker:
+        async with cluster(1) as (web,):
+            for number in range(6):
+                last = await task(worker, f"s{number}", entry, **options)
+            assert (len(held(web)), [*held(last)]) == (6, ["s4", "s5"])
+            await until(lambda: last._service.scope.stats().clients == 3)
+        await until(lambda: not any(log.has_copy for log in last._service.store.snapshot()))
+        with pytest.raises(QueueFullError, match="max_bytes=40000"):
+            await task(worker, "more", entry, **options)
+        assert held(last).items() >= {"s4": 2, "s5": 2}.items()
+
+
+@async_test
+async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(monkeypatch):
+    accept, completed = Copies.accept, []
+
+    async def slowly(self, row, sent_at):
+        await asyncio.sleep(0.15 * bool(row[10]))
+        completed.extend(row[:1] * bool(row[10]))
+        return await accept(self, row, sent_at)
+
+    monkeypatch.setattr(Copies, "accept", slowly)
+    async with cluster(1) as (old,):
+        for name in "abcdef":
+            await write(old, name, [bytes(200_000)] * 4)
+        monkeypatch.setattr(handover, "PATIENCE_S", 2.5)
+        async with cluster(1) as (new,):
+            await meet(old, 2)
+            await old._node.drain(timeout=WAIT_S)
+            assert held(new) == dict.fromkeys("abcdef", 5)
+    assert completed == sorted(completed)
+
+
+def test_keeper_gets_open_streams_in_turn_and_then_the_sole_copies():
+    logs = {name: Log(name, "", None, 1, None) for name in ("copied", "x", "y", "open", "live")}
+    logs["copied"].has_copy = logs["open"].has_writer = logs["live"].has_writer = True
+    due, order = Due(), []
+    for log in logs.values():
+        due.add(log, is_begun=False)
+    while log := due.first():
+        due.discard(log)
+        if log.channel not in order:  # each has two pages
+            due.add(log, is_begun=True)
+        order.append(log.channel)
+    assert order == ["open", "live", "open", "live", "x", "x", "y", "y", "copied", "copied"]
+
+
+@async_test
+async def test_copies_are_on_different_hosts(monkeypatch):
+    hosts = cycle("aaab")
+    monkeypatch.setattr(service, "host_of", lambda _: next(hosts))
+    async with cluster(4) as keepers, cluster(1, keep_copies=False) as (job,):
+        await meet(job, 4)
+        for number in range(20):
+            await write(job, f"s{number}", [number])
+        await until(lambda: [sum(len(held(x)) for x in keepers), len(held(keepers[3]))] == [40, 20])
+
+
+@async_test
+async def test_draining_job_keeps_its_name_and_can_open_a_block():
+    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
+        await a._node.publish("jobs", None)
+        async for _ in jobs:
+            async with a.writer("s"):
+                await a._node.drain(timeout=WAIT_S, wait=False)
+                await until(lambda: b._service.scope.count("keepers") == 1)
+                with pytest.raises(StreamError, match="has a writer"):
+                    await write(b, "s", [])
+            await task(a._node, "later", [1])
+        assert await outcome(b.read("later")) == ([1], "finished")
+
+
+@async_test
+async def test_closed_reader_never_looks_finished():
+    async with cluster(2) as (a, b), a.writer("s") as writer:
+        await writer.append(1)
+        async with aclosing(b.read("s")) as entries:
+            await anext(entries)
+            waiting = asyncio.create_task(anext(entries))
+            await until(lambda: entries._listen_until)
+        for step in (waiting, anext(entries)):
+            with pytest.raises(ClosedError):
+                await step
+        await until(lambda: b._service.scope.stats().clients == 2)
+
+
+def test_blocking_reader_can_be_closed():
+    with new_node(SyncNode) as node, SyncStreams(node) as streams:
+        with closing(streams.read("s")) as entries:
+            pass
+        with pytest.raises(ClosedError):
+            next(entries)
