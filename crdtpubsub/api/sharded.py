@@ -243,15 +243,15 @@ class ShardedScope(Scope):
 
     # ---------------------------------------------------------------- messages
 
-    def client(self, id: str | None = None, *, replace: bool = False, **options: Any) -> Client:
-        """See `Node.client`; clients of other nodes cannot be replaced."""
+    def _open_client(self, *args: Any, replace: bool = False, **options: Any) -> Client:
+        """Clients of other nodes cannot be replaced."""
         check_flag("replace", replace)
         if replace:
             raise ConfigError(
                 f"replace must be False because scope {self._scope_name!r} is sharded: this node "
                 "does not know the clients of other nodes"
             )
-        return super().client(id, **options)
+        return super()._open_client(*args, **options)
 
     async def publish(
         self,

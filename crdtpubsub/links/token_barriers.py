@@ -50,6 +50,8 @@ class TokenBarriers:
         """Put a barrier before the next message for all other nodes of the token's scope."""
         cluster, queues, scope = self._engine.cluster, self._queues, token.scope
         queues.seal()
+        if cluster.clock.recent_pause_s > cluster.config.suspicion_min_s(1):
+            confirmed = ()  # they may have hidden this node since, and its members with it
         for node_id, peer in sorted(cluster.peers.items()):
             if scope in peer.info.scopes and node_id not in confirmed and queues.reaches(node_id):
                 self._owe(node_id, token)

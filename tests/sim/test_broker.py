@@ -120,6 +120,16 @@ def test_first_message_reaches_all_even_if_they_are_paused(pause_s):
     assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
 
 
+def test_first_message_reaches_a_node_that_is_still_reconnecting():
+    world = formed()
+    world.outage(0.0)
+    world.evict(0, 2.0)
+    world.run_for(0.5)
+    world.publish(world.add_node(), "room", b"first")
+    world.run_for(4.0)
+    assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_direct_message_between_starting_nodes_arrives_or_is_reported(seed):
     world = BrokerWorld(seed, 4, weather=Weather.draw(Random(seed)))

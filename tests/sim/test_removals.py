@@ -348,3 +348,20 @@ PLANTED = [
 )
 def test_random_worlds_detect_a_planted_bug(plant, first, pattern):
     find_planted_bug(plant, first, pattern, Moderation)
+
+
+def test_confirmations_from_before_a_pause_do_not_release_a_message():
+    world = room()
+    writer, listed = world.slots[THIRD], []
+    world.slots[OWNER].on_delivery = lambda _: listed.append(world.members(OWNER, "users"))
+    world.join(THIRD, "users", "bob")
+    token = writer.engine.seen_tokens.token("default")
+    world.run_for(0.1)
+    world.pause(THIRD)
+    world.run_for(12.0)
+    writer.paused = False  # a caller's thread runs before the I/O thread
+    writer.feed(lambda _: writer.dispatcher.barriers.add(token, [x.node for x in world.slots]))
+    writer.publish(Outgoing("default", "room", b"hi"))
+    writer.resume(frames_first=True)
+    world.run_for(2.0)
+    assert listed == [{"bob@2"}]

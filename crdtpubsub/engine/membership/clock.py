@@ -65,6 +65,12 @@ class LocalClock:
         """Whether a tick is overdue."""
         return self.monotonic > self.stops_at
 
+    @property
+    def recent_pause_s(self) -> float:
+        """The length of a pause that has just ended, whether or not a tick has noticed it."""
+        noticed_s = self.paused_s if self.monotonic < self.backlog_until else 0.0
+        return max(noticed_s, self.monotonic - self.stops_at)
+
     def delay_s(self, monotonic: float) -> float:
         """Return the longest delay of the recent ticks, and of one that is overdue."""
         return max(monotonic - self.pulse_at, *self._delays_s)

@@ -86,6 +86,7 @@ def _has_cause(miss: Miss, outages: Outages) -> bool:
         timed_out
         or miss.subscription.opened.is_slow
         or outages.may_lose(publisher, subscriber, call.at)
+        or (call.called.token and outages.may_lose(publisher, subscriber, call.ended_at))
         or _may_have_skipped(miss, outages)
         or was_hidden_at_start(subscriber, publisher, call.at, outages)
     )

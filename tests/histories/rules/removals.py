@@ -151,10 +151,10 @@ def _must_find(member: Membership, history: History, outages: Outages) -> bool:
         return True
     if is_sharded(member.channel):
         return False
-    # `del_channel` cannot warn of a node that neither the remover nor its peers have heard of.
+    # A removal cannot warn of a node that neither the remover nor its peers have heard of.
     peers = [x for x in history.processes.values() if remover.has_discovered(x, removal.ended_at)]
     is_unheard_of = peers and not any(peer.has_discovered(owner, removal.at) for peer in peers)
-    return bool(removal.called.node_ids) or not is_unheard_of
+    return not is_unheard_of
 
 
 def _is_exit_due(member: Membership, history: History, outages: Outages) -> bool:

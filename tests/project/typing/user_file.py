@@ -506,5 +506,5 @@ async def resumable_streams(node: Node, blocking: SyncNode, error: StreamError) 
             assert_type(entry.id, str)
     with SyncStreams(blocking, keep_copies=False) as twin, twin.writer("answer") as other:
         assert_type(other, SyncWriter)
-        assert_type([*twin.read("answer", after=other.append(1))], list[Entry])
+        assert_type(list(twin.read("answer", after=other.append(1))), list[Entry])
     assert_type(error.cursor, str | None)
