@@ -17,14 +17,12 @@ from crdtpubsub.runtime.reports.logs import child_log
 from crdtpubsub.runtime.reports.throttle import Throttle
 from crdtpubsub.streams.directory import KEEPERS, newest
 from crdtpubsub.streams.placement import Keepers
-from crdtpubsub.streams.store import Block, Log, Store, size_of
+from crdtpubsub.streams.store import SHARE, Block, Log, Store, size_of
 from crdtpubsub.system import monotonic
 
 logger: Final = child_log("streams")
 
 COPIES: Final = 2
-SHARE: Final = 0.75
-"""A node accepts copies up to this share of `max_bytes`. The rest is for its own writers."""
 ANSWER_S: Final = 2.0
 ANSWER_MAX_S: Final = 30.0
 RETRY_S: Final = 0.2
@@ -80,14 +78,14 @@ class Copies:
         self._due: dict[Address, Due] = {}  # each keeper here has a task
         self._silent: set[Address] = set()
         self._throttle = Throttle()
-        self._had_other_keepers = False
+        self.had_other_keepers = False
         self._view = Keepers(())
 
     # ---------------------------------------------------------------- sending
 
     async def review(self, logs: Iterable[Log] | None = None) -> None:
         """Choose the keepers of these logs, or of all, again, and check what they hold."""
-        self._had_other_keepers |= any(x != self._store.address for x in self._keepers().hosts)
+        self.had_other_keepers |= any(x != self._store.address for x in self._keepers().hosts)
         for number, log in enumerate(self._store.snapshot() if logs is None else logs, 1):
             log.targets, log.acked, log.refused, log.copied = None, {}, (), -1
             await self.plan(log)
@@ -130,7 +128,7 @@ class Copies:
         """Log the streams that no keeper took over, unless this has always been the only server."""
         store, keepers = self._store, self._keepers().hosts
         last = [x for x in logs if x.targets == [] and x.origin not in keepers and not x.dropped]
-        if last and self._had_other_keepers:
+        if last and self.had_other_keepers:
             logger.warning(
                 "%s: %d stream(s), such as %r, may be lost: the other nodes with Streams have "
                 "stopped or are full. Keep one running during a restart",
@@ -212,8 +210,6 @@ class Copies:
                 return None
             log.is_from_old_release |= not offer.knows_hosts
             with store.lock:
-                if log.block is store.leftovers and log.end is None and not log.dropped:
-                    log.move_to(block)
                 return None if log.dropped else self._merge(log, offer, sent_at)
         except ClosedError:
             return None

@@ -44,6 +44,18 @@ class Handover:
             logs[0].channel,
         )
 
+    def warn_of_sole_leftovers(self) -> None:
+        """A node that closes hands nothing over, whereas `drain` and the end of a block do."""
+        with self._store.lock:
+            leftovers = [*self._store.leftovers.logs]
+        if sole := [log for log in leftovers if not log.has_copy]:
+            logger.warning(
+                "%s: %d stream(s), such as %r, end with this node, because no other has a copy",
+                self._store.scope.node.name,
+                len(sole),
+                sole[0].channel,
+            )
+
     def _warn(self, log: Log, cause: str) -> None:
         if self._throttle.allows(cause):
             text = "%s: %r may end with this process: %s"

@@ -91,7 +91,7 @@ class Service:
     async def open(self, block: Block) -> None:
         with self.store.lock:
             self.check(block)
-            self.store.blocks[block] = None
+            self.store.open(block)
         try:
             if block.keeps_copies:
                 await self._join_keepers()
@@ -220,41 +220,49 @@ class Service:
         self._bell.ring()
 
     async def _serve(self) -> None:
-        store = self.store
+        store, tasks = self.store, asyncio.TaskGroup()
+        self._copies = Copies(store, tasks)
         try:
-            async with self._client, asyncio.TaskGroup() as tasks:
-                self._copies = Copies(store, tasks)
+            async with self._client, tasks:
                 for work in (self._answer, self._copy, self._sweep, self._keepers, self._holders):
                     tasks.create_task(work())
-                while not store.closing:
-                    await wait_until(self._bell, lambda: store.closing or bool(self._closed_blocks))
-                    while self._closed_blocks:
-                        tasks.create_task(self._retire(self._closed_blocks.popleft()))
+                await self._retire_blocks_until_closing(tasks)
                 with store.lock:
-                    blocks = [*store.blocks, store.leftovers]
+                    blocks = [*store.blocks]
                 await self._hand_over(blocks, are_keepers=True)
                 raise ClosedError  # ends the other tasks
         finally:
+            if not store.closing and self._copies.had_other_keepers:
+                self.handover.warn_of_sole_leftovers()
             store.closing = True
             for log in (*store.snapshot(), *store.evicted):
                 await store.drop(log)
 
+    async def _retire_blocks_until_closing(self, tasks: asyncio.TaskGroup) -> None:
+        while not self.store.closing:
+            await wait_until(self._bell, lambda: self.store.closing or bool(self._closed_blocks))
+            while self._closed_blocks:
+                tasks.create_task(self._retire(self._closed_blocks.popleft()))
+
     async def _retire(self, block: Block) -> None:
         await self._hand_over([block], are_keepers=block.keeps_copies)
-        self.store.retire(block)
+        await self.store.retire(block)
         self._bell.ring()
 
     async def _hand_over(self, blocks: list[Block], *, are_keepers: bool) -> None:
         store = self.store
         with store.lock:
+            if is_leaving := are_keepers and store.keeper() is None:  # the process may end next
+                blocks = [*{*blocks, *(x for x in store.blocks if x.closed), store.leftovers}]
             logs = [log for block in blocks for log in block.logs]
         own = [log for log in logs if log.origin == store.address]
         if failed := [log for log in own if self.finish(log, "its Streams was closed")]:
             self.handover.warn_of_open_writers(failed)
-        if is_leaving := are_keepers and store.keeper() is None:
+        if is_leaving:
             await self._client.leave(directory.KEEPERS)
             if store.keeper() is not None:  # another block has just begun
                 await self._join_keepers()
+        if are_keepers:
             await self._copies.review(logs)
         await self.handover.wait(logs, blocks)
         if is_leaving:  # `wait` has warned of the logs of the other blocks

@@ -172,12 +172,13 @@ async def test_unusable_server_is_named(kind, settings, cause):
         assert cause in await rejection(broker.url)
 
 
+@pytest.mark.parametrize("login", ["u:s3cr@", ""])
 @async_test
-async def test_nats_account_with_a_small_payload_is_refused():
+async def test_nats_account_with_a_small_payload_is_refused(login):
     account = "users: [{user: u, password: s3cr}], limits: {max_payload: 32768}"
-    with Broker("nats", f"accounts {{A {{{account}}}}}") as broker:
+    with Broker("nats", f"accounts {{A {{{account}}}}}\nno_auth_user: u") as broker:
         for _ in range(5):  # in half of them, the server's reset overtakes its error
-            said = await rejection(broker.url.replace("//", "//u:s3cr@"))
+            said = await rejection(broker.url.replace("//", f"//{login}"))
             assert "max_payload of this account" in said
 
 

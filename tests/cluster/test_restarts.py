@@ -31,11 +31,11 @@ async def test_restart_at_the_same_address() -> None:
         receipt = await a.ask("publish", channel="room", data="nobody but the reader")
         assert (receipt["members"], receipt["owners"][a.id]) == (1, "delivered")
         assert before not in receipt["owners"]  # its successor may get it on a guess
+        await cluster.meshed(a, b, c)
         await a.ask("flush")  # or it could get it after the next join
         await b.join("room", "new")
         for process in (a, b, c):
             await equals(partial(process.sees, "room"), {("a", "reader"), ("b", "new")})
-        await cluster.meshed(a, b, c)
         receipt = await c.ask("publish", channel="room", data="to both")
         assert receipt["members"] == 2
         await equals(lambda: b.ask("got"), {"new": ["to both"]})

@@ -7,6 +7,7 @@ from math import inf
 
 import pytest
 
+from crdtpubsub import Config
 from crdtpubsub.broker.roster import SETTLE_S, Roster
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.membership.holds import Holds
@@ -92,7 +93,9 @@ def new_node_claims_a_complete_view(patch):
 
 
 def new_node_answers_roll_calls(patch):
-    wrap(patch, Roster, "__init__", lambda plain, *args: plain(*args[:-1], SETTLE_S))
+    wrap(
+        patch, Roster, "__init__", lambda plain, *args: plain(*args[:-1], Config(resume_s=SETTLE_S))
+    )
 
 
 def no_replay_in_a_cold_start(patch):

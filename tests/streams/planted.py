@@ -17,7 +17,7 @@ BUGS = {
         'StreamError(self._name, "lost",',
         "StopAsyncIteration(",
     ),
-    "hidden writer counts as dead": (Reader, "_give_up_if_due", "and may_return", "and False"),
+    "hidden writer counts as dead": (Reader, "_give_up_if_due", "if may_go_on", "if False"),
     "copy ends early": (Copies, "_merge", " and log.count == offer.total", ""),
     "copy forgets the failure": (Copies, "_merge", "= offer.end,", '= "",'),
     "only the writer copies": (Copies, "plan", "log.dropped:", "log.origin != store.address:"),

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import aclosing, closing
+from contextlib import AsyncExitStack, aclosing, closing
 from itertools import cycle
 
 import pytest
 
 from crdtpubsub import ClosedError, QueueFullError, SyncNode
-from crdtpubsub.streams import StreamError, Streams, SyncStreams, handover, service
+from crdtpubsub.streams import StreamError, Streams, SyncStreams, copies, handover, service
 from crdtpubsub.streams.copies import Copies, Due
 from crdtpubsub.streams.store import Log
 from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, write
@@ -20,8 +20,9 @@ from tests.support.coroutines import async_test
 pytestmark = pytest.mark.net
 
 
-async def task(node, name, items, **options):
+async def task(node, name, items, keepers=0, **options):
     async with Streams(node, keep_copies=False, **options) as streams:
+        await meet(streams, keepers)
         await write(streams, name, items)
     return streams
 
@@ -30,7 +31,7 @@ async def task(node, name, items, **options):
 async def test_streams_of_ended_blocks_survive_the_restart_of_all_keepers():
     async with new_node() as worker:
         async with cluster(2):
-            tasks = [await task(worker, f"s{n}", [n]) for n in range(3)]
+            tasks = [await task(worker, f"s{n}", [n], keepers=2) for n in range(3)]
         assert len({x._service for x in tasks}) == 1
         with pytest.raises(ClosedError):
             tasks[0].read("s0")
@@ -75,7 +76,7 @@ async def test_leftovers_with_a_copy_make_room_and_sole_copies_do_not():
     async with new_node() as worker:
         async with cluster(1) as (web,):
             for number in range(6):
-                last = await task(worker, f"s{number}", entry, **options)
+                last = await task(worker, f"s{number}", entry, keepers=1, **options)
             assert (len(held(web)), [*held(last)]) == (6, ["s4", "s5"])
             await until(lambda: last._service.scope.stats().clients == 3)
         await until(lambda: not any(log.has_copy for log in last._service.store.snapshot()))
@@ -85,11 +86,48 @@ async def test_leftovers_with_a_copy_make_room_and_sole_copies_do_not():
 
 
 @async_test
+async def test_block_is_not_charged_for_what_ends_beside_it():
+    async with cluster(1, max_bytes=100_000) as (server,), server.writer("s") as writer:
+        await task(server._node, "large", [bytes(200_000)])
+        await writer.append(1)
+
+
+@async_test
+async def test_last_keeper_block_hands_over_what_other_blocks_have_left():
+    names, entries = [f"s{number}" for number in range(20)], [bytes(200_000)] * 2
+    async with new_node() as node, AsyncExitStack() as first, AsyncExitStack() as second:
+        for stack in (first, second):
+            server = await stack.enter_async_context(Streams(node))
+        async with cluster(1, keep_copies=False) as (job,):
+            await meet(job, 1)
+            for name in names[:10]:
+                await write(job, name, entries)
+        for name in names[10:]:
+            await task(node, name, entries)
+        await first.aclose()
+        async with cluster(1) as (successor,):
+            await meet(server, 2)
+            await second.aclose()
+            assert held(successor) == dict.fromkeys(names, 3)
+            assert sorted(held(server)) == sorted(names[10:])
+
+
+@async_test
+async def test_node_that_closes_with_a_sole_leftover_warns(caplog):
+    async with new_node() as worker:
+        async with cluster(1):
+            ended = await task(worker, "s", [1], keepers=1)
+            await until(lambda: ended._service._copies.had_other_keepers)
+        await until(lambda: not ended._service.store.snapshot()[0].has_copy)
+    await until(lambda: "1 stream(s), such as 'stream:s', end with this node" in caplog.text)
+
+
+@async_test
 async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(monkeypatch):
     accept, completed = Copies.accept, []
 
     async def slowly(self, row, sent_at):
-        await asyncio.sleep(0.15 * bool(row[10]))
+        await asyncio.sleep(0.3 * bool(row[10]))
         completed.extend(row[:1] * bool(row[10]))
         return await accept(self, row, sent_at)
 
@@ -97,7 +135,8 @@ async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(mon
     async with cluster(1) as (old,):
         for name in "abcdef":
             await write(old, name, [bytes(200_000)] * 4)
-        monkeypatch.setattr(handover, "PATIENCE_S", 2.5)
+        monkeypatch.setattr(handover, "PATIENCE_S", 6.0)  # the whole takes 7.2 s
+        monkeypatch.setattr(copies, "ANSWER_S", WAIT_S)
         async with cluster(1) as (new,):
             await meet(old, 2)
             await old._node.drain(timeout=WAIT_S)

@@ -52,6 +52,9 @@ TOKENS = [f"t{number}" for number in range(40)]
 
 
 def save_site(directory):
+    pytest.importorskip("celery")
+    if reason := tools.missing("nginx"):
+        pytest.skip(reason)
     save_programs("docs/guide/streams/django.md", directory)
     tasks = directory / "tasks.py"
     tasks.write_text(tasks.read_text().replace("question.split()", "model(question)") + MODEL)
@@ -60,15 +63,13 @@ def save_site(directory):
     guide = (ROOT / "docs/guide/streams/fastapi.md").read_text("utf-8")
     script = guide.partition("```js\n")[2].partition("```")[0]
     script = script.replace("/jobs/", "/answers/").replace(".percent", "")
+    script = script.replace("source.close()", "source.close(); window.ending = data")
     (directory / "index.html").write_text(PAGE.format(script))
 
 
 @needs_chromium
 @async_test
 async def test_answer_is_complete_after_web_and_worker_have_restarted(tmp_path, monkeypatch):
-    pytest.importorskip("celery")
-    if reason := tools.missing("nginx"):
-        pytest.skip(reason)
     front, back, job = free_port(), free_port(), uuid4()
     save_site(tmp_path)
     (tmp_path / "nginx.conf").write_text(
@@ -98,6 +99,8 @@ async def test_answer_is_complete_after_web_and_worker_have_restarted(tmp_path, 
     async def shows(count):
         await evaluates(tab, "window.logged", lambda seen: seen and len(seen) >= count)
         assert await tab.eval("window.logged") == TOKENS[:count]
+        if count == len(TOKENS):
+            assert await evaluates(tab, "window.ending") == "finished"
 
     async with AsyncExitStack() as stack:
         await start("nginx", "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr")

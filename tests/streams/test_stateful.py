@@ -287,3 +287,21 @@ def test_reader_waits_for_a_hung_writer_until_its_timeout() -> None:
         state = reader("state", patient)
         assert (len(state["data"]), state["end"]) == (9, "finished")
         until(lambda: writer("held").get("taken") == 0, "the later stream replaces the earlier")
+
+
+@pytest.mark.nightly
+def test_reader_waits_for_the_only_keeper_of_a_finished_stream() -> None:
+    with ExitStack() as stack:
+        keeper, reader, writer = children = [Child(keeps=not n) for n in range(3)]
+        for child in children:
+            stack.callback(child.kill)
+            until(lambda child=child: child("keepers"), "discovery")
+        writer("open", "s")
+        writer("append", "s", 0, 5)
+        writer("end", "s", "finished")
+        writer.begin_stopping(drains=False)
+        writer.wait()
+        keeper.process.send_signal(signal.SIGSTOP)
+        began_at, hasty = time.monotonic(), reader("read", "s", None, 10)
+        until(lambda: reader("state", hasty)["end"], "the timeout")
+        assert time.monotonic() > began_at + 10

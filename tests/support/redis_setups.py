@@ -76,6 +76,18 @@ class _Failovers:
     def log(self):
         return "\n".join([f"port {each.port}\n{each.log()}" for each in self.servers])
 
+    def fail_over(self):
+        retry_at = 0.0
+
+        def is_promoted():
+            nonlocal retry_at
+            if not (is_done := _is_primary(self.replica)) and time.monotonic() >= retry_at:
+                self._begin_failover()
+                retry_at = time.monotonic() + _RETRY_S
+            return is_done
+
+        eventually(is_promoted)
+
     def wait_for_promotion(self):
         eventually(lambda: _is_primary(self.replica))
 
@@ -131,8 +143,8 @@ class WithSentinels(_Failovers):
         roles = (b"master", self.primary), (b"slave", self.replica)
         return all(sees(each, *role) for each in self.sentinels for role in roles)
 
-    def fail_over(self):
-        eventually(lambda: self._ask(self.sentinels[0], "FAILOVER"))
+    def _begin_failover(self):
+        self._ask(self.sentinels[0], "FAILOVER")
 
     def kill_primary(self):
         for each in self.sentinels:
@@ -173,17 +185,8 @@ class RedisCluster(_Failovers):
     def _agrees(self):
         return all(map(_is_ready, self.servers))
 
-    def fail_over(self):
-        retry_at = 0.0
-
-        def is_promoted():
-            nonlocal retry_at
-            if not (is_done := _is_primary(self.replica)) and time.monotonic() >= retry_at:
-                retry_at = time.monotonic() + _RETRY_S
-                command(self.replica, "CLUSTER", "FAILOVER")
-            return is_done
-
-        eventually(is_promoted)
+    def _begin_failover(self):
+        command(self.replica, "CLUSTER", "FAILOVER")
 
     def kill_primary(self):
         self.primary.kill()

@@ -50,7 +50,7 @@ class Drain:
             listings = [
                 (x, core.engine.member_set(x).listing(status.id)) for x in core.engine.scopes()
             ]
-            staying = {x.client for x in core.mailboxes.values() if x.outlives_drain}
+        staying = core.read(lambda: {x.client for x in core.mailboxes.values() if x.outlives_drain})
         staying |= core.leader_jobs.stop()  # these leave when their jobs have ended
         for scope, listing in listings:
             rows = (row for row in listing if row[1] not in staying)

@@ -8,13 +8,14 @@ from math import inf
 
 import pytest
 
+from crdtpubsub import Config
 from crdtpubsub.api.joining import wait_for_changes
-from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.engine.replication.join_acks import HUNG_S, JoinAcks
 from crdtpubsub.engine.replication.pace import Pace
 from crdtpubsub.runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, server
 from tests.support.coroutines import async_test
-from tests.support.nodes import nodes
+from tests.support.nodes import nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -65,8 +66,8 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
     for _ in range(40):  # the owner keeps sending, and reads nothing
         await owner.send(listener, HELLO)
         await asyncio.wait([adding], timeout=HUNG_S / 20)
-    assert not adding.done() or "has not answered" in caplog.text  # a busy machine paused it
-    is_skipped = adding.done()
+    if is_skipped := adding.done():  # a busy machine has paused the owner
+        await until(lambda: "has not answered" in caplog.text)
     core.run_locked(partial(core.call_soon, "frame", catch_up))
     await adding
     if not is_skipped:
@@ -78,7 +79,8 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
 async def test_wait_for_more_changes_than_fit_into_a_token_warns_if_it_gives_up(
     monkeypatch, caplog
 ):
-    async with nodes(2) as (remover, peer):
+    async with nodes(2, config=Config(suspicion_mult=100, forget_after_s=2000)) as (remover, peer):
+        monkeypatch.setattr(JoinAcks, "patience_s", lambda _: 0.05)
         monkeypatch.setattr(remover._runtime.consistency, "token", lambda *_, **__: None)
         receive, deaf = IOThread._receive, peer._runtime.core
         monkeypatch.setattr(
@@ -86,4 +88,4 @@ async def test_wait_for_more_changes_than_fit_into_a_token_warns_if_it_gives_up(
         )
         await wait_for_changes(remover)
         monkeypatch.undo()
-        assert "some peers may list removed members" in caplog.text
+        await until(lambda: "some peers may list removed members" in caplog.text)
