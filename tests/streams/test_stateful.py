@@ -72,6 +72,7 @@ class Machine:
         start = self.proxies.start if self.proxies else Child
         child = start(self.rng.getrandbits(32), keeps=keeps, bug=self.bug)
         self.stack.callback(child.kill)
+        child("keepers")  # starts its node
         return child
 
     def meet(self) -> None:
