@@ -22,6 +22,8 @@ SENTINEL_PAUSE_S: Final = 1.0
 SENTINEL_SILENT_S: Final = 3.0
 OTHER_SENTINELS_S: Final = 0.3
 """After the first answer, the wait for Sentinels that may know of a later failover."""
+MAJORITY_S: Final = 1.0
+"""The further wait while most have not answered."""
 ANSWER_KEPT_S: Final = 30.0
 """A silent Sentinel outvotes stale ones for so long. Epochs restart when Sentinels are replaced."""
 RECHECK_S: Final = 0.1
@@ -97,7 +99,9 @@ class Sentinels:
             errors.append(error)
         else:
             raise self._cause(errors)
-        await asyncio.wait(tasks, timeout=OTHER_SENTINELS_S)
+        done, late = await asyncio.wait(tasks, timeout=OTHER_SENTINELS_S)
+        if len(late) >= len(done):
+            await asyncio.wait(late, timeout=MAJORITY_S, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)

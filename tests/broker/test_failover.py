@@ -87,7 +87,7 @@ async def until_all_use(server, count=3):
 @async_test
 async def test_failover_loses_no_message_and_leaves_one_leader(setup, fault):
     with setup() as servers:
-        async with traffic(servers.url):
+        async with traffic(servers.primary.url if setup is RedisCluster else servers.url):
             await asyncio.to_thread(getattr(servers, fault))
             await until_all_use(servers.replica)
 
@@ -200,7 +200,7 @@ async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
 @async_test
 async def test_nodes_leave_a_primary_that_is_cut_off_from_its_cluster():
     with RedisCluster("cluster-allow-pubsubshard-when-down no") as cluster:
-        async with traffic(cluster.url, count=2) as (nodes, _):
+        async with traffic(cluster.primary.url, count=2) as (nodes, _):
             for server in cluster.servers[1:]:
                 server.process.send_signal(signal.SIGSTOP)
             await until_given_up(nodes)

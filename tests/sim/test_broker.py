@@ -120,6 +120,16 @@ def test_first_message_reaches_all_even_if_they_are_paused(pause_s):
     assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
 
 
+def test_new_node_remembers_a_node_of_its_roll_that_lost_the_broker_before_it_answered():
+    world = formed()
+    world.half_open(0)
+    newcomer = world.slots[world.add_node()]
+    world.run_for(0.1)
+    world.evict(0, 30.0)
+    world.run_for(2.0)
+    assert [*newcomer.engine.cluster.holds.unmet] == [world.slots[0].node]
+
+
 def test_first_message_reaches_a_node_that_is_still_reconnecting():
     world = formed()
     world.outage(0.0)

@@ -168,7 +168,7 @@ class RedisCluster(_Failovers):
                 for bus in buses
             ]
             self.primary, self.replica, *self.others = self.servers
-            self.url = self.primary.url
+            self.url = self.others[-1].url
             self._slot = slot = command(self.primary, "CLUSTER", "KEYSLOT", SLOT_SUFFIX)
             shares = (slot, 16383), (0, 0), (1, slot - 1)
             for number, server in enumerate([self.primary, *self.others]):

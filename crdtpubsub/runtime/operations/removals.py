@@ -99,7 +99,7 @@ class ScopeRemovals:
             unmet = {
                 str(x): info
                 for x, (info, _) in cluster.holds.unmet.items()
-                if self._scope in info.scopes
+                if (self._scope in info.scopes or not info.scopes) and x not in cluster.left
             }
             peers.update(map(NodeId, unmet))
             if owners is not None:

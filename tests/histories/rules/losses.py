@@ -10,6 +10,7 @@ from typing import Final
 from tests.histories import records
 from tests.histories.history import Call, Delivery, History, Membership, Process, Subscription
 from tests.histories.outages import HARMLESS_PAUSE_S, IN_FLIGHT_S, Outages, near, sent_much
+from tests.histories.plan import FAILOVERS
 from tests.histories.rules import Violations
 from tests.histories.rules.deliveries import precedes
 from tests.histories.settings import RECONNECT_S, RESUME_S, SETTLE_S
@@ -141,10 +142,24 @@ def was_hidden_at_start(receiver: Process, sender: Process, at: float, outages: 
     members appear only after it has answered". Over a broker, it reaches the connected nodes.
     """
     start = sender.started
-    return any(
+    return started_in_failover(sender, receiver, at, outages) or any(
         at < fault.at + RECONNECT_S and (fault.ways or fault.at - fault.since > HARMLESS_PAUSE_S)
         for fault in near(outages.touching(receiver), start.since, start.at + 1, RECONNECT_S)
         if not _cuts_only_sender(fault, sender, receiver)
+    )
+
+
+def started_in_failover(new: Process, moved: Process, at: float, outages: Outages) -> bool:
+    """Whether `moved` reached the new primary only after `new` had started, and `at` is near that.
+
+    deployment/broker.md: "A process that starts during a failover can reach the new primary before
+    all others, and then takes itself for the first node."
+    """
+    since, failovers = new.started.since, [x for x in outages.all if x.name in FAILOVERS]
+    return any(
+        at < fault.at + RECONNECT_S
+        and any(since < x.at < fault.at + RECONNECT_S for x in moved.events("BrokerChanged"))
+        for fault in near(failovers, since, new.started.at, RECONNECT_S)
     )
 
 

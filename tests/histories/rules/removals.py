@@ -10,7 +10,12 @@ from tests.histories import records
 from tests.histories.history import Call, History, Membership, Process
 from tests.histories.outages import HARMLESS_PAUSE_S, IN_FLIGHT_S, Outages, near
 from tests.histories.rules import Violations
-from tests.histories.rules.losses import is_allowed, misses_of, was_hidden_at_start
+from tests.histories.rules.losses import (
+    is_allowed,
+    misses_of,
+    started_in_failover,
+    was_hidden_at_start,
+)
 from tests.histories.settings import RECONNECT_S, REMOVALS, SETTLE_S, is_sharded
 
 ACKNOWLEDGE_S: Final = 10.0
@@ -149,7 +154,7 @@ def _must_find(member: Membership, history: History, outages: Outages) -> bool:
         return False
     if not is_hidden or remover.has_discovered(owner, removal.at):
         return True
-    if is_sharded(member.channel):
+    if is_sharded(member.channel) or started_in_failover(remover, owner, removal.at, outages):
         return False
     # A removal cannot warn of a node that neither the remover nor its peers have heard of.
     peers = [x for x in history.processes.values() if remover.has_discovered(x, removal.ended_at)]
