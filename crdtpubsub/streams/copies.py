@@ -55,21 +55,22 @@ class Due:
 
     def __init__(self) -> None:
         self._queues: list[OrderedDict[Log, None]] = [OrderedDict() for _ in range(3)]
+        self._queue_of: dict[Log, OrderedDict[Log, None]] = {}
 
     def add(self, log: Log, *, is_begun: bool) -> None:
         chosen = self._queues[0 if log.has_writer else 1 + log.has_copy]
-        if log not in chosen:
-            self.discard(log)
-            chosen[log] = None
+        if (queue := self._queue_of.get(log, chosen)) is not chosen:
+            del queue[log]
+        chosen[log], self._queue_of[log] = None, chosen
         if is_begun and not log.has_writer:
             chosen.move_to_end(log, last=False)
 
-    def discard(self, log: Log) -> None:
-        for queue in self._queues:
-            queue.pop(log, None)
+    def remove(self, log: Log) -> None:
+        del self._queue_of.pop(log)[log]
 
     def first(self) -> Log | None:
-        return next((next(iter(queue)) for queue in self._queues if queue), None)
+        live, sole, copied = self._queues
+        return next(iter(live or sole or copied), None)
 
 
 class Copies:
@@ -101,10 +102,11 @@ class Copies:
             progress, has_ended = log.progress, log.end is not None
         if log.targets is None or has_ended:
             log.targets = self._keepers().ranking(log, self._silent)[:COPIES]
-        others = [x for x in log.targets if x != store.address]
-        lacking = [x for x in others if log.acked.get(x, -1) < progress]
-        if len(lacking) < len(others) or log.acked.keys() >= {*others}:
-            log.has_copy = len(lacking) < len(others)
+        lacking = [x for x in log.targets if log.acked.get(x, -1) < progress and x != store.address]
+        if has_ended or not log.has_writer:
+            has_copy = len(lacking) < len(log.targets) - (store.address in log.targets)
+            if has_copy or all(x in log.acked for x in lacking):
+                log.has_copy = has_copy
         for keeper in lacking:
             if (due := self._due.get(keeper)) is None:
                 due = self._due[keeper] = Due()
@@ -161,12 +163,12 @@ class Copies:
                     await self.review()
                 await asyncio.sleep(RETRY_S)
                 continue
-            answers = [*zip(batch.items(), acks, reply.data, strict=True)]
+            answers, now = [*zip(batch.items(), acks, reply.data, strict=True)], monotonic()
             for (log, offer), acked, progress in reversed(answers):  # each goes to the front
                 if progress is None:
                     log.targets, log.refused = None, (*log.refused, keeper)
                 elif progress != acked.get(keeper):
-                    acked[keeper], log.block.progress_at = progress, monotonic()
+                    acked[keeper], log.block.progress_at = progress, now
                 if progress != offer.total or not log.has_writer or offer.end is not None:
                     await self.plan(log, keeper)  # otherwise newer entries wait for the next round
             if keeper in self._silent:
@@ -190,17 +192,17 @@ class Copies:
                 left_s = min(log.keep_s, log.expires_at - now)
                 batch[log] = Offer(
                     log.channel, log.epoch, str(log.origin), log.keep_s, left_s,
-                    log.size_bytes, log.first, count, log.end, start, page, knows_hosts=True,
+                    log.size_bytes, log.first, count, log.end, start, page, True,
                 )  # fmt: skip
-            due.discard(log)
+            due.remove(log)
         return batch
 
     # ---------------------------------------------------------------- receiving
 
-    async def accept(self, row: list[Any], sent_at: float) -> int | None:
-        """Merge an offer. Return the `progress` of this node's copy, or None to refuse it."""
+    async def accept(self, row: list[Any], sent_at: float, block: Block | None) -> int | None:
+        """Merge an offer into `block`. Return the `progress` of the copy, or None to refuse it."""
         store, offer = self._store, Offer(*row[: len(Offer._fields)])
-        if (block := store.keeper()) is None:
+        if block is None or block.closed or store.closing:
             return None
         log = store.logs.get(offer.channel)
         if log is not None and log.epoch != offer.epoch:

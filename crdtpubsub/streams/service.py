@@ -283,8 +283,8 @@ class Service:
             case ["fetch", str(channel), str(epoch), int(start), *_]:
                 request.reply(self._page(channel, epoch, start))
             case ["copy", list(rows), *_]:
-                sent_at = monotonic() - request.age_s
-                request.reply([await self._copies.accept(row, sent_at) for row in rows])
+                sent_at, block = monotonic() - request.age_s, self.store.keeper()
+                request.reply([await self._copies.accept(row, sent_at, block) for row in rows])
             case _:
                 request.fail("unknown request")
 

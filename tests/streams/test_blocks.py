@@ -126,10 +126,10 @@ async def test_node_that_closes_with_a_sole_leftover_warns(caplog):
 async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(monkeypatch):
     accept, completed = Copies.accept, []
 
-    async def slowly(self, row, sent_at):
+    async def slowly(self, row, *more):
         await asyncio.sleep(0.3 * bool(row[10]))
         completed.extend(row[:1] * bool(row[10]))
-        return await accept(self, row, sent_at)
+        return await accept(self, row, *more)
 
     monkeypatch.setattr(Copies, "accept", slowly)
     async with cluster(1) as (old,):
@@ -151,7 +151,7 @@ def test_keeper_gets_open_streams_in_turn_and_then_the_sole_copies():
     for log in logs.values():
         due.add(log, is_begun=False)
     while log := due.first():
-        due.discard(log)
+        due.remove(log)
         if log.channel not in order:  # each has two pages
             due.add(log, is_begun=True)
         order.append(log.channel)
