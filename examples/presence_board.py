@@ -14,6 +14,7 @@ import argparse
 import asyncio
 import codecs
 import os
+import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -148,6 +149,9 @@ async def keys() -> AsyncIterator[str]:
 async def main(args: argparse.Namespace) -> None:
     me = {"name": args.name, "status": args.status}
     board, typed = Board(), ""
+    if sys.platform != "win32" and (task := asyncio.current_task()):
+        # The handler of `asyncio.run` can miss a Ctrl-C that comes just as the loop falls asleep.
+        asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     async with Node.from_env(name=args.name, cluster="presence-board") as node:
         client = node.client()
         await client.join(quote(PLACES + args.place), meta=me)
@@ -192,5 +196,5 @@ if __name__ == "__main__":
     parser.add_argument("--place", default="office")
     parser.add_argument("--status", default="")
     parser.add_argument("--plain", action="store_true", help="print, do not redraw")
-    with suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt, asyncio.CancelledError):
         asyncio.run(main(parser.parse_args()))

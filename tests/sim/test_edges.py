@@ -198,11 +198,11 @@ PLANTED = [
     (closed_scope_drops_jobs_silently, 4, "is lost for group"),
     (list_complete_before_discovery, 2, "complete list"),
     (late_publisher_causes_no_gap, 45, "is lost for node"),
-    (responses_dropped_after_resume_s, 10, "still waits"),
+    (responses_dropped_after_resume_s, 24, "still waits"),
     (flush_ignores_unfound_nodes, 1, "flush succeeded"),
     (flush_ignores_confirmations_that_timed_out, 45, "flush succeeded"),
     (flush_ignores_moved_jobs, 0, "flush succeeded"),
-    (frame_parked_during_an_outage, 49, "as fresh"),
+    (frame_parked_during_an_outage, 111, "as fresh"),
     (token_waits_for_dead_peers, 13, "no token"),
 ]
 

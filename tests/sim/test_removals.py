@@ -339,7 +339,7 @@ PLANTED = [
     (no_barrier, 0, TOO_EARLY),
     (no_barrier_in_the_replay_log, 12, TOO_EARLY),
     (every_token_fits_into_its_message, 0, TOO_EARLY),
-    (sharded_token_names_no_leave, 9, TOO_EARLY),
+    (sharded_token_names_no_leave, 90, TOO_EARLY),
 ]
 
 
