@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import inspect
 import sys
+import threading
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from operator import methodcaller
@@ -27,7 +28,8 @@ PAUSE_MAX_S: Final = 2.0
 """How long a fork waits for each thread of a node."""
 
 SETTLE_S: Final = 0.002
-"""Time for the threads that cannot be paused, such as those of DNS lookups, to become idle."""
+SETTLE_MAX_S: Final = 0.5
+"""Threads that cannot be paused, such as those of `async_to_sync`, get this long to become idle."""
 
 FORK_HOOKS_OPTION: Final = "py-call-uwsgi-fork-hooks"
 """With this option uWSGI forks as `os.fork` does."""
@@ -134,7 +136,7 @@ class UwsgiSupport:
         for handler in zap_handlers():
             self._gates.append(_pause_thread(handler.call_soon))
         pause_handlers()
-        sleep(SETTLE_S)
+        _wait_for_idle_threads()
 
     def _resume(self) -> None:
         if _is_called_by_python():
@@ -142,6 +144,15 @@ class UwsgiSupport:
         resume_handlers()
         while self._gates:
             self._gates.pop().release()
+
+
+def _wait_for_idle_threads() -> None:
+    """One idle moment proves little: a thread that waits for the GIL seems idle too."""
+    until, idle_checks, me = system.monotonic() + SETTLE_MAX_S, 0, threading.get_native_id()
+    while idle_checks < 3 and system.monotonic() < until:
+        sleep(SETTLE_S)
+        others = {thread.native_id or me for thread in threading.enumerate()} - {me}
+        idle_checks = 0 if any(map(system.is_runnable, others)) else idle_checks + 1
 
 
 def _is_called_by_python() -> bool:

@@ -56,6 +56,15 @@ NEW_GROUP_FLAGS: Final[int] = 0
 _MADV_WIPEONFORK: Final = 18  # of <linux/mman.h>; Python does not name it
 
 
+def is_runnable(thread_id: int) -> bool:
+    """Return whether a thread of this process runs or waits for a core; False if unknown."""
+    try:
+        with open(f"/proc/self/task/{thread_id}/stat", "rb") as stat:  # noqa: PTH123
+            return stat.read().rpartition(b")")[2].split()[:1] == [b"R"]
+    except OSError:
+        return False
+
+
 def register_at_c_fork(
     before: Callable[[], None], after_in_parent: Callable[[], None]
 ) -> Callable[[], object] | None:

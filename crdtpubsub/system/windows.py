@@ -37,6 +37,10 @@ def register_at_fork(**_hooks: Callable[[], object]) -> None:
     """Do nothing: Windows has no `fork`."""
 
 
+def is_runnable(_thread_id: int) -> bool:
+    return False
+
+
 def register_at_c_fork(
     _before: Callable[[], None], _after_in_parent: Callable[[], None]
 ) -> Callable[[], object] | None:

@@ -185,6 +185,21 @@ handler.call_soon(partial(keep_busy, handler._soon.append))
         assert node.publish("load", None, confirm=WAIT_S).complete  # the master's node runs
 
 
+def test_fork_waits_for_a_thread_that_is_about_to_end(tmp_path: Path) -> None:
+    setup = """
+import threading, time
+
+def finish(until):
+    while time.monotonic() < until:
+        pass
+
+node = SyncNode.shared()
+threading.Thread(target=finish, args=[time.monotonic() + 0.1]).start()
+"""
+    with uwsgi(tmp_path, setup, "--master", "-T") as server:
+        assert server.call("None") == "done"
+
+
 def test_master_can_fork_after_its_interpreter_has_ended(tmp_path: Path) -> None:
     options = "--master", "-T", "--exec-as-user-atexit=touch ended"
     with uwsgi(tmp_path, "SyncNode.shared()", *options) as server:
