@@ -163,7 +163,10 @@ async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
 
     async def forward(reader, writer):
         back, there = await asyncio.open_connection(broker.host, broker.port)
-        await asyncio.gather(answer(reader, there), answer(back, writer))
+        try:
+            await asyncio.gather(answer(reader, there), answer(back, writer))
+        finally:
+            there.transport.abort()
 
     with Broker("redis") as broker:
         async with serving(forward) as port:

@@ -99,7 +99,12 @@ async def test_nodes_leave_a_demoted_primary_that_keeps_their_connections():
 
         async def forward(reader, writer):
             back, there = await asyncio.open_connection(primary.host, behind_name[0].port)
-            await asyncio.gather(_copy(reader, there), _copy(back, writer), return_exceptions=True)
+            try:
+                await asyncio.gather(
+                    _copy(reader, there), _copy(back, writer), return_exceptions=True
+                )
+            finally:
+                there.transport.abort()
 
         async with serving(forward) as port, traffic(f"redis://127.0.0.1:{port}"):
             command(replica, "REPLICAOF", "NO", "ONE")
