@@ -111,7 +111,9 @@ async def wait_for_changes(scope: ScopeBase) -> None:
     runtime, name = scope._runtime, scope._scope_name
     token = runtime.consistency.token(name)
     await _wait_unless_hung(scope, Token(name, ()) if token is None else token)
-    if token is None:  # too many changes: the answers came behind them, unless some were lost
+    if token is None:
+        # The changes did not fit into a token, so the peers have acknowledged an empty one that
+        # followed them. That proves nothing if a frame was lost, so compare digests too.
         try:
             await scope.synced(timeout=HUNG_S)
         except (NotSeenError, TimeoutError) as error:
