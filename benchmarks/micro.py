@@ -40,14 +40,14 @@ from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.envelope import envelope_of
-from crdtpubsub.wire.header import cluster_tag
-from crdtpubsub.wire.messages import MESSAGE, Deltas, Header, Row
+from crdtpubsub.wire.header import cluster_tag, pack_ends, pack_header
+from crdtpubsub.wire.messages import MESSAGE, Deltas, Row
 from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
 
 ME, OTHER = NodeId("1" * 32), NodeId("2" * 32)
 TAG = cluster_tag("default")
-HEADER = Header(TAG, OTHER, ME, 1, 1)
+HEADER = pack_header(pack_ends(TAG, OTHER, ME), 0, 1, 1, 0, 0)
 PAYLOAD = pack({"n": 123_456, "pad": b"x" * 84})
 ROW: Row = envelope_of(MESSAGE, DEFAULT_SCOPE, "prices"), PAYLOAD, {}, 0, 0
 
@@ -159,12 +159,12 @@ def publication_record() -> tuple[float, int]:
 def publication_decode(batch: int) -> tuple[float, int]:
     encoder, decoder = Encoder(), Decoder(TAG)
     (entry,) = entries_of(encoder, [ROW] * batch, 0.0)
-    data = frame(encoder.header(HEADER), [entry.record])
+    data = frame(HEADER, [entry.record])
     turns = max(1, few(20_000) // batch)
 
     def work() -> None:
         for _ in range(turns):
-            decoder.decode(data)
+            decoder.read(data)
 
     return timed(work, turns * batch)
 
@@ -189,10 +189,7 @@ def delta_encode(seqs: int) -> tuple[float, int]:
 def delta_decode(seqs: int) -> tuple[float, int]:
     encoder, decoder = Encoder(), Decoder(TAG)
     deltas, n = deltas_of(seqs)
-    frames = [
-        frame(encoder.header(HEADER), [encoder.message(Deltas(DEFAULT_SCOPE, (delta,)))])
-        for delta in deltas
-    ]
+    frames = [frame(HEADER, [encoder.message(Deltas(DEFAULT_SCOPE, (delta,)))]) for delta in deltas]
 
     def work() -> None:
         for data in frames:

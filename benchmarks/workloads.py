@@ -26,6 +26,7 @@ from argparse import ArgumentTypeError
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,14 +55,14 @@ def source_tree(text: str) -> tuple[str, Path]:
 def table(lines: Iterable[Mapping[str, Any]]) -> str:
     """Return the medians, and our CPU time as a multiple of each other system's."""
     keys = [*COLUMNS.split(), "ours/this"]
-    rows = [f"{'case':20}{'system':13}" + "".join(f"{key:>10}" for key in keys)]
+    rows = [f"{'case':20}{'system':16}" + "".join(f"{key:>10}" for key in keys)]
     ratios: Mapping[str, Numbers] = {}
     for line in lines:
         ratios = line.get("ratios", ratios)  # our line is the first of its case
         ratio = ratios.get(line["system"], {}).get("cpu_us")
         values = map({**line.get("numbers", {}), "ours/this": ratio}.get, keys)
         cells = "".join(f"{x:10.{2 if x < 20 else 0}f}" if x else " " * 10 for x in values)
-        rows.append(f"{line['case']:20}{line['system']:13}{line.get('reason', cells)}".rstrip())
+        rows.append(f"{line['case']:20}{line['system']:16}{line.get('reason', cells)}".rstrip())
     return "\n".join(rows)
 
 
@@ -87,6 +88,10 @@ def main() -> int:
     trees = dict.fromkeys((OURS, PLAIN, *CARRIERS), ROOT) | others
     known = SYSTEMS | {name: replace(SYSTEMS[OURS], name=name) for name in others}
     installed = available(args.only or SYSTEMS, SYSTEMS)
+    carriers = [carrier for carrier in CARRIERS if args.only and carrier in installed]
+    for carrier, (other, tree) in product(carriers, args.tree):
+        carriers.append(name := carrier.replace("-", f"-{other}-"))
+        trees[name], known[name] = tree, replace(SYSTEMS[carrier], name=name)
 
     def run(system: str, name: str) -> Numbers:
         case = CASES["plain" if system == PLAIN else name]
@@ -95,7 +100,7 @@ def main() -> int:
     lines = []
     for name in dict.fromkeys(name for names in args.cases or [CASES] for name in names):
         rivals = [*others, *(rival for rival in CASES[name].rivals if rival in installed)]
-        rivals += [carrier for carrier in CARRIERS if args.only and carrier in installed]
+        rivals += carriers
         question = Question("workloads", run, {}, rivals)
         for line in run_case(question, name, [name], [OURS, *rivals], args.repeat, known):
             if line["system"] in others:  # `facts` has the commit of the benchmark

@@ -43,7 +43,7 @@ class Bus(ABC):
         """Start a task that replies to each request with the result of `handle`."""
 
     @abstractmethod
-    async def request(self, channel: str, data: object) -> Any: ...
+    async def request(self, channel: str, data: object, headers: Any = None) -> Any: ...
 
     @abstractmethod
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
@@ -77,8 +77,8 @@ class Ours(Bus):
 
         spawn(read(await self.scope.subscribe(channel).__aenter__()))
 
-    async def request(self, channel: str, data: object) -> Any:
-        return (await self.scope.request(channel, data, timeout=WAIT_S)).data
+    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
+        return (await self.scope.request(channel, data, timeout=WAIT_S, headers=headers)).data
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
         async with self.scope.subscribe(channel) as subscription:
@@ -107,8 +107,9 @@ class Nats(Bus):
 
         await self._client.subscribe(channel, cb=read)
 
-    async def request(self, channel: str, data: object) -> Any:
-        return unpack((await self._client.request(channel, pack(data), WAIT_S)).data)
+    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
+        reply = await self._client.request(channel, pack(data), WAIT_S, headers=headers)
+        return unpack(reply.data)
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
         subscription = await self._client.subscribe(channel)
@@ -185,16 +186,16 @@ class Redis(Bus):
     async def serve(self, channel: str, handle: Handler) -> None:
         async def read(messages: asyncio.Queue[Any]) -> None:
             while True:
-                (inbox, request_id), data = await messages.get()
+                (inbox, request_id, _), data = await messages.get()
                 await self._publish(inbox, handle(data), request_id)
 
         spawn(read(await self._subscribe(channel)))
 
-    async def request(self, channel: str, data: object) -> Any:
+    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
         request_id = next(self._request_ids)
         self._waiting[request_id] = reply = asyncio.get_running_loop().create_future()
         async with asyncio.timeout(WAIT_S):
-            await self._publish(channel, data, (self._inbox, request_id))
+            await self._publish(channel, data, (self._inbox, request_id, headers))
             return await reply
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:

@@ -59,6 +59,8 @@ _script = partial(emit, write_only=True)
 
 CASES: Final = {
     "plain": Case(plain, 2, 100_000, BATCHED),
+    "one-paced": Case(partial(rooms, count=1), 2, 1000, BOTH, per_s=1000),
+    "one-paced-4-readers": Case(partial(rooms, count=1), 5, 1000, BOTH, per_s=1000, copies=4),
     "rooms": Case(rooms, 5, 30_000, FLOOD),
     # The long warm-ups use most rooms once.
     "rooms-10k": Case(partial(rooms, count=10_000), 5, 30_000, BATCHED, warm_up=1),
@@ -70,6 +72,9 @@ CASES: Final = {
     "mesh-all": Case(mesh, 8, 1600, BOTH, per_s=100, senders=8, copies=8),
     "mesh-one": Case(partial(mesh, to_all=False), 8, 1600, BOTH, per_s=100, senders=8),
     "rpc": Case(rpc, 2, 1500, BOTH, tasks=1),
+    "rpc-header": Case(partial(rpc, header=True), 2, 1500, BOTH, tasks=1),
+    "rpc-4k": Case(partial(rpc, body_bytes=4096), 2, 1500, BOTH, tasks=1),
+    "rpc-secret": Case(rpc, 2, 1500, NATS, tasks=1, secret=True),
     "rpc-64": Case(rpc, 2, 6400, BOTH, tasks=64),
     "rpc-640": Case(rpc, 2, 6400, NATS, tasks=640),
     "confirm": Case(confirm, 2, 1500, BOTH, tasks=1),

@@ -15,7 +15,6 @@ from benchmarks.harness.question import Numbers
 from benchmarks.harness.stats import spread_us
 from benchmarks.systems.registry import OURS
 from benchmarks.workload.board import Board
-from benchmarks.workload.cases import CARRIERS
 from benchmarks.workload.worker import Case, Setting, Worker, work
 
 QUIET_S: Final = 10.0
@@ -31,7 +30,7 @@ def measure(
     warm_up, numbers = _message_numbers(case, system, scale)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory()))
-        is_mesh = tree and system not in CARRIERS
+        is_mesh = tree and not system.endswith("-ours")
         arena = stack.enter_context(Arena(OURS if is_mesh else system.partition("-")[0]))
         children, board = stack.enter_context(Children()), Board(directory, case.workers)
         setting = Setting(case, system, arena.server, tree, directory, count_calls)

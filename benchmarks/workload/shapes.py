@@ -74,11 +74,12 @@ async def mesh(worker: Worker, *, to_all: bool = True) -> Operation:
     return lambda n: bus.publish(choose(names), event(n))
 
 
-async def rpc(worker: Worker) -> Operation:
-    bus = await worker.connect()
+async def rpc(worker: Worker, *, header: bool = False, body_bytes: int = 0) -> Operation:
+    bus, more = await worker.connect(), {"body": os.urandom(body_bytes)} if body_bytes else {}
+    headers = {"traceparent": f"00-{1:032x}-{1:016x}-01"} if header else None
 
     async def call(n: int) -> None:
-        reply = await bus.request("echo", event(n))
+        reply = await bus.request("echo", event(n) | more if more else event(n), headers)
         assert reply["n"] == n
         worker.record(reply)
 

@@ -45,6 +45,8 @@ class Case:
     window: int = 0
     """How many operations a flood may be ahead of its readers; 0: no limit."""
     blocking: bool = False
+    secret: bool = False
+    """Our nodes encrypt; the rivals do not."""
     warm_up: float = 0.25
     """As a part of `operations`; 0: measure only the first call of the sender."""
 
@@ -167,6 +169,8 @@ async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
     for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
         del os.environ[name]
     os.environ["CRDTPUBSUB_RUNTIME_DIR"] = str(setting.directory)
+    if setting.case.secret:
+        os.environ["CRDTPUBSUB_SECRET"] = setting.directory.name * 4
     if setting.tree is not None:
         _import_tree(setting.tree)
     gc.freeze()  # or the first full collection would copy every inherited page

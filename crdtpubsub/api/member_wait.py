@@ -37,7 +37,7 @@ class MemberWait:
         self._scope = scope
 
     @property
-    def is_full_and_idle(self) -> bool:
+    def can_append_with_key(self) -> bool:
         """Whether the scope is not sharded and no call waits. Only the node's start delays then."""
         return self.shard is None and not self.waiting
 
@@ -121,9 +121,10 @@ class MemberWait:
 
     # ---------------------------------------------------------------- confirmed messages
 
-    def may_lack_receivers(self, message: Outgoing) -> bool:
+    def may_have_to_wait(self, message: Outgoing) -> bool:
         """Return whether a confirmed message or a request may have to wait."""
-        if self.waiting or self._runtime.missing(self._scope):
+        runtime = self._runtime
+        if self.waiting or (runtime.is_learning(self._scope) and runtime.missing(self._scope)):
             return True
         shard = self.shard if message.owner is None else None
         return shard is not None and shard.has_unknown_groups(message.channel)
@@ -167,8 +168,8 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            may_spread = message.owner is None and monotonic() < spread_until
-            return not (may_spread and runtime.requests.awaits_more_workers(scope))
+            is_early = message.owner is None and monotonic() < spread_until
+            return not (is_early and runtime.requests.awaits_more_workers(scope))
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.engine import effects as ef
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import Batch, Row
+from crdtpubsub.wire.messages import Row
 
 
 class Waiter:
@@ -19,6 +20,9 @@ class Waiter:
     def __init__(self) -> None:
         self.bell = Bell()
 
+    def is_ready(self) -> bool:
+        return self.ready
+
 
 class Driver(Protocol):
     """Connections, clients and reports. The links call these methods under the lock."""
@@ -26,13 +30,28 @@ class Driver(Protocol):
     def dial(self, effect: ef.Connect | ef.Redial | ef.Disconnect) -> None:
         """Open, renew or close a connection. Call `Sender.add` for one that can be opened."""
 
-    def deliver(self, sender: NodeId, batch: Batch, segment: ef.Segment, age_ms: int) -> None:
-        """Queue unconfirmed messages for all their clients; for a queue group, each for one."""
+    def deliver(
+        self,
+        sender: NodeId,
+        segment: ef.Segment,
+        payloads: Sequence[bytes],
+        headers: Sequence[dict[str, str]],
+        age_ms: int,
+    ) -> None:
+        """Queue unconfirmed messages for all their clients; for a queue group, each for one.
+
+        `payloads` and `headers` are columns of the whole batch.
+        """
 
     def offer(
         self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
     ) -> tuple[int, int]:
-        """Queue a confirmed message or a request without evicting; count (accepted, full)."""
+        """Queue a confirmed message without evicting; count the clients (accepted, full)."""
+
+    def offer_request(
+        self, sender: NodeId, row: Row, clients: tuple[str, ...], age_ms: int
+    ) -> tuple[int, int]:
+        """Like `offer`, for a request, which has at most one client."""
 
     def deliver_local(self, message: Outgoing, clients: tuple[str, ...]) -> None:
         """Queue a local caller's message for `clients`, except the one that it excludes."""

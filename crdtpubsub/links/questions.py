@@ -92,23 +92,23 @@ class Questions:
             QueueFullError: an owner of an earlier release has too many unanswered messages, or all
                 owners are stalled and their buffers are full; nothing was sent.
         """
-        engine, sender = self._engine, self._sender
-        earlier: list[NodeId] = []
-        current: list[NodeId] = []
+        sender, legacy, current = self._sender, self._engine.legacy, []
         for question in questions:
-            question.legacy = engine.legacy.serves(question.owner)
-            (earlier if question.legacy else current).append(question.owner)
-        if earlier:
-            engine.writer(sender.clock())
-            engine.legacy.ask(row, earlier, number, deadline)
+            if legacy.serves(question.owner):
+                question.legacy = True
+            else:
+                current.append(question.owner)
+        if len(current) < len(questions):
+            self._engine.writer(sender.clock())
+            legacy.ask(row, [x.owner for x in questions if x.legacy], number, deadline)
         for question in questions:
             self.track(question, number, deadline)
         # A held message gets an entry of its own, so that it can be taken back.
-        envelope, _, _, _, _ = row
-        alone = envelope.kind == INVITE or (
-            sender.held and not sender.held.keys().isdisjoint(current)
-        )
-        if current and (alone or not sender.put(frozenset(current), row)):
+        if current and (
+            row[0].kind == INVITE
+            or (sender.held and not sender.held.keys().isdisjoint(current))
+            or not sender.put(frozenset(current), row)
+        ):
             self._send_alone(sender.entry(row), questions)
 
     def track(self, question: Question, number: int, deadline: float) -> None:

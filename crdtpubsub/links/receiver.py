@@ -1,20 +1,31 @@
-"""Passes received messages to local clients and callers, and answers them, for both drivers."""
+"""The way of frames into a node, and of their messages to clients and callers, for both drivers."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
-from crdtpubsub.engine.effects import Deliver, Invited
+from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import answer_of, read_answer
+from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.links.driver import Driver
-from crdtpubsub.links.questions import Questions
 from crdtpubsub.links.queues import STREAM_MESSAGES_MIN
-from crdtpubsub.links.requests import Requests
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
+from crdtpubsub.wire.decode import Arrival
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, NO_HEADERS
-from crdtpubsub.wire.messages import ANSWER, CONFIRMED, MESSAGE, REPLY, REQUEST, Row
+from crdtpubsub.wire.header import SEQ_MASK
+from crdtpubsub.wire.messages import (
+    ANSWER,
+    CONFIRMED,
+    INVITE,
+    MESSAGE,
+    REPLY,
+    REQUEST,
+    Columns,
+    Row,
+)
 
 CONCURRENT_S: Final = 0.02
 """After a batch of calls, this node batches for so long. Frames sent singly would be answered
@@ -25,58 +36,83 @@ class Receiver:
     """All methods require the lock."""
 
     def __init__(
-        self,
-        engine: Engine,
-        sender: Sender,
-        questions: Questions,
-        requests: Requests,
-        driver: Driver,
+        self, engine: Engine, sender: Sender, dispatcher: Dispatcher, driver: Driver
     ) -> None:
         self.answers_due = False  # the driver sends them before it wakes the readers
         self.concurrent_until = 0.0
         self._engine = engine
         self._sender = sender
-        self._questions = questions
-        self._requests = requests
+        self._questions = dispatcher.questions
+        self._requests = dispatcher.requests
         self._driver = driver
 
+    def receive(self, arrival: Arrival, size_bytes: int, now: float) -> bool:
+        """Deliver the messages of a frame that is next in its peer's sequence.
+
+        Return False for any other frame, which the caller passes to `Engine.receive`.
+        """
+        origin, seq, published, columns = arrival
+        engine, envelopes, count = self._engine, columns[0], len(columns[1])
+        if origin.flags:
+            seq &= SEQ_MASK
+        if envelopes[0].kind == INVITE or not engine.accept_in_order(
+            origin, seq, published, count, size_bytes, now
+        ):
+            return False
+        self._deliver(origin.sender, columns, engine.arrivals.route(envelopes, count))
+        return True
+
     def deliver(self, effect: Deliver) -> None:
-        driver, peer, batch = self._driver, effect.sender, effect.batch
-        age_ms = effect.waited_ms + effect.unread_ms
-        answers: list[Row] = []
-        answered, self._sender.response_due = 0, True
-        if len(batch.numbers) >= STREAM_MESSAGES_MIN:
+        delays_ms = effect.waited_ms, effect.waited_ms + effect.unread_ms
+        columns = effect.batch.columns
+        self._deliver(effect.sender, columns, effect.segments, *delays_ms, effect.legacy_counter)
+
+    def _deliver(
+        self,
+        peer: NodeId,
+        columns: Columns,
+        segments: Sequence[Segment],
+        waited_ms: int = 0,
+        age_ms: int = 0,
+        legacy_counter: int = 0,
+    ) -> None:
+        _, payloads, headers, numbers, values = columns
+        driver, answers = self._driver, []
+        self._sender.response_due = True
+        if len(numbers) >= STREAM_MESSAGES_MIN:
             self.concurrent_until = self._sender.clock() + CONCURRENT_S
-        for segment in effect.segments:
+        for segment in segments:
             envelope, start, end, clients = segment
             if (kind := envelope.kind) == MESSAGE:
-                if clients:
-                    driver.deliver(peer, batch, segment, age_ms)
+                driver.deliver(peer, segment, payloads, headers, age_ms)
+                continue
+            if kind == ANSWER:
+                self._on_answers(peer, numbers[start:end], values[start:end])
                 continue
             for at in range(start, end):
-                number, value = batch.numbers[at], batch.values[at]
-                if kind == ANSWER:
-                    self._questions.on_answer(peer, number, *read_answer(value))
-                    answered = number
-                    continue
-                headers = batch.headers[at] if batch.headers else NO_HEADERS
-                row = envelope, batch.payloads[at], headers, number, value
+                own = headers[at] if headers else NO_HEADERS
+                row = envelope, payloads[at], own, numbers[at], values[at]
                 if kind >= REPLY:
-                    took, full = int(self._requests.on_reply(peer, row)), 0
-                elif kind == REQUEST and effect.waited_ms > value:  # sent after its timeout
+                    took: int = self._requests.on_reply(peer, row)
+                    full = 0
+                elif kind != REQUEST:
+                    took, full = driver.offer(peer, row, clients, age_ms)
+                elif waited_ms <= values[at]:
+                    took, full = driver.offer_request(peer, row, clients, age_ms)
+                else:  # sent after its timeout
                     self._engine.counters["expired"] += 1
                     took = full = 0
-                else:
-                    took, full = driver.offer(peer, row, clients, age_ms)
-                if kind == CONFIRMED or (kind == REQUEST and not took) or effect.legacy_counter:
-                    answers.append(
-                        (ANSWER_ENVELOPE, b"", NO_HEADERS, number, answer_of(took, full))
-                    )
-        if answered:
-            stream = self._sender.sent.stream(peer)
-            stream.answered = max(stream.answered, answered)
+                if kind == CONFIRMED or legacy_counter or (not took and kind == REQUEST):
+                    answer = answer_of(int(took), full)
+                    answers.append((ANSWER_ENVELOPE, b"", NO_HEADERS, numbers[at], answer))
         if answers:
-            self._answer(peer, answers, effect.legacy_counter)
+            self._answer(peer, answers, legacy_counter)
+
+    def _on_answers(self, peer: NodeId, numbers: Sequence[int], answers: Sequence[int]) -> None:
+        for number, answer in zip(numbers, answers, strict=True):
+            self._questions.on_answer(peer, number, *read_answer(answer))
+        stream = self._sender.sent.stream(peer)
+        stream.answered = max(stream.answered, numbers[-1])
 
     def on_invited(self, effect: Invited) -> None:
         row = ANSWER_ENVELOPE, b"", NO_HEADERS, effect.number, answer_of(effect.took, effect.full)

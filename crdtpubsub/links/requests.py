@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
@@ -28,6 +28,9 @@ RECONNECT_S: Final = 2.0
 REPLY_RETRY_MIN_S: Final = 1.0
 """A reply is kept for at least this long, even if its request is about to expire."""
 
+_WITHIN_MAX_S: Final = U32_MAX // 1000
+_DELIVERED: Final = Outcome.DELIVERED  # looking up a member of an enum is slow in CPython 3.11
+
 
 class PendingRequest(Question, Waiter):
     """A request or an invitation to one client. Its caller decides whether to ask another."""
@@ -35,6 +38,7 @@ class PendingRequest(Question, Waiter):
     flushed = False
     kind = REQUEST
     client = ""
+    member: GroupMember  # `client` and `owner`
     outcome: Outcome | None = None  # of the delivery
     reply: Row | None = None
     discarded = read = False  # no reply will come; and whether the recipient had read the request
@@ -50,8 +54,7 @@ class PendingRequest(Question, Waiter):
 
     def on_outcome(self, outcome: Outcome, clients: int) -> None:
         del clients
-        self.outcome = self.outcome or outcome
-        self.requests.on_outcome(self)
+        self.requests.on_outcome(self, outcome)
 
     def is_reported(self) -> bool:
         return self.ready
@@ -70,6 +73,16 @@ class _LegacyReply(Question):
         pass
 
 
+class Order(Protocol):
+    """The part of `Dispatcher` that keeps a call behind earlier changes and messages."""
+
+    perform: Callable[[], object]
+
+    def send_earlier(self, message: Outgoing) -> None: ...
+
+    def send_earlier_to(self, node_id: NodeId, scope: str) -> None: ...
+
+
 class Requests:
     """All methods require the lock."""
 
@@ -80,14 +93,18 @@ class Requests:
         admission: Admission,
         questions: Questions,
         driver: Driver,
+        order: Order,
     ) -> None:
+        self._order = order
         self.is_paused = engine.cluster.is_paused
         self._engine = engine
+        self._scopes = engine.replication.scopes
         self._sender = sender
         self._admission = admission
         self._questions = questions
         self._driver = driver
         self._load: dict[GroupMember, int] = {}  # open requests
+        self._load_of = self._load.get
 
     def ask(
         self,
@@ -105,14 +122,15 @@ class Requests:
         Raises:
             QueueFullError: no candidate's node accepts more; nothing was sent.
         """
+        self._order.send_earlier(message)
         pending.requests, pending.message, pending.excluded = self, message, excluded
-        within_ms = int(min(timeout_s * 1000 + 1, U32_MAX))
+        within_ms = int(timeout_s * 1000) + 1 if timeout_s < _WITHIN_MAX_S else U32_MAX
         if message.owner is not None:
-            self._send(pending, (message.client, message.owner), "", within_ms, timeout_s)
+            self._send_to_client(pending, message.owner, "", within_ms, timeout_s)
             return None
-        router, channel = self._engine.router(message.scope), message.channel
+        router, channel = self._scopes[message.scope].router, message.channel
         unreachable, full = 0, None
-        for member in router.candidates(channel, NO_GROUP, message.key, excluded, self._load.get):
+        for member in router.candidates(channel, NO_GROUP, message.key, excluded, self._load_of):
             if not self._can_ask(member[1]):
                 unreachable += self._engine.is_visible(member[1])
                 continue
@@ -133,18 +151,27 @@ class Requests:
     ) -> None:
         """Ask the owner of a client to join it to a channel, with the payload as its metadata."""
         assert to.owner is not None
+        self._order.send_earlier(to)
         pending.requests, pending.message, pending.kind = self, to, INVITE
-        self._send(pending, (to.client, to.owner), group, int(has_meta), timeout_s)
+        self._send_to_client(pending, to.owner, group, int(has_meta), timeout_s)
+        self._order.perform()
+
+    def _send_to_client(
+        self, pending: PendingRequest, owner: NodeId, group: str, value: int, timeout_s: float
+    ) -> None:
+        if self._can_ask(owner):
+            self._send(pending, (pending.message.client, owner), group, value, timeout_s)
+        else:
+            self._engine.counters["requests"] += pending.kind == REQUEST
+            pending.client, pending.owner = pending.message.client, owner
+            pending.outcome, pending.ready = Outcome.REFUSED_NO_LINK, True
 
     def _send(
         self, pending: PendingRequest, member: GroupMember, group: str, value: int, timeout_s: float
     ) -> None:
         engine, questions, message = self._engine, self._questions, pending.message
-        client, owner = pending.client, pending.owner = member
+        client, owner = pending.client, pending.owner = pending.member = member
         engine.counters["requests"] += pending.kind == REQUEST
-        if message.owner is not None and not self._can_ask(owner):
-            pending.outcome, pending.ready = Outcome.REFUSED_NO_LINK, True
-            return
         number, deadline = questions.next_number(), self._sender.clock() + timeout_s
         envelope = message.envelope(pending.kind, client, group)
         row = envelope, message.payload, message.headers, number, value
@@ -152,7 +179,7 @@ class Requests:
         if owner == engine.me:
             questions.track(pending, number, deadline)
             clients = engine.router(message.scope).clients_for(envelope)
-            outcome = outcome_of(*self._driver.offer(owner, row, clients, 0))
+            outcome = outcome_of(*self._driver.offer_request(owner, row, clients, 0))
             questions.on_answer(owner, number, outcome, 0)
             return
         try:
@@ -162,6 +189,8 @@ class Requests:
             engine.counters["requests_full"] += 1
             self._driver.report(Report("requests_full", owner))
             raise
+        if pending.legacy:
+            self._order.perform()
 
     def _can_ask(self, owner: NodeId) -> bool:
         """Return whether a node is linked, is paused, or is expected to reconnect."""
@@ -186,9 +215,11 @@ class Requests:
             return False
         return state.router.has_available(message.channel, NO_GROUP, message.key, pending.excluded)
 
-    def on_outcome(self, pending: PendingRequest) -> None:
-        self._unload((pending.client, pending.owner))
-        pending.gone = pending.reply is None and not self._engine.is_visible(pending.owner)
+    def on_outcome(self, pending: PendingRequest, outcome: Outcome) -> None:
+        self._unload(pending.member)
+        pending.outcome = pending.outcome or outcome
+        if pending.reply is None:
+            pending.gone = not self._engine.is_visible(pending.owner)
         self._driver.wake(pending)
 
     def _unload(self, member: GroupMember) -> None:
@@ -197,7 +228,8 @@ class Requests:
 
     def recover(self) -> None:
         pending = [x for x in self._questions.open.values() if isinstance(x, PendingRequest)]
-        self._load = dict(Counter([(x.client, x.owner) for x in pending]))
+        self._load.clear()
+        self._load.update(Counter([x.member for x in pending]))
 
     # ---------------------------------------------------------------- replies
 
@@ -213,25 +245,28 @@ class Requests:
         else:
             pending.reply = row
             self._engine.counters["replies"] += 1
-        self._questions.settle(pending, Outcome.DELIVERED)
+        self._questions.settle(pending, _DELIVERED)
         return True
 
-    def reply(self, caller: NodeId, row: Row, until: float, waits: Waits) -> bool:
+    def reply(self, scope: str, caller: NodeId, row: Row, until: float, waits: Waits) -> bool:
         """Queue a reply or a discard for a caller that waits until `until`; False if refused.
 
         Raises:
             QueueFullError: the caller is of an earlier release, and owes too many answers.
         """
-        engine, sender, (envelope, _, _, number, _) = self._engine, self._sender, row
+        engine, sender = self._engine, self._sender
+        self._order.send_earlier_to(caller, scope)
         if caller == engine.me:
             return self.on_reply(caller, row)
         if engine.legacy.serves(caller):
             question, until = _LegacyReply(), max(until, sender.clock() + REPLY_RETRY_MIN_S)
             question.owner, question.since = caller, sender.clock()
             self._questions.send(row, (question,), self._questions.next_number(), until)
-        elif envelope.kind == DISCARD:
+            self._order.perform()
+        elif row[0].kind == DISCARD:
             sender.put_answers(caller, [row])
         elif not sender.put(frozenset((caller,)), row):
+            *_, number, _ = row
             notify = partial(sender.put_answers, caller, [discard(number, read=True)])
             entry, until = sender.entry(row), max(until, sender.clock() + REPLY_RETRY_MIN_S)
             if not self._admission.put(caller, entry, waits, deadline=until, on_refused=notify):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from operator import call
 
 from crdtpubsub.concurrency.forks import detect_fork, fork_mark
 from crdtpubsub.concurrency.native import get_ident
@@ -72,9 +73,8 @@ class Status:
         """Return why the calling thread must not wait for this node, or "" if it may."""
         if self.io_thread == get_ident():
             return "this is the I/O thread of the node"
-        for held_here in self.io_locks:
-            if held_here():
-                return "this thread is inside another call of the same node"
+        if any(map(call, self.io_locks)):
+            return "this thread is inside another call of the same node"
         return ""
 
     def check_can_wait(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from random import Random
@@ -14,7 +14,6 @@ from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.engine.effects import (
     Changed,
     Connect,
-    Deliver,
     Disconnect,
     Effect,
     Exited,
@@ -51,7 +50,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.support.version import VERSION
 from crdtpubsub.wire.assembly import Assemblies
-from crdtpubsub.wire.decode import Bodies, Decoder
+from crdtpubsub.wire.decode import Bodies, Decoder, frame_of
 from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.envelope import REPLY_ENVELOPE
 from crdtpubsub.wire.header import cluster_tag
@@ -59,10 +58,8 @@ from crdtpubsub.wire.messages import (
     CAPABILITIES,
     KNOWS_BATCH,
     KNOWS_RESUME,
-    MESSAGE,
     REQUEST,
     Ack,
-    Batch,
     Deltas,
     Echo,
     Envelope,
@@ -286,25 +283,28 @@ class Process(NoClients):
             self.feed(item)
             return
         try:
-            arrived = self.assemblies.take(self._decoder.decode(item))
+            read = self._decoder.read(item)
+            if isinstance(read, Frame):
+                self._receive_frame(self.assemblies.take(read), len(item))
+            elif not self._performer.receiver.receive(read, len(item), self.clock()):
+                self._receive_frame(frame_of(read), len(item))
+            else:
+                self.engine.counters["received_in_order"] += 1
+                self.world.checks.after(self, [], writes=())
+                if self.engine.cluster.out:  # as in production: else the deadline stays cached
+                    self._perform_effects(writes=())
+                self._end_turn()
         except WireError:
             self.faulty_frames += 1
-            return
+
+    def _receive_frame(self, arrived: Frame | None, size_bytes: int) -> None:
         if arrived is None:
             return
-        writes, size_bytes, now = self._inspect_frame(arrived), len(item), self.clock()
-        if (run := self.engine.receive_in_order(arrived, size_bytes, now)) is not None:
-            self.engine.counters["received_in_order"] += 1
-            self._performer.receiver.deliver(run)
-            self._record_routing(run)
-            self.world.checks.after(self, [run], writes=writes)
-            if self.engine.cluster.out:  # only then, as in production: the deadline stays cached
-                self._perform_effects(writes=writes)
-        else:
-            for part in slices(arrived, self.config.slice_births):
-                self.engine.receive(part, size_bytes, now)
-                size_bytes = 0
-                self._perform_effects(writes=writes)
+        writes, now = self._inspect_frame(arrived), self.clock()
+        for part in slices(arrived, self.config.slice_births):
+            self.engine.receive(part, size_bytes, now)
+            size_bytes = 0
+            self._perform_effects(writes=writes)
         self._end_turn()
 
     def resume(self, *, frames_first: bool) -> None:
@@ -411,16 +411,9 @@ class Process(NoClients):
         for effect in effects:
             if isinstance(effect, Send | Greet):
                 self.sent[type(effect.message).__name__] += 1
-            elif isinstance(effect, Deliver):
-                self._record_routing(effect)
             elif isinstance(effect, Release) and effect.harmless:
                 self.guessed.add(effect.node_id)
         self.world.checks.after(self, effects, writes=writes)
-
-    def _record_routing(self, effect: Deliver) -> None:
-        for envelope, start, end, clients in effect.segments:
-            if envelope.kind == MESSAGE:
-                self.routed += [(envelope, x, clients) for x in effect.batch.payloads[start:end]]
 
     def _end_call(self) -> None:
         """Send from the caller's thread, as far as it may; the I/O thread does the rest."""
@@ -507,7 +500,7 @@ class Process(NoClients):
     ) -> PendingRequest | None:
         """Send a request; return None if no member can be asked."""
         pending = PendingRequest()
-        unreachable = self.dispatcher.ask(pending, message, excluded, timeout_s)
+        unreachable = self.dispatcher.requests.ask(pending, message, excluded, timeout_s)
         self._end_call()
         return pending if unreachable is None else None
 
@@ -518,7 +511,7 @@ class Process(NoClients):
             if not (caller in self.engine.cluster.peers and self.engine.knows(caller, KNOWS_BATCH)):
                 return False
             row = discard(number, read=True)
-        queued = self.dispatcher.reply(
+        queued = self.dispatcher.requests.reply(
             envelope.scope, caller, row, self.clock() + within_ms / 1000, []
         )
         self._end_call()
@@ -574,10 +567,18 @@ class Process(NoClients):
                 if (gone := self.links.pop(endpoint, None)) is not None:
                     self.world.close(gone)
 
-    def deliver(self, sender: NodeId, batch: Batch, segment: Segment, age_ms: int) -> None:
-        del sender
+    def deliver(
+        self,
+        sender: NodeId,
+        segment: Segment,
+        payloads: Sequence[bytes],
+        headers: Sequence[dict[str, str]],
+        age_ms: int,
+    ) -> None:
+        del sender, headers
         envelope, start, end, clients = segment
-        for payload in batch.payloads[start:end]:
+        self.routed += [(envelope, payload, clients) for payload in payloads[start:end]]
+        for payload in payloads[start:end] if clients else ():
             self.ages[payload] = self.world.now, age_ms
             self.on_delivery(payload)
             self._record(envelope.channel, envelope.group, clients, payload)
@@ -592,6 +593,8 @@ class Process(NoClients):
         return self._record(envelope.channel, envelope.group, free, row[1]), len(clients) - len(
             free
         )
+
+    offer_request = offer
 
     def _record(self, channel: str, group: str, clients: tuple[str, ...], payload: bytes) -> int:
         if group:

@@ -22,7 +22,7 @@ RARE: Final = (
     "pull_many_frames",  # a PULL was answered in several frames
     "pull_moved",  # a PULL moved to another peer
     "purged",  # a node was forgotten
-    "received_in_order",  # publications took the shortcut of `Engine.receive_in_order`
+    "received_in_order",  # `Receiver.receive` delivered a frame
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted by an answer through another
     "resent",  # publications were sent again

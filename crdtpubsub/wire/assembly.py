@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final
 
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
-from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.decode import ONE_RECORD, Decoder
 from crdtpubsub.wire.messages import Chunk, Frame, Header, Message
-
-ONE_RECORD: Final = b"\x91"
-"""The msgpack header of a one-item array. With this prefix a record decodes without a copy."""
 
 
 @mutable_dataclass

@@ -18,6 +18,7 @@ from crdtpubsub.wire.messages import (
     REPLY,
     REQUEST,
     Batch,
+    Columns,
     Envelope,
     Kind,
 )
@@ -65,11 +66,18 @@ class _Envelopes(dict[bytes, Envelope]):
 
 
 _envelope: Final = _Envelopes().__getitem__
-_BYTES, _INT, _STR, _MAP = {bytes}, {int}, {str}, {dict, type(None)}
+_STR, _MAP = {str}, {dict, type(None)}
 
 
 def read_batch(record: tuple[Any, ...]) -> Batch:
-    _, packed, payloads, headers, numbers, values, after = record
+    columns, after = read_columns(record), record[-1]
+    if after != ():
+        after = (*map(fields.read_delta, fields.unchunked(after)),)
+    return Batch(*columns, after)
+
+
+def read_columns(record: tuple[Any, ...]) -> Columns:
+    _, packed, payloads, headers, numbers, values, _ = record
     if (
         not type(packed)
         is type(payloads)
@@ -80,15 +88,20 @@ def read_batch(record: tuple[Any, ...]) -> Batch:
     ):
         refuse("the columns of a batch must be arrays")
     count = len(payloads)
-    if {*map(type, payloads)} != _BYTES or len(packed) not in (1, count):
+    if not count or len(packed) not in (1, count):
         refuse("a batch needs payloads, and one envelope for all or for each")
-    envelopes = (*map(_envelope, packed),)
+    for payload in payloads:  # for a few items, loops are quicker than sets of types
+        if type(payload) is not bytes:
+            bad("payload", payload)
     if headers:
         headers = _read_headers(headers, count)
     if numbers or values:
-        both = numbers + values
-        if not count == len(numbers) == len(values) or {*map(type, both)} != _INT or min(both) < 0:
+        if not count == len(numbers) == len(values):
             refuse("a batch needs a number and a value for each message, or for none")
+        for number in numbers + values:
+            if type(number) is not int or number < 0:
+                bad("number", number)
+    envelopes = (*map(_envelope, packed),)
     for envelope in envelopes:
         if envelope.kind == MESSAGE:
             continue
@@ -96,9 +109,7 @@ def read_batch(record: tuple[Any, ...]) -> Batch:
             refuse(f"a message of kind {envelope.kind} needs a number")
         if envelope.kind == INVITE and (count > 1 or len(payloads[0]) > META_BYTES_MAX):
             refuse(f"an invitation travels alone, with up to {META_BYTES_MAX} bytes of metadata")
-    if after != ():
-        after = (*map(fields.read_delta, fields.unchunked(after)),)
-    return Batch(envelopes, payloads, headers, numbers, values, after)
+    return envelopes, payloads, headers, numbers, values
 
 
 def _read_headers(column: tuple[Any, ...], count: int) -> tuple[dict[str, str], ...]:

@@ -8,15 +8,19 @@ from struct import Struct
 from typing import Final
 
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.errors import FrameError, opaque, refuse
-from crdtpubsub.wire.limits import FRAME_BYTES_MAX
+from crdtpubsub.support.dataclass import fast_dataclass
+from crdtpubsub.wire.errors import refuse
+from crdtpubsub.wire.limits import SENT_CS_MAX
 from crdtpubsub.wire.messages import RESUMES, Header
 
 WIRE_VERSION: Final = 1
 
 _MAGIC: Final = b"\xc5p"
-_HEADER: Final = Struct(">2sBB8s16s16sIQQ")
+_ORIGIN: Final = Struct(">2sBB8s16s16sI")
+_HEADER: Final = Struct(">2sBB40sIQQ")
 HEADER_BYTES: Final = _HEADER.size
+split_header: Final = Struct(f">{_ORIGIN.size}sQQ").unpack_from
+"""Return the bytes for `read_origin`, the field of `seq` and `sent_cs`, and `published`."""
 NOBODY: Final = bytes(16)
 SEQ_BITS: Final = 40
 """In a frame with flags, `seq` has this many bits of its field, and `sent_cs` the higher ones."""
@@ -32,43 +36,38 @@ def cluster_tag(name: str) -> bytes:
     return blake2b(name.encode(), digest_size=8, person=b"crdtps-cluster").digest()
 
 
-def pack_header(header: Header) -> bytes:
-    """Encode `header` as `HEADER_BYTES` bytes."""
-    return _HEADER.pack(
-        _MAGIC,
-        WIRE_VERSION,
-        header.flags,
-        header.cluster,
-        bytes.fromhex(header.sender),
-        bytes.fromhex(header.to),
-        header.link,
-        header.sent_cs << SEQ_BITS | header.seq,
-        header.published,
-    )
+def pack_ends(cluster: bytes, sender: NodeId, to: NodeId) -> bytes:
+    """Encode the part of the header that is the same in all frames from one node to another."""
+    return cluster + bytes.fromhex(sender + to)
 
 
-def peek(data: bytes | memoryview) -> Header:
-    """Decode only the header, for cheap checks. The caller compares the cluster tag.
-
-    Raises:
-        FrameError: `data` is not a frame of this wire version, or exceeds `FRAME_BYTES_MAX`.
-    """
-    try:
-        return unpack_header(data)
-    except FrameError:
-        raise
-    except Exception as error:  # noqa: BLE001 - untrusted input must raise only FrameError
-        raise opaque("header", error) from None
+def pack_header(ends: bytes, flags: int, link: int, seq: int, published: int, now_cs: int) -> bytes:
+    """Encode a `Header` as `HEADER_BYTES` bytes."""
+    if flags:
+        seq |= (now_cs & SENT_CS_MAX) << SEQ_BITS
+    return _HEADER.pack(_MAGIC, WIRE_VERSION, flags, ends, link, seq, published)
 
 
-def unpack_header(data: bytes | memoryview) -> Header:
-    """Decode the header. Unlike `peek`, let errors from `Struct` propagate."""
-    size = len(data)
-    if size < HEADER_BYTES:
-        refuse(f"a frame of {size} bytes is too short for its header", reason="header")
-    if size > FRAME_BYTES_MAX:
-        refuse(f"a frame has at most {FRAME_BYTES_MAX} bytes, got {size}", reason="header")
-    magic, version, flags, cluster, sender, to, link, seq, published = _HEADER.unpack_from(data)
+@fast_dataclass
+class Origin:
+    """The fields of a `Header` that rarely change from one frame of a link to the next."""
+
+    cluster: bytes
+    sender: NodeId
+    to: NodeId
+    link: int
+    flags: int
+
+    def header(self, seq_field: int, published: int) -> Header:
+        sent_cs, seq = divmod(seq_field, 1 << SEQ_BITS) if self.flags else (0, seq_field)
+        return Header(
+            self.cluster, self.sender, self.to, self.link, seq, published, self.flags, sent_cs
+        )
+
+
+def read_origin(packed: bytes) -> Origin:
+    """Decode and validate the start of a header. The caller compares the cluster tag."""
+    magic, version, flags, cluster, sender, to, link = _ORIGIN.unpack(packed)
     if magic != _MAGIC:
         refuse("the data is not a frame of crdtpubsub: wrong magic bytes", reason="header")
     if version != WIRE_VERSION:
@@ -77,5 +76,4 @@ def unpack_header(data: bytes | memoryview) -> Header:
         refuse(f"unknown flags {flags:#x}", reason="header")
     if sender == NOBODY:
         refuse("the frame has no sender", reason="header")
-    sent_cs, seq = (seq >> SEQ_BITS, seq & SEQ_MASK) if flags else (0, seq)
-    return Header(cluster, node_id_of(sender), node_id_of(to), link, seq, published, flags, sent_cs)
+    return Origin(cluster, node_id_of(sender), node_id_of(to), link, flags)

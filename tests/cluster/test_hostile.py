@@ -20,11 +20,11 @@ import zmq
 
 from crdtpubsub import Client, Config, Message, Node
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.encode import Encoder
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub.wire.limits import FRAME_BYTES_MAX
 from crdtpubsub.wire.messages import Header
 from tests.support.coroutines import async_test
+from tests.support.frames import header_bytes
 from tests.support.nodes import message, nodes, serving, until
 from tests.support.ports import free_port
 from tests.transport.test_zmq import STRANGE
@@ -52,7 +52,7 @@ def _frames(node: Node) -> list[bytes]:
     bodies = [
         bytes.fromhex(data)[HEADER_BYTES:] for data in json.loads(GOLDEN.read_text()).values()
     ]
-    return [Encoder().header(header) + body for body in bodies]
+    return [header_bytes(header) + body for body in bodies]
 
 
 def _flipped(node: Node) -> Iterator[bytes]:
@@ -196,7 +196,7 @@ async def test_records_of_a_newer_version_are_skipped_and_counted() -> None:
         assert node.stats().counters["records_unknown"] == 0
         header = Header(cluster_tag("default"), STRANGER, node.id, 1, 0)
         with _dealer(node) as dealer:
-            dealer.send(Encoder().header(header) + msgpack.packb([[99], [98, "new"]]))
+            dealer.send(header_bytes(header) + msgpack.packb([[99], [98, "new"]]))
             await until(lambda: node.stats().counters["records_unknown"] == 2)
 
 

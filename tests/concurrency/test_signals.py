@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,8 +14,7 @@ from crdtpubsub import Node, WouldBlockError
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.signals import (
     Signal,
-    _of_this_loop,
-    run_and_resume_tasks,
+    signals_of_this_loop,
     wait_for_ring,
 )
 from tests.support.coroutines import async_test
@@ -64,7 +64,7 @@ async def test_task_woken_by_a_callback_runs_before_it_continues() -> None:
     woken, errors, loop = list[list[int]](), list[object](), asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: errors.append(context.get("exception")))
     for number in range(2):
-        loop.call_soon(run_and_resume_tasks, loop, callback, number)
+        loop.call_soon(signals_of_this_loop().run_and_resume, partial(callback, number))
         loop.call_soon(lambda: woken.append([*sleepers.woken]))
     await asyncio.wait_for(asyncio.gather(*sleepers.tasks[:2]), WAIT_S)
     assert woken == [[0], [0]]  # after an error, the task runs in the next iteration
@@ -196,7 +196,7 @@ async def test_nested_event_loop_wakes_all_other_tasks() -> None:
     """As with `nest_asyncio`: a callback runs the loop again in the middle of the round."""
     woken, errors = list[int](), list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-    waking = _of_this_loop()
+    waking = signals_of_this_loop()
     signals = [Signal(waking) for _ in range(10)]
     for number, signal in enumerate(signals):
         signal.add_done_callback(lambda _, number=number: woken.append(number))

@@ -155,9 +155,6 @@ def test_requests_can_go_to_members_of_every_group() -> None:
     router.clear()
     assert router.all_members("work") == (("plain", A), ("v", A), ("w", A))
     assert router.all_members("room") == ()
-    for n in range(router.EVERYBODY_MAX + 5):
-        router.all_members(f"room-{n}")
-    assert len(router._all_members) <= router.EVERYBODY_MAX
 
 
 def test_route_without_queue_groups_has_all_members() -> None:

@@ -28,8 +28,8 @@ def receive_with_terms(
     header = Header(b"", PEER, ME, 1, seq)
     node.receive(Frame(header, (msg.Terms(table, 1), *records)), 100, now)
     effects = node.take()
-    driver = Mock(offer=lambda _sender, _row, clients, _age_ms: (len(clients), 0))
-    receiver = Receiver(node, Mock(), Mock(), Mock(), driver)
+    driver = Mock(offer_request=lambda _sender, _row, clients, _age_ms: (len(clients), 0))
+    receiver = Receiver(node, Mock(), Mock(), driver)
     for effect in effects:
         if isinstance(effect, ef.Invited):
             receiver.on_invited(effect)

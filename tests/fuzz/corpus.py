@@ -22,6 +22,7 @@ from hypothesis.internal.conjecture import providers
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub.wire.messages import Frame, Message
+from tests.support.frames import header_bytes
 from tests.support.strategies import frames, messages_by_kind
 
 CLUSTER: Final = cluster_tag("test")
@@ -69,7 +70,7 @@ def messages(number: int, many: int = EXAMPLES) -> dict[type[Message], list[Mess
 def encode(frame_: Frame) -> bytes:
     """Encode a frame as its sender would."""
     encoder = Encoder()
-    return frame(encoder.header(frame_.header), [encoder.message(m) for m in frame_.messages])
+    return frame(header_bytes(frame_.header), [encoder.message(m) for m in frame_.messages])
 
 
 @cache

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import fields, is_dataclass, replace
 from random import Random
+from types import SimpleNamespace
 from typing import Any, Final
 
 from crdtpubsub.config import Config
@@ -27,11 +28,12 @@ from crdtpubsub.engine.membership.holds import SKIPPED_MAX
 from crdtpubsub.engine.membership.relays import RELAYING_MAX
 from crdtpubsub.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub.links.outbox import URGENT, Outbox
+from crdtpubsub.links.receiver import Receiver
 from crdtpubsub.links.slicing import slices
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.assembly import Assemblies
-from crdtpubsub.wire.decode import Decoder
+from crdtpubsub.wire.decode import Decoder, frame_of
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.errors import FrameError
@@ -39,6 +41,7 @@ from crdtpubsub.wire.header import SEQ_MASK
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, Message, NodeInfo
 from tests.fuzz.corpus import CLUSTER, EXAMPLES, encode, messages, spoil
 from tests.links.helpers import gossip, send_counters, unbound_outbox
+from tests.support.frames import header_bytes
 from tests.support.internals import cluster_of, liveness_of, replication_of
 
 BLOCK: Final = 5_000
@@ -47,6 +50,10 @@ ME: Final = NodeId("e" * 32)
 MINE: Final = "tcp://10.0.0.1:7400"
 SCOPES: Final = (DEFAULT_SCOPE, "jobs")
 CHECK_EACH: Final = 250
+
+
+def _ignore(*_: object) -> None:
+    pass
 
 
 class Victim:
@@ -79,6 +86,17 @@ class Victim:
             CONFIG.assemblies_bytes_max,
             held=cluster_of(self.engine).peers.__contains__,
             count=lambda what, _sender: self.counters.update((what,)),
+        )
+        links = SimpleNamespace(
+            clock=lambda: self.now, sent=self.sent, put_answers=_ignore, ready=False
+        )
+        calls = SimpleNamespace(on_answer=_ignore, on_reply=lambda *_: False)
+        offer = lambda _sender, _row, clients, _age_ms: (len(clients), 0)  # noqa: E731
+        self.receiver = Receiver(
+            self.engine,
+            links,
+            SimpleNamespace(questions=calls, requests=calls),
+            SimpleNamespace(deliver=_ignore, offer=offer, offer_request=offer),
         )
         self.next_seqs = dict.fromkeys(SCOPES, 1)
         self.engine.writer(self.now).open_scope("jobs")
@@ -163,7 +181,7 @@ class Victim:
         while (drawn := outbox.next_frame(CONFIG.frame_bytes, self.now)) is not None:
             to, records, published, flags = drawn
             header = Header(CLUSTER, ME, to, outbox.link, outbox.next_seq(), published, flags)
-            said = self.echo.decode(frame(self.encoder.header(header), records))
+            said = self.echo.decode(frame(header_bytes(header), records))
             assert len(said.messages) == len(records)
             self.counters["frames said"] += 1
         outbox.release(outbox.link, outbox.seq, self.now)
@@ -171,9 +189,14 @@ class Victim:
     def receive(self, data: bytes) -> bool:
         """Receive a frame; return whether the decoder accepted it."""
         try:
-            arrived = self.assemblies.take(self.decoder.decode(data))
+            read = self.decoder.read(data)
+            arrived = self.assemblies.take(read) if isinstance(read, Frame) else frame_of(read)
         except FrameError:
             return False
+        if not isinstance(read, Frame) and self.receiver.receive(read, len(data), self.now):
+            self.counters["frames in order"] += 1
+            self.perform_effects()
+            return True
         size = len(data)
         for part in () if arrived is None else slices(arrived, CONFIG.slice_births):
             self.engine.receive(part, size, self.now)
@@ -282,7 +305,7 @@ class Attacker:
     def __init__(self, victim: Victim, corpus: dict[type[Message], list[Message]]) -> None:
         self.victim = victim
         self.rng = victim.rng
-        self.corpus = list(corpus.values())
+        self.corpus, self.batches = list(corpus.values()), corpus[msg.Batch]
         self.node_ids = [self.node_id() for _ in range(4)]
         self.seqs: dict[NodeId, int] = {}
         self.recent: list[bytes] = []
@@ -366,6 +389,10 @@ class Attacker:
         elif kind == 5:
             flags, sent_cs = rng.getrandbits(8) | msg.RESUMES, rng.getrandbits(24)
             header = replace(header, published=rng.getrandbits(4), flags=flags, sent_cs=sent_cs)
+        elif kind in (4, 6):  # as a healthy peer numbers its messages
+            said = (self.bend(rng.choice(self.batches)),)
+            published = self.victim.engine.cluster.inbound._accounted.get(node_id, 0)
+            header = replace(header, published=published)
         data = encode(Frame(header, said))
         if kind in (3, 4):
             data = spoil(data, rng, self.recent or [data])

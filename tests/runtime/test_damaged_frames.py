@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
+from crdtpubsub.links import sender
 from crdtpubsub.wire.encode import Encoder
-from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Header, Message, Terms
+from crdtpubsub.wire.header import pack_ends
+from crdtpubsub.wire.messages import GAP_STEP, RESENT, RETAINED, Message, Terms
 from tests.runtime.test_gaps import GAP, Log
 from tests.support.coroutines import async_test
-from tests.support.internals import use_legacy_protocol
+from tests.support.internals import core_of, use_legacy_protocol
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
 
 pytestmark = pytest.mark.net
@@ -29,18 +30,20 @@ async def test_publications_go_on_after_a_damaged_header(
     field: str, bit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with nodes(2, config=PATIENT) as (here, there):
-        log, encode, damaged = Log(), Encoder.header, list[Header]()
+        log, encode, damaged = Log(), sender.pack_header, list[dict[str, int]]()
         ann = there.client(on_gap=log.gap)
         await ann.join("room", wait="all", timeout=WAIT_S)
 
-        def damage(header: Header) -> bytes:
-            if header.sender == here.id and header.published == 2 and not damaged:
-                damaged.append(header)
-                flipped: dict[str, Any] = {field: getattr(header, field) ^ bit}
-                header = replace(header, **flipped)
-            return encode(header)
+        ends = pack_ends(core_of(here).cluster_tag, here.id, there.id)
 
-        monkeypatch.setattr(Encoder, "header", staticmethod(damage))
+        def damage(own_ends: bytes, *numbers: int) -> bytes:
+            header = dict(zip(("flags", "link", "seq", "published", "now"), numbers, strict=True))
+            if own_ends == ends and header["published"] == 2 and not damaged:
+                damaged.append(header)
+                header[field] ^= bit
+            return encode(own_ends, *header.values())
+
+        monkeypatch.setattr(sender, "pack_header", damage)
         for number in range(6):
             await here.publish("room", number)
             await here.flush(timeout=WAIT_S)

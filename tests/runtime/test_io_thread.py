@@ -26,6 +26,7 @@ from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.header import cluster_tag
 from tests.engine.helpers import batch
+from tests.support.frames import header_bytes
 
 SENDER = NodeId("0" * 32)
 PEER = NodeId("2" * 32)
@@ -71,7 +72,7 @@ class SteppedNode:
         self._seq += 1
         self._published += sum(map(numbered, messages))
         encoder = Encoder()
-        return FrameIn(frame(encoder.header(header), list(map(encoder.message, messages))))
+        return FrameIn(frame(header_bytes(header), list(map(encoder.message, messages))))
 
     def join(self, channel: str) -> Mailbox:
         """Open a client in `channel`, and return its mailbox."""

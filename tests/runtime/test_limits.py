@@ -21,11 +21,12 @@ from crdtpubsub.transport import accept
 from crdtpubsub.transport.zmq import ZmqTransport
 from crdtpubsub.wire import assembly
 from crdtpubsub.wire import messages as msg
-from crdtpubsub.wire.encode import Encoder, chunk, frame
+from crdtpubsub.wire.encode import chunk, frame
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.limits import ANSWERS_MAX
 from crdtpubsub.wire.messages import ANYBODY, Frame, Header, NodeInfo
 from tests.support.coroutines import async_test
+from tests.support.frames import header_bytes
 from tests.support.internals import (
     cluster_of,
     confirmed_receiver_of,
@@ -79,7 +80,7 @@ def send_raw(node: Node, *frames: bytes) -> None:
 
 
 def chunk_of(node: Node, by: NodeId, number: int) -> bytes:
-    header = Encoder().header(Header(TAG, by, node.id, 1 << 31, number))
+    header = header_bytes(Header(TAG, by, node.id, 1 << 31, number))
     return frame(header, [chunk(number, 1000, 0, b"x" * 10)])
 
 

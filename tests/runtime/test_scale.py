@@ -109,7 +109,8 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
 def deliver_job(node: Node, record: Batch) -> None:
     """Deliver a job as if it came from another node."""
     core = core_of(node)
-    core.receiver.deliver(Deliver(node.id, record, core.engine._arrivals.route(record)))
+    segments = core.engine.arrivals.route(record.envelopes, len(record.payloads))
+    core.receiver.deliver(Deliver(node.id, record, segments))
 
 
 @async_test

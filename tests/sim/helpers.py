@@ -12,6 +12,7 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.process import CLUSTER
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Header, Message
+from tests.support.frames import header_bytes
 
 SHORT: Final = Config(forget_after_s=300.0)
 """Dead nodes are forgotten after minutes."""
@@ -82,7 +83,7 @@ def inject(
     """Let node `to` receive a record as if `sender` had sent it."""
     data = record if isinstance(record, bytes) else Encoder().message(record)
     header = Header(CLUSTER, sender, world.slots[to].node, 1, seq)
-    world.slots[to].receive(frame(Encoder().header(header), [data]))
+    world.slots[to].receive(frame(header_bytes(header), [data]))
 
 
 def sent_messages(monkeypatch: pytest.MonkeyPatch) -> list[Message]:

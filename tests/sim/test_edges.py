@@ -58,7 +58,7 @@ def overtake_unrouted(patch, applies):
         waits = held and link and held.unrouted and not isinstance(entry, Unrouted)
         if waits and applies(self._engine, held.unrouted[0].audience.scope):
             link.outbox.add(entry)
-            self.to_drain.add(self._bound[node_id])
+            self.to_drain.add(link.endpoint)
         else:
             plain(self, node_id, entry)
 

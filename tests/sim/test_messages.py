@@ -22,6 +22,7 @@ from tests.sim.helpers import (
     inject,
     sent_messages,
 )
+from tests.support.frames import header_bytes
 
 
 # P03 of Erlang's pg
@@ -288,7 +289,7 @@ def test_every_sent_message_decodes_to_itself(monkeypatch: pytest.MonkeyPatch) -
         world.run_for(0.2)
     kinds = {type(message).__name__ for message in said}
     assert {"Hello", "Welcome", "Probe", "Ack", "Deltas", "Digest", "Pull"} <= kinds
-    header = Encoder().header(Header(CLUSTER, NodeId("a" * 32), NodeId("b" * 32), 1, 0))
+    header = header_bytes(Header(CLUSTER, NodeId("a" * 32), NodeId("b" * 32), 1, 0))
     for message in list(said):
         data = frame(header, [Encoder().message(message)])
         assert Decoder(CLUSTER).decode(data).messages == (message,)

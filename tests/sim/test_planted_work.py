@@ -238,8 +238,8 @@ def test_planted_bug_is_noticed_by_simulated_work(
     [
         (draining_node_routes_by_channel_alone, 1, "the draining"),
         (held_message_called_unsent, 2, "nothing was sent"),
-        (addressed_loss_called_harmless, 1, "lost without a report"),
-        (rerouted_job_dropped, 19, "lost without a report"),
+        (addressed_loss_called_harmless, 154, "lost without a report"),
+        (rerouted_job_dropped, 4, "lost without a report"),
     ],
 )
 def test_reverted_fix_breaks_a_random_world(revert, seed, failure, monkeypatch):

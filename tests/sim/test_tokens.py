@@ -348,10 +348,10 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     known: list[tuple[set[str], set[str]]] = []  # members that node 2 must and must not list
     delivered = 0
 
-    def deliver(self, sender, batch, segment, age_ms) -> None:
+    def deliver(self, sender, segment, payloads, *more) -> None:
         nonlocal delivered
-        plain(self, sender, batch, segment, age_ms)
-        for payload in batch.payloads[segment[1] : segment[2]] if self.index == 2 else ():
+        plain(self, sender, segment, payloads, *more)
+        for payload in payloads[segment[1] : segment[2]] if self.index == 2 else ():
             delivered += 1
             there, gone = known[int.from_bytes(payload) - 1]
             held = self.engine.member_set(DEFAULT_SCOPE).clients(world.slots[0].node, "news")

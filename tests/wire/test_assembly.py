@@ -17,6 +17,7 @@ from crdtpubsub.wire.decode import Decoder
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.header import cluster_tag
 from crdtpubsub.wire.messages import RESUMES, Chunk, Frame, Header, Message, Probe, Publication
+from tests.support.frames import header_bytes
 
 CLUSTER = cluster_tag("test")
 ME, HER, HIM = (NodeId(f"{number:032x}") for number in (1, 2, 3))
@@ -42,7 +43,7 @@ class Receiver:
     def hears(
         self, *records: bytes, by: NodeId = HER, to: NodeId = ME, link: int = 1
     ) -> tuple[Message, ...]:
-        data = frame(Encoder().header(Header(CLUSTER, by, to, link, 0)), records)
+        data = frame(header_bytes(Header(CLUSTER, by, to, link, 0)), records)
         taken = self.assemblies.take(self.decoder.decode(data))
         assert taken is not None
         return taken.messages
@@ -61,7 +62,7 @@ def cut(message: Message, number: int = 0, *, each: int = 7) -> list[bytes]:
 
 def test_last_frame_of_a_failed_record_counts_as_lost_if_its_sender_resends() -> None:
     receiver, (first, _, *rest, last) = Receiver(), cut(said())
-    header = Encoder().header(Header(CLUSTER, HER, ME, 1, 0, flags=RESUMES))
+    header = header_bytes(Header(CLUSTER, HER, ME, 1, 0, flags=RESUMES))
     frames = [receiver.decoder.decode(frame(header, [part])) for part in (first, *rest, last)]
     lost = [receiver.assemblies.take(each) is None for each in frames]
     assert lost == [False] * (len(frames) - 1) + [True]

@@ -6,6 +6,7 @@ from crdtpubsub.wire import batch
 from crdtpubsub.wire import messages as msg
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.envelope import REPLY_ENVELOPE, envelope_of
+from tests.support.frames import header_bytes
 from tests.wire.test_codec import HEADER, INVITATION, PRICES, raw, refused
 
 BAD_ENVELOPES = [
@@ -49,7 +50,7 @@ def test_densest_batches_pass_the_container_budget(to, count, headers):
     column = [headers] * count if headers else ()
     record = Encoder().message(msg.Batch([to], [b""] * count, column, numbers, numbers))
     records = [record] * min(300_000 // len(record), 65_536 // count)
-    assert not refused(frame(Encoder().header(HEADER), records))
+    assert not refused(frame(header_bytes(HEADER), records))
 
 
 def test_cache_of_envelopes_is_bounded(monkeypatch):

@@ -23,7 +23,7 @@ from crdtpubsub.wire.decode import Decoder, decode
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, REPLY_ENVELOPE, envelope_of
 from crdtpubsub.wire.errors import FrameError
-from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, peek
+from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, read_origin, split_header
 from crdtpubsub.wire.limits import (
     CHUNK,
     FRAME_BYTES_MAX,
@@ -98,6 +98,7 @@ from crdtpubsub.wire.messages import (
 )
 from crdtpubsub.wire.payload import pack as pack_payload
 from crdtpubsub.wire.payload import unpack as unpack_payload
+from tests.support.frames import header_bytes
 from tests.support.strategies import frames, headers, messages, messages_by_kind
 
 GOLDEN = Path(__file__).with_name("golden.json")
@@ -191,12 +192,12 @@ GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
 
 def encode(frame_: Frame) -> bytes:
     encoder = Encoder()
-    return frame(encoder.header(frame_.header), [encoder.message(m) for m in frame_.messages])
+    return frame(header_bytes(frame_.header), [encoder.message(m) for m in frame_.messages])
 
 
 def raw(*records: object) -> bytes:
     """A frame of whatever, packed by msgpack alone."""
-    return Encoder().header(HEADER) + body(list(records))
+    return header_bytes(HEADER) + body(list(records))
 
 
 def body(records: object) -> bytes:
@@ -236,12 +237,12 @@ def test_every_message_comes_back(kind: type[Message]) -> None:
 def test_every_frame_comes_back(frame_: Frame) -> None:
     data = encode(frame_)
     assert decode(data, frame_.header.cluster) == frame_
-    assert decode(memoryview(data), frame_.header.cluster) == frame_
 
 
 @given(headers)
-def test_peek_is_the_header_alone(header: Header) -> None:
-    assert peek(Encoder().header(header) + b"\xc1") == header
+def test_header_decodes_without_the_body(header: Header) -> None:
+    origin, *position = split_header(header_bytes(header) + b"\xc1")
+    assert read_origin(origin).header(*position) == header
 
 
 @pytest.mark.parametrize("n", [0, 1, 15, 16, 65_535, RECORDS_MAX])
@@ -322,7 +323,7 @@ def test_a_frame_longer_than_any_may_be_is_refused() -> None:
 
 def test_both_encoders_of_a_chunk_agree() -> None:
     said = Chunk(3, 300_000, 65_536, bytes(70_000))
-    data = frame(Encoder().header(HEADER), [chunk(3, 300_000, 65_536, memoryview(said.data))])
+    data = frame(header_bytes(HEADER), [chunk(3, 300_000, 65_536, memoryview(said.data))])
     assert (
         decode(data, CLUSTER)
         == Frame(HEADER, (said,))
@@ -430,7 +431,7 @@ def test_every_refusal_has_its_counter() -> None:
             assert isinstance(caught.value, FrameError)
             assert caught.value.reason == reason
     with pytest.raises(FrameError, match="wire version must be 1, got 2"):
-        peek(cases["version"][0])
+        decode(cases["version"][0], CLUSTER)
 
 
 def test_records_of_unknown_kinds_are_counted_and_skipped() -> None:
@@ -449,7 +450,7 @@ def test_records_of_unknown_kinds_are_counted_and_skipped() -> None:
 @given(st.binary(max_size=200))
 def test_random_bytes(data: bytes) -> None:
     outcome(data)
-    outcome(Encoder().header(HEADER) + data)
+    outcome(header_bytes(HEADER) + data)
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda m: type(m).__name__)
@@ -659,7 +660,7 @@ BOMBS: dict[str, Callable[[], bytes]] = {
 @pytest.mark.parametrize("bomb", BOMBS)
 def test_a_bomb_is_refused_and_costs_little(bomb: str) -> None:
     """Unbounded, a megabyte of 0x80 takes 73 MB, and nested claims take gigabytes."""
-    data = Encoder().header(HEADER) + BOMBS[bomb]()
+    data = header_bytes(HEADER) + BOMBS[bomb]()
     tracemalloc.start()
     try:
         assert refused(data)
@@ -672,7 +673,7 @@ def test_a_bomb_is_refused_and_costs_little(bomb: str) -> None:
 def test_refused_frames_leave_no_memory_behind() -> None:
     """msgpack before 1.2.1 may keep what it had unpacked until then: 8 MB for each of these."""
     rows = b"\xdc\x03\xe8" + b"\x92\xa5hello\xce\x7f\xff\xff\xff" * 1000
-    data = Encoder().header(HEADER) + b"\x91\x92\x0a\xdc\x00\x32" + rows * 49 + b"\xc1"
+    data = header_bytes(HEADER) + b"\x91\x92\x0a\xdc\x00\x32" + rows * 49 + b"\xc1"
     assert refused(data)
     tracemalloc.start()
     try:

@@ -16,6 +16,7 @@ from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.errors import FrameError
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub.wire.messages import DigestEntry, Echo, Frame, Header, Kind, NodeInfo, NodeInfos
+from tests.support.frames import header_bytes
 from tests.support.strategies import frames
 
 CLUSTER = cluster_tag("test")
@@ -25,7 +26,7 @@ HEADER = Header(CLUSTER, A, B, 7, 1)
 
 def _encode(said: Frame) -> bytes:
     encoder = Encoder()
-    return frame(encoder.header(said.header), [encoder.message(m) for m in said.messages])
+    return frame(header_bytes(said.header), [encoder.message(m) for m in said.messages])
 
 
 @given(frames)
@@ -53,7 +54,7 @@ def test_invalid_body_is_refused_every_time_and_not_cached() -> None:
 
 def test_every_decoder_counts_unknown_records() -> None:
     bodies = Bodies()
-    data = frame(Encoder().header(HEADER), [msgpack.packb([99]), msgpack.packb([Kind.ECHO, 5])])
+    data = frame(header_bytes(HEADER), [msgpack.packb([99]), msgpack.packb([Kind.ECHO, 5])])
     for decoder in (Decoder(CLUSTER, bodies), Decoder(CLUSTER, bodies)):
         assert decoder.decode(data).messages == (Echo(5),)
         assert decoder.unknown_records == 1
@@ -81,7 +82,7 @@ def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -
     told[at] = stranger
     record = msgpack.packb([Kind.NODE_INFOS, [[told]]], use_bin_type=True)
     with pytest.raises(FrameError):
-        decode(frame(Encoder().header(HEADER), [record]), CLUSTER)
+        decode(frame(header_bytes(HEADER), [record]), CLUSTER)
 
 
 def test_light_classes_compare_and_hash_by_their_fields() -> None:

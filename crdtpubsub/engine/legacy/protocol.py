@@ -23,14 +23,11 @@ class Legacy:
     def __init__(self, cluster: Cluster, handshake: Handshake, arrivals: Arrivals) -> None:
         config = cluster.config
         self.sender = ConfirmedSender(cluster, config.outbox_bytes_max, config.outboxes_bytes_max)
+        self.serves = handshake.is_of_earlier_release
         self.receiver = ConfirmedReceiver(cluster, cluster.rng, self.serves)
         self._cluster = cluster
         self._handshake = handshake
         self._arrivals = arrivals
-
-    def serves(self, node_id: NodeId) -> bool:
-        """Return whether a node has turned out to be of an earlier release."""
-        return not self._handshake.capabilities(node_id, msg.CAPABILITIES) & msg.KNOWS_BATCH
 
     def ask(self, row: msg.Row, owners: Sequence[NodeId], number: int, deadline: float) -> None:
         """Send a message that needs an answer. Each owner causes one `Settled` with `number`.

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import compress
+from operator import is_not
+
 from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import ANSWER, INVITE, MESSAGE, REPLY, Batch, Deltas
+from crdtpubsub.wire.messages import ANSWER, INVITE, MESSAGE, REPLY, Batch, Deltas, Envelope
+
+_NOBODY: tuple[str, ...] = ()
+_PUBLISHED = (MESSAGE, REPLY)
 
 
 class Arrivals:
@@ -16,6 +23,8 @@ class Arrivals:
         self.unread_ms = 0  # how long the current frame waited for a pause of this node to end
         self._replication = replication
         self._cluster = replication.cluster
+        self._scopes = replication.scopes
+        self._counters = replication.cluster.counters
         self._invitations = Invitations(replication)
 
     def receive(
@@ -37,32 +46,33 @@ class Arrivals:
         else:
             age = cluster.inbound.ages.get(sender)
             ages_ms = 0 if age is None else age.waited_ms, self.unread_ms
-            cluster.out.append(Deliver(sender, batch, self.route(batch), *ages_ms, legacy_counter))
+            segments = self.route(batch.envelopes, len(batch.payloads))
+            cluster.out.append(Deliver(sender, batch, segments, *ages_ms, legacy_counter))
 
-    def route(self, batch: Batch) -> list[Segment]:
-        """Split a batch where its envelope changes, and count its messages."""
-        scopes, counters = self._replication.scopes, self._cluster.counters
-        envelopes, count = batch.envelopes, len(batch.payloads)
-        segments: list[Segment] = []
-        start, received = 0, count
-        end = count if len(envelopes) == 1 else 1
-        while start < count:
-            envelope = envelopes[start]
-            while end < count and envelopes[end] is envelope:
-                end += 1
-            state, kind = scopes.get(envelope.scope), envelope.kind
-            clients = () if state is None else state.router.clients_for(envelope)
-            if kind == MESSAGE:
-                if state is not None and state.departed is not None:
-                    # Its sender learns of no refusal, and so sends it to no other member.
-                    clients = (*dict.fromkeys(clients + state.departed.clients_for(envelope)),)
-            elif kind != REPLY:
+    def route(self, envelopes: Sequence[Envelope], count: int) -> list[Segment]:
+        """Split `count` messages where their envelope changes, and count them."""
+        counters, segments, start, received = self._counters, [], 0, count
+        for end in (count,) if len(envelopes) == 1 else _ends_of_runs(envelopes):
+            envelope, clients = envelopes[start], _NOBODY
+            if (kind := envelope.kind) < REPLY:
+                if (state := self._scopes.get(envelope.scope)) is not None:
+                    clients = state.router.clients_for(envelope)
+                    if state.departed is not None and kind == MESSAGE:
+                        # Its sender learns of no refusal, and so sends it to no other member.
+                        clients = (*dict.fromkeys(clients + state.departed.clients_for(envelope)),)
+                if not clients:
+                    counters["publications_nobody"] += end - start
+            if kind not in _PUBLISHED:
                 received -= end - start
                 if kind != ANSWER:
                     counters["confirmed_received"] += end - start
-            if not clients and kind < REPLY:
-                counters["publications_nobody"] += end - start
             segments.append((envelope, start, end, clients))
-            start, end = end, end + 1
-        counters["publications_received"] += received
+            start = end
+        if received:
+            counters["publications_received"] += received
         return segments
+
+
+def _ends_of_runs(envelopes: Sequence[Envelope]) -> list[int]:
+    count = len(envelopes)
+    return [*compress(range(1, count), map(is_not, envelopes, envelopes[1:])), count]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from traceback import walk_tb
-from typing import Protocol, Self
+from typing import Any, Final, NoReturn, Protocol, Self
 from weakref import ref
 
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId
-from crdtpubsub.runtime.clients.message import CodedMessage, Replied
+from crdtpubsub.runtime.clients.message import CodedMessage, Message, Replied
 from crdtpubsub.system import monotonic
 from crdtpubsub.wire.payload import ObjectHook
 
@@ -22,6 +22,18 @@ class Replier(Protocol):
     def fail(self, request: OpenRequest, text: object) -> Replied: ...
 
 
+class _Elsewhere:
+    """The `Replier` of a request that was pickled."""
+
+    def reply(self, *_arguments: object) -> NoReturn:
+        raise ConfigError("another process received this request; reply there")
+
+    fail = reply
+
+
+_ELSEWHERE: Final[Any] = _Elsewhere()
+
+
 class OpenRequest:
     """A received request. Copies of its message share this object, so only one can reply.
 
@@ -29,11 +41,11 @@ class OpenRequest:
     """
 
     __slots__ = (
-        "_replier",
         "id",
         "message",
         "read",
         "replied",
+        "replier",
         "scope",
         "sender",
         "until",
@@ -50,7 +62,7 @@ class OpenRequest:
         self.read = False  # a reader may have it, so no other member may be asked
         self.replied = False
         self.message: ref[RequestMessage] | None = None  # while a reply is owed
-        self._replier = replier
+        self.replier: Replier = replier or _ELSEWHERE
 
     def __deepcopy__(self, _memo: object) -> Self:
         return self
@@ -61,12 +73,6 @@ class OpenRequest:
     @property
     def wants_reply(self) -> bool:
         return not self.replied and monotonic() < self.until
-
-    @property
-    def replier(self) -> Replier:
-        if self._replier is None:
-            raise ConfigError("another process received this request; reply there")
-        return self._replier
 
 
 class RequestMessage(CodedMessage):
@@ -83,8 +89,8 @@ class RequestMessage(CodedMessage):
         headers: Mapping[str, str],
         request: OpenRequest,
     ) -> None:
-        super().__init__(object_hook, channel, payload, sender, headers)
-        self.request = request
+        Message.__init__(self, channel, payload, sender, headers)
+        self._object_hook, self.request = object_hook, request
         self._original = request.message and request.message()  # a copy keeps it alive
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:

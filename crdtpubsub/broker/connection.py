@@ -1,0 +1,214 @@
+"""A connection to a broker: an asyncio transport that other threads can write and read too.
+
+The transports of asyncio belong to their loop's thread, and swallow an exception that a signal
+handler raises during a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from crdtpubsub.concurrency.native import RLock, socket
+
+READ_BYTES: Final = 256 * 1024
+_RECORD_BYTES: Final = 16 * 1024  # of TLS
+
+
+class Connection(asyncio.Transport):
+    """Only `send` and `read` are for other threads. Their callers hold `lock`.
+
+    The buffer has no limit of its own: the send windows of the links limit the frames in it.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket, lock: RLock) -> None:
+        super().__init__({"socket": sock})
+        self.fd = sock.fileno()
+        self.on_data: Callable[[bytes], None] = self.to_library
+        self._loop = loop
+        self._socket = sock
+        self._lock = lock
+        self._pid = os.getpid()
+        self._protocol: Any = asyncio.Protocol()
+        self._unsent = bytearray()  # a `_flush` is due unless this is empty
+        self._has_failed = self.is_closed = self._is_reading = False
+        self._tls: ssl.SSLObject | None = None
+        self._tls_in, self._tls_out = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+    async def start_tls(self, context: ssl.SSLContext, hostname: str | None) -> None:
+        self.pause_reading()
+        try:
+            await self._shake_hands(
+                context.wrap_bio(self._tls_in, self._tls_out, server_hostname=hostname)
+            )
+        except BaseException:
+            self.close()
+            raise
+
+    async def _shake_hands(self, tls: ssl.SSLObject) -> None:
+        while self._tls is None:
+            with suppress(ssl.SSLWantReadError):
+                tls.do_handshake()
+                self._tls = tls
+            await self._loop.sock_sendall(self._socket, self._tls_out.read())
+            if self._tls is None:
+                if not (data := await self._loop.sock_recv(self._socket, READ_BYTES)):
+                    raise ConnectionResetError("it closed the connection in the TLS handshake")
+                self._tls_in.write(data)
+
+    def attach(self, protocol: asyncio.BaseProtocol) -> None:
+        """Begin to read for a client library."""
+        self._protocol = protocol
+        self.resume_reading()
+        if self._tls_in.pending:  # it came with the end of the handshake
+            self._loop.call_soon(self._read_pending)
+
+    def get_protocol(self) -> Any:
+        return self._protocol
+
+    def to_library(self, data: bytes) -> None:
+        self._protocol.data_received(data)
+
+    # ---------------------------------------------------------------- writing
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Queue `data`. All that is written in one iteration of the loop leaves together."""
+        with self._lock:
+            if self._has_failed:
+                return
+            if not self._unsent:
+                self._loop.call_soon(self._flush)
+            try:
+                self._unsent += data if self._tls is None else self._encrypt(self._tls, data)
+            except ssl.SSLError as error:
+                self.fail(error)
+
+    def send(self, data: bytes) -> None:
+        """Write at once, behind what is queued. After an exception, call `fail`."""
+        if self._has_failed:
+            return
+        if self._tls is not None:
+            data = self._encrypt(self._tls, data)
+        if not self._unsent:
+            try:
+                if not (data := data[self._socket.send(data) :]):
+                    return
+            except BlockingIOError:
+                pass
+            self._loop.call_soon_threadsafe(self._flush)
+        self._unsent += data
+
+    def _encrypt(self, tls: ssl.SSLObject, data: bytes | bytearray | memoryview) -> bytes:
+        tls.write(data)
+        return self._tls_out.read()
+
+    def _flush(self) -> None:
+        with self._lock:
+            if self._has_failed:
+                return
+            try:
+                del self._unsent[: self._socket.send(self._unsent)]
+            except BlockingIOError:
+                pass
+            except OSError as error:
+                self.fail(error)
+            if self._unsent:
+                self._loop.add_writer(self.fd, self._flush)
+            else:
+                self._loop.remove_writer(self.fd)
+
+    # ---------------------------------------------------------------- reading
+
+    def pause_reading(self) -> None:
+        if self._is_reading:
+            self._is_reading = False
+            self._loop.remove_reader(self.fd)
+
+    def resume_reading(self) -> None:
+        if not (self._is_reading or self.is_closed):
+            self._is_reading = True
+            self._loop.add_reader(self.fd, self._on_readable)
+
+    def _on_readable(self) -> None:
+        with self._lock:
+            try:
+                self.read(READ_BYTES)
+            except Exception as error:  # noqa: BLE001  (the session reports it)
+                self.fail(error)
+
+    def _read_pending(self) -> None:
+        with self._lock:
+            try:
+                self._take(b"")
+            except ssl.SSLError as error:
+                self.fail(error)
+
+    def read(self, bytes_max: int) -> bool:
+        """Pass input to `on_data`; return False if more may wait. Raises like `send`."""
+        if self._has_failed:
+            return False
+        try:
+            data = self._socket.recv(bytes_max)
+        except BlockingIOError:
+            return True
+        if not data:
+            self.fail(None)
+            return False
+        self._take(data)
+        return len(data) < bytes_max
+
+    def _take(self, data: bytes) -> None:
+        if self._tls is None:
+            self.on_data(data)
+            return
+        self._tls_in.write(data)
+        parts: list[bytes] = []
+        try:
+            self._decrypt(self._tls, parts)
+        except ssl.SSLWantReadError:
+            pass
+        finally:  # an error of the protocol may precede an alert
+            self.on_data(b"".join(parts))
+
+    def _decrypt(self, tls: ssl.SSLObject, out: list[bytes]) -> None:
+        while (self._tls_in.pending or tls.pending()) and (part := tls.read(_RECORD_BYTES)):
+            out.append(part)
+
+    # ---------------------------------------------------------------- the end
+
+    def is_closing(self) -> bool:
+        return self._has_failed
+
+    def fail(self, error: BaseException | None) -> None:
+        """End the connection, from any thread. None stands for the end of the input."""
+        self._has_failed = True
+        if error is not None and not is_network_error(error):
+            error = ConnectionError(f"{error!r} interrupted a read or a write")
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self.close, error)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Close at once. A flush could wait for a dead server."""
+        if self.is_closed or os.getpid() != self._pid:
+            return
+        with self._lock:
+            self._has_failed = self.is_closed = True
+            self.pause_reading()
+            self._loop.remove_writer(self.fd)
+            with suppress(OSError):  # a duplicate of a lent descriptor would keep it open
+                self._socket.shutdown(socket.SHUT_RDWR)
+            self._socket.close()
+        self._loop.call_soon(self._protocol.connection_lost, error)
+
+    def abort(self) -> None:
+        self.close()
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Return False for the exception of a signal handler, such as a `TimeoutError` of its own."""
+    is_known = isinstance(error, ConnectionError | ssl.SSLError)
+    return is_known or (isinstance(error, OSError) and error.errno is not None)

@@ -1,0 +1,13 @@
+"""Encodes frames from the objects that the decoder returns."""
+
+from __future__ import annotations
+
+from crdtpubsub.wire.header import pack_ends, pack_header
+from crdtpubsub.wire.messages import Header
+
+
+def header_bytes(header: Header) -> bytes:
+    ends = pack_ends(header.cluster, header.sender, header.to)
+    return pack_header(
+        ends, header.flags, header.link, header.seq, header.published, header.sent_cs
+    )
