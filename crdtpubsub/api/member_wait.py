@@ -137,6 +137,7 @@ class MemberWait:
     async def for_receivers(self, message: Outgoing, timeout_s: float) -> None:
         """Wait until the members of the channel are known, or the client's node is linked."""
         runtime, scope, channel, owner = self._runtime, self._scope, message.channel, message.owner
+        runtime.status.check()
 
         def ready() -> bool:
             if owner is not None:

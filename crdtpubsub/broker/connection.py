@@ -20,7 +20,7 @@ _RECORD_BYTES: Final = 16 * 1024  # of TLS
 
 
 class Connection(asyncio.Transport):
-    """Only `send` and `read` are for other threads. Their callers hold `lock`.
+    """Other threads may call `send_now` and `read` while they hold `lock`.
 
     The buffer has no limit of its own: the send windows of the links limit the frames in it.
     """
@@ -87,12 +87,12 @@ class Connection(asyncio.Transport):
             except ssl.SSLError as error:
                 self.fail(error)
 
-    def send(self, data: bytes) -> None:
-        """Write at once, behind what is queued. After an exception, call `fail`."""
-        if self._has_failed:
-            return
-        if self._tls is not None:
-            data = self._encrypt(self._tls, data)
+    def send_now(self, data: bytes) -> None:
+        """Write at once, behind what is queued. After an exception, call `fail_in_caller`."""
+        if not self._has_failed:
+            self._send_wire(data if self._tls is None else self._encrypt(self._tls, data))
+
+    def _send_wire(self, data: bytes) -> None:
         if not self._unsent:
             try:
                 if not (data := data[self._socket.send(data) :]):
@@ -148,7 +148,7 @@ class Connection(asyncio.Transport):
                 self.fail(error)
 
     def read(self, bytes_max: int) -> bool:
-        """Pass input to `on_data`; return False if more may wait. Raises like `send`."""
+        """Pass input to `on_data`; return False if more may wait. Raises like `send_now`."""
         if self._has_failed:
             return False
         try:
@@ -168,15 +168,29 @@ class Connection(asyncio.Transport):
         self._tls_in.write(data)
         parts: list[bytes] = []
         try:
-            self._decrypt(self._tls, parts)
+            if not self._decrypt(self._tls, parts):
+                self.fail(None)
         except ssl.SSLWantReadError:
             pass
         finally:  # an error of the protocol may precede an alert
             self.on_data(b"".join(parts))
+        if self._tls_out.pending:  # as after an update of the keys
+            self._send_wire(self._tls_out.read())
 
-    def _decrypt(self, tls: ssl.SSLObject, out: list[bytes]) -> None:
-        while (self._tls_in.pending or tls.pending()) and (part := tls.read(_RECORD_BYTES)):
+    def _decrypt(self, tls: ssl.SSLObject, out: list[bytes]) -> bool:
+        """Return False if the server has ended the session."""
+        while self._tls_in.pending or tls.pending():
+            if not (part := tls.read(_RECORD_BYTES)):
+                return False
             out.append(part)
+        return True
+
+    def has_input(self) -> bool:
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
 
     # ---------------------------------------------------------------- the end
 
@@ -186,10 +200,17 @@ class Connection(asyncio.Transport):
     def fail(self, error: BaseException | None) -> None:
         """End the connection, from any thread. None stands for the end of the input."""
         self._has_failed = True
-        if error is not None and not is_network_error(error):
-            error = ConnectionError(f"{error!r} interrupted a read or a write")
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self.close, error)
+
+    def fail_in_caller(self, error: BaseException) -> None:
+        """End the connection, and raise `error` again if it is that of a signal handler."""
+        is_ours = isinstance(error, ConnectionError | ssl.SSLError)
+        if is_ours or (isinstance(error, OSError) and error.errno is not None):
+            self.fail(error)
+            return
+        self.fail(ConnectionError(f"{error!r} interrupted a read or a write"))
+        raise error
 
     def close(self, error: BaseException | None = None) -> None:
         """Close at once. A flush could wait for a dead server."""
@@ -206,9 +227,3 @@ class Connection(asyncio.Transport):
 
     def abort(self) -> None:
         self.close()
-
-
-def is_network_error(error: BaseException) -> bool:
-    """Return False for the exception of a signal handler, such as a `TimeoutError` of its own."""
-    is_known = isinstance(error, ConnectionError | ssl.SSLError)
-    return is_known or (isinstance(error, OSError) and error.errno is not None)

@@ -94,9 +94,8 @@ class Questions:
         """
         sender, legacy, current = self._sender, self._engine.legacy, []
         for question in questions:
-            if legacy.serves(question.owner):
-                question.legacy = True
-            else:
+            question.legacy = legacy.serves(question.owner)
+            if not question.legacy:
                 current.append(question.owner)
         if len(current) < len(questions):
             self._engine.writer(sender.clock())

@@ -45,10 +45,10 @@ async def check_no_hand_over(monkeypatch, url, **options):
         return plain(self, argument)
 
     async with loop_receiving(url, **options) as (here, messages, lend):
-        for plain in (Connection.write, Connection.send, Connection.read):
+        for plain in (Connection.write, Connection.send_now, Connection.read):
             monkeypatch.setattr(Connection, plain.__name__, lambda *x, f=plain: record(f, *x))
         async with asyncio.timeout(WAIT_S):
-            while threads != {name: {threading.get_ident()} for name in ("send", "read")}:
+            while threads != {name: {threading.get_ident()} for name in ("send_now", "read")}:
                 await lend()
                 await until(lambda: core_of(here).sleeping)
                 await here.publish("room", "the count of Redis is read later")
@@ -114,7 +114,7 @@ async def test_interrupt_in_a_write_is_raised_and_loses_nothing_else(broker):
         while broken:
             await until(lambda: here.connected)
             send = partial(core.transport.send_asleep, endpoint, b"\xc5p")
-            broken = interrupted(place, send, spared=frozenset({"fail"}))
+            broken = interrupted(place, send, spared=frozenset({"fail_in_caller"}))
             await here.publish("room", place)
             assert (await messages.get(timeout=WAIT_S)).data == place
             place += 1
@@ -135,7 +135,7 @@ async def test_interrupt_in_a_read_loses_nothing_in_silence(broker):
             await here.send(ann.address, place)
             select([fd], [], [], 0.1)
             read = partial(source.reads[0], receiver._received, 4096)
-            broken = interrupted(place, read, spared=SPARED | {"fail"})
+            broken = interrupted(place, read, spared=SPARED | {"fail_in_caller"})
             receiver._declined = True
             await here.send(ann.address, "after")
             while "after" not in seen:
@@ -156,12 +156,28 @@ async def test_timeout_that_a_signal_handler_raises_in_a_write_reaches_the_calle
 
     async with loop_receiving(broker.url) as (here, messages, lend):
         transport = core_of(here).transport
-        monkeypatch.setattr(transport._client.outbound, "send", time_out)
+        monkeypatch.setattr(transport._client.outbound, "send_now", time_out)
         with pytest.raises(TimeoutError, match="the job"):
             await asyncio.wait_for(lend_forever(lend), WAIT_S)
         await here.publish("room", "after")
         while (await messages.get(timeout=WAIT_S)).data != "after":
             pass
+
+
+@async_test
+async def test_node_that_closes_right_after_an_interrupted_write_says_goodbye(broker, monkeypatch):
+    class Interrupt(BaseException):
+        pass
+
+    def interrupt(*_):
+        raise Interrupt
+
+    async with loop_receiving(broker.url) as (here, messages, lend):
+        monkeypatch.setattr(core_of(here).transport._client.outbound, "send_now", interrupt)
+        with pytest.raises(Interrupt):
+            await lend_forever(lend)
+        await here.close()
+        await until(lambda: here.id in engine_of(messages.client.node).cluster.left)
 
 
 async def lend_forever(lend):
