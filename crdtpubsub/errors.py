@@ -148,7 +148,8 @@ class NotSeenError(CrdtPubSubError, TimeoutError):
 
     Attributes:
         missing: node id -> (name, reason), of live peers or of this node itself. The id is empty
-            if fewer peers are alive than `wait` asks for.
+            if fewer peers are alive than `wait` asks for, and an endpoint if that has not answered
+            a new node.
     """
 
     def __init__(self, *, missing: Mapping[str, tuple[str, str]], waited_s: float | None) -> None:

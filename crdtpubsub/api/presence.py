@@ -15,7 +15,7 @@ from crdtpubsub.api.validation import (
     check_timeout,
     check_token,
 )
-from crdtpubsub.api.waits import wait_until_seen
+from crdtpubsub.api.waits import wait_until_seen, wait_until_seen_by_all
 from crdtpubsub.api.watch import Watch, WatchReader
 from crdtpubsub.concurrency.waits import next_signal, wait_until
 from crdtpubsub.crdt.token import Token
@@ -126,7 +126,7 @@ class Presence:
             token = self._runtime.consistency.token(self._scope, exact=True)
         if token is not None:
             check_token(token)
-            await wait_until_seen(self._runtime, token, timeout_s=timeout)
+            await wait_until_seen_by_all(self._runtime, self._scope, token, timeout)
             return
         if skipped := await self.converged(timeout=timeout):
             missing = {str(peer.node): (peer.name, NO_LINK) for peer in skipped}

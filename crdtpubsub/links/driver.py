@@ -59,6 +59,9 @@ class Driver(Protocol):
     def deliver_to(self, message: Outgoing, client: str, group: str, age_ms: int = 0) -> bool:
         """Queue a local caller's message for one client; return False if that is not open."""
 
+    def lacks_queue(self, client: str) -> bool:
+        """Return whether a local client exists, and never receives messages."""
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         """Return whether the client's queue would take a message without overflow."""
 

@@ -10,6 +10,7 @@ from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import answer_of, read_answer
 from crdtpubsub.links.dispatcher import Dispatcher
 from crdtpubsub.links.driver import Driver
+from crdtpubsub.links.queueless import members_with_queues
 from crdtpubsub.links.queues import STREAM_MESSAGES_MIN
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
@@ -20,7 +21,9 @@ from crdtpubsub.wire.messages import (
     ANSWER,
     CONFIRMED,
     INVITE,
+    KNOWS_QUEUES,
     MESSAGE,
+    NO_QUEUE,
     REPLY,
     REQUEST,
     Columns,
@@ -87,7 +90,7 @@ class Receiver:
                 driver.deliver(peer, segment, payloads, headers, age_ms)
                 continue
             if kind == ANSWER:
-                self._on_answers(peer, numbers[start:end], values[start:end])
+                self._on_answers(peer, columns, start, end)
                 continue
             for at in range(start, end):
                 own = headers[at] if headers else NO_HEADERS
@@ -102,17 +105,29 @@ class Receiver:
                 else:  # sent after its timeout
                     self._engine.counters["expired"] += 1
                     took = full = 0
-                if kind == CONFIRMED or legacy_counter or (not took and kind == REQUEST):
+                if not took and kind == REQUEST:
+                    answers.append(self._refusal(peer, row, full))
+                elif kind == CONFIRMED or legacy_counter:
                     answer = answer_of(int(took), full)
                     answers.append((ANSWER_ENVELOPE, b"", NO_HEADERS, numbers[at], answer))
         if answers:
             self._answer(peer, answers, legacy_counter)
 
-    def _on_answers(self, peer: NodeId, numbers: Sequence[int], answers: Sequence[int]) -> None:
-        for number, answer in zip(numbers, answers, strict=True):
-            self._questions.on_answer(peer, number, *read_answer(answer))
+    def _refusal(self, peer: NodeId, request: Row, full: int) -> Row:
+        envelope, _, _, number, _ = request
+        listed = members_with_queues(self._engine, self._driver, envelope)
+        if listed is None or not self._engine.knows(peer, KNOWS_QUEUES):
+            return ANSWER_ENVELOPE, b"", NO_HEADERS, number, answer_of(0, full)
+        return ANSWER_ENVELOPE, listed, NO_HEADERS, number, NO_QUEUE
+
+    def _on_answers(self, peer: NodeId, columns: Columns, start: int, end: int) -> None:
+        _, payloads, _, numbers, answers = columns
+        for at in range(start, end):
+            if answers[at] == NO_QUEUE:
+                self._requests.on_no_queue(peer, numbers[at], payloads[at])
+            self._questions.on_answer(peer, numbers[at], *read_answer(answers[at]))
         stream = self._sender.sent.stream(peer)
-        stream.answered = max(stream.answered, numbers[-1])
+        stream.answered = max(stream.answered, numbers[end - 1])
 
     def on_invited(self, effect: Invited) -> None:
         row = ANSWER_ENVELOPE, b"", NO_HEADERS, effect.number, answer_of(effect.took, effect.full)

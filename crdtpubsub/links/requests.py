@@ -17,6 +17,7 @@ from crdtpubsub.links.batch import discard
 from crdtpubsub.links.driver import Driver, Waiter
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.questions import Question, Questions
+from crdtpubsub.links.queueless import members_with_queues, prefer_members
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import U32_MAX
@@ -180,6 +181,11 @@ class Requests:
             questions.track(pending, number, deadline)
             clients = engine.router(message.scope).clients_for(envelope)
             outcome = outcome_of(*self._driver.offer_request(owner, row, clients, 0))
+            if (
+                outcome.refused
+                and (ids := members_with_queues(engine, self._driver, envelope)) is not None
+            ):
+                self.on_no_queue(owner, number, ids)
             questions.on_answer(owner, number, outcome, 0)
             return
         try:
@@ -221,6 +227,12 @@ class Requests:
         if pending.reply is None:
             pending.gone = not self._engine.is_visible(pending.owner)
         self._driver.wake(pending)
+
+    def on_no_queue(self, owner: NodeId, number: int, listed: bytes) -> None:
+        if isinstance(pending := self._questions.open.get((owner, number)), PendingRequest):
+            message = pending.message
+            if message.owner is None:
+                prefer_members(self._engine, message.scope, message.channel, owner, listed)
 
     def _unload(self, member: GroupMember) -> None:
         if (load := self._load.pop(member, 0)) > 1:

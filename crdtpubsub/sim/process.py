@@ -615,6 +615,10 @@ class Process(NoClients):
         del scope, needs_messages
         return client.startswith(GUEST)
 
+    def lacks_queue(self, client: str) -> bool:
+        del client
+        return False
+
     def has_room(self, client: str, size_bytes: int) -> bool:
         del size_bytes
         return client not in self.full

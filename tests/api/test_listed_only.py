@@ -8,9 +8,9 @@ import tracemalloc
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError, Exit, Outcome
+from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, message, nodes
+from tests.support.nodes import WAIT_S, exits, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -123,3 +123,32 @@ async def test_thousands_of_idle_clients_take_little_memory(
             tracemalloc.stop()
         assert node.stats().clients == len(tabs)
         assert each_bytes < each_bytes_max
+
+
+@async_test
+async def test_requests_skip_clients_without_a_queue_after_one_refusal_of_each_node() -> None:
+    async with nodes(3) as (here, there, far):
+        for node in (here, there, far):
+            await node.join_many(("room", node.client(max_pending=0)) for _ in range(50))
+        workers = [await there.subscribe("room"), await far.subscribe("room")]
+        await here.wait_for("room", 152, timeout=WAIT_S)
+        await here.converged(timeout=WAIT_S)
+
+        async def serve(worker):
+            async for request in worker:
+                request.reply(worker.client.id)
+
+        serving = [asyncio.create_task(serve(worker)) for worker in workers]
+        replies = [await here.request("room", "?", timeout=WAIT_S) for _ in range(20)]
+        assert {reply.data for reply in replies} == {worker.client.id for worker in workers}
+        assert here.stats().counters["requests"] <= 20 + 3
+        for worker in workers:
+            await worker.close()
+        await asyncio.gather(*serving)
+        await until(lambda: here.count("room") == 150)
+        with pytest.raises(UnreachableError, match="no member accepted"):
+            await here.request("room", "?", timeout=WAIT_S)
+        late = await far.subscribe("room")
+        asking = asyncio.create_task(here.request("room", "?", timeout=WAIT_S))
+        (await late.get(timeout=WAIT_S)).reply("!")
+        assert (await asking).data == "!"

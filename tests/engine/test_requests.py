@@ -41,7 +41,7 @@ class Receiving:
         self._seq, self._published = self._seq + 1, published + len(batches)
         self.node.receive(frame, 100, 0.2)
         sender = Mock()
-        driver = Mock(offer=self._offer, offer_request=self._offer)
+        driver = Mock(offer=self._offer, offer_request=self._offer, lacks_queue=lambda _: False)
         receiver = Receiver(self.node, sender, Mock(requests=self.requests), driver)
         for effect in self.node.take():
             if isinstance(effect, ef.Invited):

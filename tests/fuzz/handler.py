@@ -90,13 +90,13 @@ class Victim:
         links = SimpleNamespace(
             clock=lambda: self.now, sent=self.sent, put_answers=_ignore, ready=False
         )
-        calls = SimpleNamespace(on_answer=_ignore, on_reply=lambda *_: False)
+        calls = SimpleNamespace(on_answer=_ignore, on_no_queue=_ignore, on_reply=lambda *_: False)
         offer = lambda _sender, _row, clients, _age_ms: (len(clients), 0)  # noqa: E731
         self.receiver = Receiver(
             self.engine,
             links,
             SimpleNamespace(questions=calls, requests=calls),
-            SimpleNamespace(deliver=_ignore, offer=offer, offer_request=offer),
+            SimpleNamespace(deliver=_ignore, offer=offer, offer_request=offer, lacks_queue=bool),
         )
         self.next_seqs = dict.fromkeys(SCOPES, 1)
         self.engine.writer(self.now).open_scope("jobs")

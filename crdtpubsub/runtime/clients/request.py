@@ -21,6 +21,8 @@ class Replier(Protocol):
 
     def fail(self, request: OpenRequest, text: object) -> Replied: ...
 
+    def on_read_late(self, request: OpenRequest) -> None: ...
+
 
 class _Elsewhere:
     """The `Replier` of a request that was pickled."""
@@ -69,6 +71,12 @@ class OpenRequest:
 
     def __reduce__(self) -> tuple[object, ...]:
         return OpenRequest, (self.id, self.scope, self.sender, 0.0, None)
+
+    def mark_read(self) -> None:
+        """Requires the node's lock."""
+        self.read = True
+        if monotonic() >= self.until:
+            self.replier.on_read_late(self)
 
     @property
     def wants_reply(self) -> bool:

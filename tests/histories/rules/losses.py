@@ -41,12 +41,12 @@ class Miss:
 
 
 def silent_loss(history: History, outages: Outages) -> Violations:
-    """Enforces "What is published after `subscribe` arrives, also on a new node. A hung peer is
-    skipped, and `on_gap` is called when it answers or ends."
+    """Enforces "What is published after `subscribe` arrives, also on a new node. A silent peer
+    is skipped, and `on_gap` is called when it answers or ends."
 
     "A process's first message reaches every subscriber that existed before it started."
     "Beyond that, the subscriber is notified."
-    Not guaranteed: "Delivery or `on_gap` from a publisher [...] that exits while cut off. The
+    Not guaranteed: "Delivery or `on_gap` from a publisher [...] that exits while partitioned. The
     latter logs a warning."
     """
     for miss in _misses(history, outages):
