@@ -61,7 +61,7 @@ def main() -> int:
     ):
         text = f"only the {which} comparison in docs/performance.md"
         cli.add_argument(flag, dest="cases", action="store_const", const=cases, help=text)
-    cli.add_argument("--quick", action="store_true", help="2 and 8 nodes, 3 idle ones")
+    cli.add_argument("--quick", action="store_true", help="skip the slow cases")
     cli.add_argument("--out", type=Path, help="also write OUT.jsonl and OUT.md")
     cli.add_argument("--from-lines", type=Path, help="no run: the table of an older one")
     cli.add_argument("--give-up-s", type=float, default=60.0, help="on 100,000 memberships")

@@ -30,8 +30,8 @@ PAGES: Final = (ROOT / "docs" / "performance.md", ROOT / "README.md")
 
 PARTS: Final = {
     "everyday": (
-        "workloads --cases rooms rooms-paced queue rpc rpc-64 presence presence-paced churn"
-        " --only nats,redis,redis-pipe,nats-ours,redis-ours"
+        "workloads --cases rooms rooms-paced queue rpc rpc-64 presence-paced"
+        " churn --only nats,redis,redis-pipe,nats-ours,redis-ours"
     ),
     "headlines": "peers --headlines",
     "details": "peers --details --give-up-s 15 --kill-give-up-s 10",
@@ -50,7 +50,6 @@ PARTS: Final = {
     "election": "election --samples 10",
     "streams": "streams",
     "keys": "micro --keys",
-    "calls": "calls",
     "detection": "detection --kills 20 --silences 8",
     "cluster_size": "cluster_size --nodes --killed-of 40",
     "failure_traffic": "failure_traffic --nodes 10 100",

@@ -44,14 +44,10 @@ BENCHMARKS: Final = {
     "fan_out": Benchmark("--repeat 1 --subscribers 3", compared=True),
     "formation": Benchmark("--repeat 1 --nodes 2", "--nodes 2 8", compared=True),
     "detection": Benchmark("--kills 1 --silences 0", "--kills 30 --silences 20", compared=True),
-    "idle": Benchmark(
-        "--nodes 2 --seconds 0.2 --settle-s 0", "--nodes 3 10 50 --seconds 10", compared=True
-    ),
     "import_time": Benchmark("--repeat 1", compared=True),
     "first_message": Benchmark("--repeat 1 --subscribers 1"),
     "calls": Benchmark("--repeat 2"),
     "micro": Benchmark("--repeat 1"),
-    "member_set": Benchmark("--channels 3 --clients 10"),
     "join_under_load": Benchmark("--memberships 2000"),
     "slow_reader": Benchmark("--messages 50"),
     "confirmed_under_resets": Benchmark("--messages 300 --receivers 1", "--messages 50000"),

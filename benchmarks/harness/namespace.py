@@ -1,4 +1,4 @@
-"""A private network namespace: it confines broadcasts, and its traffic is all ours."""
+"""A private network namespace, whose traffic is all ours."""
 
 from __future__ import annotations
 
@@ -18,11 +18,7 @@ def enter_namespace() -> None:
     if os.environ.get(VARIABLE) is not None:
         return
     unshare = shutil.which("unshare", path=os.environ.get("PATH", "") + ":/usr/bin")
-    up = (
-        "ip link set lo up && ip link add beacons type veth peer name nobody"
-        " && ip addr add 10.77.0.1/24 brd + dev beacons"
-        " && ip link set beacons up && ip link set nobody up"
-    )
+    up = "ip link set lo up"
     if unshare and shutil.which("ip"):
         for flags in (["--net"], ["--net", "--map-root-user"]):
             inside = [unshare, *flags, "sh", "-c"]
@@ -32,7 +28,7 @@ def enter_namespace() -> None:
                 again = [sys.executable, *sys.orig_argv[1:]]
                 os.execv(unshare, [*inside, f'{up} && exec "$@"', "sh", *again])
     os.environ[VARIABLE] = "0"
-    log("no private network namespace: pyre is skipped, and bytes on the wire are not counted")
+    log("no private network namespace: bytes on the wire are not counted")
 
 
 def in_namespace() -> bool:

@@ -9,7 +9,7 @@ from statistics import median
 from time import monotonic
 from typing import Any, Final
 
-from benchmarks.harness.namespace import enter_namespace, in_namespace
+from benchmarks.harness.namespace import enter_namespace
 from benchmarks.harness.output import facts, log, parser, print_line
 from benchmarks.systems.registry import OURS, SYSTEMS, System
 
@@ -106,8 +106,6 @@ def available(names: Iterable[str], known: Mapping[str, System] = SYSTEMS) -> li
             continue
         if missing := system.missing():
             log(f"{name} is skipped: no {', '.join(missing)} here. To install it: {system.get}")
-        elif system.namespace and not in_namespace():
-            log(f"{name} is skipped: it broadcasts to the whole network")
         else:
             found.append(name)
     return found

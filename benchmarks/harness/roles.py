@@ -390,21 +390,10 @@ async def former(pipe: Pipe, driver: Driver, nodes: int) -> None:
         await driver.close()
 
 
-async def sleeper(pipe: Pipe, driver: Driver, nodes: int) -> None:
-    """Join one channel, and stay idle; report the counters on command."""
-    name = f"node-{driver.where.port}"
-    await driver.prepare([name])
-    await driver.met(nodes - 1)
-    await driver.subscribe(CHANNEL, lambda data: None)
-    pipe.send("settled")
-    while await pipe.receive_async(1e6) is not None:
-        pipe.send(driver.counters())
-
-
 ROLES: dict[str, Any] = {
     role.__name__: role
     for role in (
         *(subscriber, publisher, clock, fan, turns, joiner, watcher, holder),
-        *(reader, trickler, lister, survivor, sleeper),
+        *(reader, trickler, lister, survivor),
     )
 }

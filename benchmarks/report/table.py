@@ -12,7 +12,15 @@ Lines = Sequence[Mapping[str, Any]]
 ByCase = dict[tuple[str, str], dict[str, Mapping[str, Any]]]
 """(question, case) -> system -> its line."""
 
-COLUMNS: Final = ("ours", "ours with a secret", "Redis", "NATS", "zenoh", "bare ZeroMQ")
+COLUMNS: Final = (
+    "ours",
+    "ours with a secret",
+    "Redis",
+    "NATS",
+    "zenoh",
+    "Erlang pg",
+    "bare ZeroMQ",
+)
 """The columns of docs/performance.md."""
 
 
@@ -90,14 +98,6 @@ LINES: Final = (
         "`members()` of 100,000 while 100/s join, p99, ms",
     ),
     *(Line("formation", f"{n} nodes", "ms", f"{n} nodes connect, ms") for n in (2, 8, 16)),
-    *(
-        Line("idle", nodes, key, f"idle, {nodes}: {label}")
-        for nodes in ("3 nodes", "10 nodes")
-        for key, label in (
-            ("bytes_per_s_link", "bytes/s on a link, TCP included"),
-            ("cpu_percent", "CPU of a node, % of a core"),
-        )
-    ),
 )
 
 
@@ -138,7 +138,7 @@ def systems_of(row: Line) -> tuple[str, ...]:
     redis = (
         "redis-set" if row.question in SYSTEMS["redis"].cannot.keys() - {"plain-loop"} else "redis"
     )
-    return OURS, "ours-secret", redis, "nats", "zenoh", row.floor
+    return OURS, "ours-secret", redis, "nats", "zenoh", "pg", row.floor
 
 
 def by_column(cases: ByCase, row: Line) -> dict[str, Mapping[str, Any]]:

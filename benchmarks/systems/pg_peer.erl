@@ -181,17 +181,7 @@ role(<<"survivor">>, [Channel, Members, Peers]) ->
     erlang:send_after(round(LimitS * 1000), self(), {late, Ref}),
     Gone = saw_more(Ref, Channel, length(Pids), fun(N) -> N =:= 0 end),
     say(#{at => now_s(), left => case Gone of true -> 0; false -> count(Channel) end}),
-    read_order();
-
-role(<<"sleeper">>, [Nodes]) ->
-    met(Nodes - 1),
-    ok = pg:join(<<"prices">>, idle_client()),
-    true = saw(<<"prices">>, Nodes),
-    say(settled),
-    counters().
-
-%% pg counts nothing.
-counters() -> read_order(), say(#{}), counters().
+    read_order().
 
 former(Seeds, [Nodes]) ->
     say(waiting),

@@ -23,8 +23,6 @@ SAME_MESSAGES = "its messages are those of redis"
 ONE_BATCH = "one message does not make a batch; see bare"
 ONE_READER = "its reader is a callback, or the same loop; see throughput"
 NO_CLIENTS = "it has nothing to make before a join; see memberships"
-ONE_EACH = "a process is one member: it has no local subscribers"
-ONE_BYTE = "its thread dies at the 256th join or leave: it counts them in one byte"
 
 TOO_MANY = "100,000 memberships take it minutes; see there"
 A_SET_STAYS = "nobody removes what a process left in the set, killed or silent; see kill"
@@ -69,9 +67,6 @@ class System:
 
     cannot: Mapping[str, str] = field(default_factory=dict)
     """Question, or `question, case` -> why it is not asked."""
-
-    namespace: bool = False
-    """Broadcasts to the whole network, so it runs only in a private namespace."""
 
     def missing(self) -> list[str]:
         gone = [name for name in self.modules if util.find_spec(name) is None]
@@ -125,7 +120,7 @@ SYSTEMS: Final = {
             "bare:BareAsyncio",
             distributions=["pyzmq", "msgpack"],
             cannot=dict.fromkeys(
-                (*_MEMBERSHIP_QUESTIONS, "throughput", "plain-loop", "fan-out", "idle", "import"),
+                (*_MEMBERSHIP_QUESTIONS, "throughput", "plain-loop", "fan-out", "import"),
                 "it is a baseline for latency only; see bare",
             ),
         ),
@@ -142,7 +137,6 @@ SYSTEMS: Final = {
                 "members-while-joined": "the same dict; see bare",
                 "kill": "the same socket; see bare",
                 "stop": NO_PROBES,
-                "idle": "the same socket; see bare",
             },
         ),
         System(
@@ -183,7 +177,6 @@ SYSTEMS: Final = {
                 "throughput": SAME_MESSAGES,
                 "latency": SAME_MESSAGES,
                 "fan-out": SAME_MESSAGES,
-                "idle": "the same server and client; see redis",
                 "formation": NO_NODES,
                 "stop": A_SET_STAYS,
             },
@@ -215,27 +208,6 @@ SYSTEMS: Final = {
                 "arrivals": NO_CLIENTS,
                 "members-while-joined": TOO_MANY,
             },
-        ),
-        System(
-            "pyre",
-            "pyre:Pyre",
-            modules=["pyre"],
-            distributions=["zeromq-pyre", "pyzmq"],
-            imports="from pyre import Pyre",
-            get="pip install zeromq-pyre",
-            cannot={
-                "plain-loop": ONE_READER,
-                "join, seen elsewhere, each 4 ms": ONE_BYTE,
-                "join, seen elsewhere, each ms": ONE_BYTE,
-                "arrivals": ONE_BYTE,
-                "fan-out": ONE_EACH,
-                "memberships": ONE_BYTE,
-                "members": ONE_BYTE,
-                "members-while-joined": ONE_BYTE,
-                "kill": ONE_BYTE,
-                "stop": ONE_BYTE,
-            },
-            namespace=True,
         ),
     )
 }

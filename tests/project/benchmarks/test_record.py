@@ -68,7 +68,7 @@ def test_pages_show_recorded_figures_and_a_dash_for_the_others(tmp_path: Path) -
     assert "| 100 B, 1→1, messages/s | 500 k | 50 (**7 lost**) | 90 |" in text
     assert "| join until seen, p50, µs | - | 470 | - |" in text
     assert "Messages lost in the whole run: 7." in text
-    assert f"Live nodes declared down: {MISSING}." in text
+    assert f"Live nodes that were hidden: {MISSING}." in text
     assert "| 0.26 s, 506 kB |" in text
     assert f"| {MISSING} times that without them |" in text
     rooms = {"benchmark": "workloads", "case": "rooms"}

@@ -31,7 +31,6 @@ LONGER = {
     "publish_throughput": "--repeat 1 --only ours --receivers 4 --payload-bytes 4096",
     "joins_bulk": "--joins 200 --tracemalloc",
     "detection": "--kills 1 --silences 1",
-    "idle": "--nodes 10 --seconds 1 --settle-s 0",
     "confirmed_under_resets": "--messages 20000 --reset-every-s 0.5",
     "growth": (
         "--nodes 5 --simulated 4 10 --channels 10 1000 --idle-s 1"
