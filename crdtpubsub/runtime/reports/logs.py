@@ -8,17 +8,17 @@ signal has interrupted. An I/O thread that waited for that lock would hang.
 from __future__ import annotations
 
 import logging
-import threading
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 from crdtpubsub import system
 from crdtpubsub.concurrency.forks import after_fork_in_child
 from crdtpubsub.concurrency.native import RLock, SimpleQueue, Thread, get_ident, thread
-from crdtpubsub.support.text import escape
+from crdtpubsub.support.logger import Log, log, print_error, public_logger, thread_state
 from crdtpubsub.system import monotonic
+
+__all__ = ["Log", "log"]  # beside the definitions below
 
 QUEUED_MAX: Final = 10_000
 """The most records that wait for the handlers. Further ones are dropped and counted."""
@@ -32,20 +32,11 @@ EXIT_MAX_S: Final = 10.0
 FORK_MAX_S: Final = 1.0
 """How long a fork waits for a handler, which may itself be waiting for the forking thread."""
 
-_public: Final = logging.getLogger("crdtpubsub")
-
 _threads: Final[set[Thread]] = set()
 """The running log threads. They are daemons, and may outlive their nodes."""
 
 _handling = RLock()
 """Held around the handlers, and during a fork: a child would find their files locked for ever."""
-
-
-def _print_error() -> None:
-    """Print the current exception of a handler, filter or record factory, as `logging` does."""
-    if logging.raiseExceptions:
-        with suppress(OSError, ValueError):  # stderr is closed
-            traceback.print_exc()
 
 
 class LogThread:
@@ -60,11 +51,11 @@ class LogThread:
     @contextmanager
     def attached(self) -> Iterator[None]:
         """Take over the records that the calling thread passes to `log`; then end."""
-        _state.log_thread = self
+        thread_state.put = self.put
         try:
             yield
         finally:
-            _state.log_thread = None
+            thread_state.put = None
             if self._thread is not None:
                 self._records.put(None)
                 self._thread.join(CLOSE_MAX_S)
@@ -76,7 +67,7 @@ class LogThread:
     def put(self, record: logging.LogRecord) -> None:
         """Queue `record`, or handle it here if the thread cannot start."""
         if self._thread is None and not self._start():
-            _public.handle(record)
+            public_logger.handle(record)
         elif self._records.qsize() < QUEUED_MAX:
             self._records.put(record)
         else:
@@ -97,13 +88,13 @@ class LogThread:
         for record in iter(self._records.get, None):
             with _handling:
                 try:
-                    _public.handle(record)
+                    public_logger.handle(record)
                     if count := self._dropped - reported:
                         reported += count
                         text = "%s: dropped %d log records: a handler is too slow"
                         log.warning(text, self._node_name(), count)
                 except BaseException:  # noqa: BLE001  (`gevent.Timeout` is no `Exception`)
-                    _print_error()
+                    print_error()
         _threads.discard(itself)
 
 
@@ -114,55 +105,9 @@ def wait_for_log_threads() -> None:
         running.join(max(0.0, until - monotonic()))
 
 
-class _ThreadState(threading.local):
-    log_thread: LogThread | None = None
-
-
-_state: Final = _ThreadState()
-
-
-class _QueueingLogger(logging.Logger):
-    """Makes records for the public logger, without taking a lock of `logging`."""
-
-    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
-        # The original takes the lock that `dictConfig` holds while a new handler starts a node.
-        return level > self.manager.disable and level >= _public.getEffectiveLevel()
-
-    def hasHandlers(self) -> bool:  # noqa: N802
-        return _public.hasHandlers()
-
-    def makeRecord(self, *args: Any, **kwargs: Any) -> logging.LogRecord:  # noqa: N802
-        return _public.makeRecord(*args, **kwargs)  # the application may have set the logger class
-
-    def handle(self, record: logging.LogRecord) -> None:
-        if _state.log_thread is None:
-            _public.handle(record)
-        else:
-            _state.log_thread.put(record)
-
-
-class Log(logging.LoggerAdapter[logging.Logger]):
-    """A logger that escapes the names in its records, and survives exceptions from handlers."""
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        try:
-            if not self.isEnabledFor(level):
-                return
-            if not (text := str(msg) % args if args else str(msg)).isprintable():
-                msg, args = escape(text), ()
-            if not self.hasHandlers():  # `logging.lastResort` does not name the logger
-                msg = f"crdtpubsub: {msg}"
-            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
-        except (Exception, SystemExit):  # noqa: BLE001  (for example, from a closed event loop)
-            _print_error()
-
-
-log: Final = Log(_QueueingLogger(_public.name))
-
-
 def child_log(name: str) -> Log:
     """Return the logger of an integration. Its handlers run in the calling thread."""
-    return Log(_public.getChild(name))
+    return Log(public_logger.getChild(name))
 
 
 def pause_handlers() -> None:
