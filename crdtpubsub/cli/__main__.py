@@ -27,7 +27,7 @@ from crdtpubsub.cli import (
     top,
     watch,
 )
-from crdtpubsub.cli.options import EXITS, Help, Parser
+from crdtpubsub.cli.options import EXITS, Parser
 from crdtpubsub.cli.output import notify, prepare_streams
 from crdtpubsub.support.version import VERSION
 
@@ -89,7 +89,6 @@ def _parser() -> argparse.ArgumentParser:
         description="Publish/subscribe and presence for processes, without a broker. Without "
         "options, the commands join the nodes of this user on this host: try them in two "
         "terminals.",
-        formatter_class=Help,
         epilog=EPILOG,
     )
     parser.add_argument("--version", action="version", version=f"crdtpubsub {VERSION}")

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import argparse
 import math
+import shutil
+import textwrap
 from collections.abc import Callable
+from copy import copy
 from typing import Final, NoReturn, TypeAlias
 
 from crdtpubsub.errors import InvalidNameError, hide_broker_urls, short_repr
@@ -16,17 +19,20 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"  #
 EXITS: Final = "exit code: 0 success, 1 failure, 2 usage error, 130 Ctrl-C"
 
 
-class Help(argparse.HelpFormatter):
-    """Wrap texts of one line, and show texts of several lines unchanged."""
-
-    def _fill_text(self, text: str, width: int, indent: str) -> str:
-        if "\n" in text:
-            return "\n".join(indent + line for line in text.splitlines())
-        return super()._fill_text(text, width, indent)
+def wrap_help(text: str, indent: int = 0) -> str:
+    """Wrap a paragraph to the width of the terminal."""
+    return textwrap.fill(text, max(shutil.get_terminal_size().columns - 2 - indent, 11))
 
 
 class Parser(argparse.ArgumentParser):
     """Keeps passwords out of the errors that quote an argument."""
+
+    def format_help(self) -> str:
+        """Wrap the description, and show the examples unchanged."""
+        wrapped = copy(self)
+        wrapped.description = wrap_help(self.description or "")
+        wrapped.formatter_class = argparse.RawDescriptionHelpFormatter
+        return argparse.ArgumentParser.format_help(wrapped)
 
     def error(self, message: str) -> NoReturn:
         super().error(hide_broker_urls(message))
@@ -44,9 +50,8 @@ def verb_parser(
     """Add a parser for one command. `examples` has one a line, without `crdtpubsub`."""
     lines = "\n".join(f"  crdtpubsub {line}" for line in examples.splitlines())
     parser = subparsers.add_parser(
-        name, help=summary, description=description, formatter_class=Help,
-        epilog=f"examples:\n{lines}\n\n{exits}",
-    )  # fmt: skip
+        name, help=summary, description=description, epilog=f"examples:\n{lines}\n\n{exits}"
+    )
     parser.set_defaults(verb=parser)
     return parser
 

@@ -24,7 +24,7 @@ from crdtpubsub.api.environment import make_from_environment, read_environment
 from crdtpubsub.api.secret_reader import Secrets, read_secret_file
 from crdtpubsub.api.validation import read_bind, read_seeds
 from crdtpubsub.cli.container import own_endpoints, service_endpoint
-from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser
+from crdtpubsub.cli.options import EXITS, Subparsers, number, verb_parser, wrap_help
 from crdtpubsub.cli.output import notify
 from crdtpubsub.support.spelling import spelling
 from crdtpubsub.system import monotonic
@@ -72,11 +72,15 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that choose the cluster. Without them it is the nodes of this host."""
     group = parser.add_argument_group(
         "joining",
-        "Without these options, the command joins the nodes of this user on this host. An option "
-        "that is not given is read from the environment variable CRDTPUBSUB_SEEDS, _BROKER, "
-        "_CLUSTER, _SECRET or _SECRET_FILE, as in `Node.from_env`. If _BIND, _ADVERTISE and _NAME "
-        "are set, as in the container of a service, the command uses their address, with a port "
-        "and a name of its own. Only `node` is the service itself, and uses them unchanged.",
+        wrap_help(
+            "Without these options, the command joins the nodes of this user on this host. An "
+            "option that is not given is read from the environment variable CRDTPUBSUB_SEEDS, "
+            "_BROKER, _CLUSTER, _SECRET or _SECRET_FILE, as in `Node.from_env`. If _BIND, "
+            "_ADVERTISE and _NAME are set, as in the container of a service, the command uses "
+            "their address, with a port and a name of its own. Only `node` is the service itself, "
+            "and uses them unchanged.",
+            indent=2,
+        ),
     )
     group.add_argument(
         "--broker", metavar="URL",

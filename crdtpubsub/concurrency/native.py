@@ -172,8 +172,7 @@ class _RawThread:
         finally:
             try:
                 # gevent creates a hub for a thread that waits, and never closes its descriptors.
-                if (hub := sys.modules["gevent.hub"]._get_hub()) is not None:  # noqa: SLF001
-                    hub.destroy(destroy_loop=True)
+                sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
             finally:
                 self._running.release()
 

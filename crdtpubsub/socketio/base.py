@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -239,7 +240,8 @@ class Base(BaseManager):
         if isinstance(error, DrainError):
             (self.logger or log).warning("%s has not reached all servers yet: %s", what, cause)
         else:
-            self._get_logger().error("%s failed: %s", what, cause)
+            usual = logging.getLogger("socketio") if self.server is None else self.server.logger
+            (self.logger or usual).error("%s failed: %s", what, cause)
 
     def _list(self, change: Callable[..., None], *session: Any) -> None:
         try:

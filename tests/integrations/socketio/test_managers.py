@@ -227,6 +227,15 @@ def test_manager_emits_on_a_given_node_or_scope() -> None:
             Manager(node=node, cluster="shop")
 
 
+@async_test
+async def test_write_only_managers_disconnect_without_a_server() -> None:
+    async with servers("a") as (a,):
+        first, second = await a.connected("first"), await a.connected("second")
+        await AsyncManager(write_only=True, name="a").disconnect(first, "/")
+        await asyncio.to_thread(Manager(write_only=True, name="a").disconnect, second, "/")
+        await until(lambda: not any(a.manager.is_connected(sid, "/") for sid in (first, second)))
+
+
 def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
     manager = Manager(write_only=True)
     manager.emit("news", 1)
