@@ -6,11 +6,12 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
+from redis.asyncio.connection import Connection, UnixDomainSocketConnection
 from redis.crc import key_slot
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from crdtpubsub.broker.client import Listener, UnusableError
+from crdtpubsub.broker.loop import GuestLoop
 from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import BrokerUrl, SentinelAnswer, Server
 from crdtpubsub.system import monotonic
@@ -41,11 +42,11 @@ def connection_to(server: Server, url: BrokerUrl, username: str, password: str) 
     host, port = server
     if not port:
         return UnixDomainSocketConnection(path=host, **options)
-    if (context := tls_context(url)) is None:
-        return Connection(host=host, port=port, **options)
-    connection = SSLConnection(host=host, port=port, **options)
-    connection.ssl_context.context = context
-    return connection
+    # redis-py accepts no `SSLContext`, so the loop adds TLS. It serves one URL at a time.
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, GuestLoop)
+    loop.tls = tls_context(url)
+    return Connection(host=host, port=port, **options)
 
 
 async def ask(connection: Any, *command: object) -> Any:

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from crdtpubsub import ConfigError, Node, PeerDown, SyncNode
-from crdtpubsub.broker import loop, session
+from crdtpubsub.broker import loop, loop_errors, session
 from crdtpubsub.broker.roster import CHECK_S, CONFIRM_S
 from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import read_broker
@@ -21,6 +21,7 @@ from tests.broker.test_settings import PASSWORD, exchange, rejection
 from tests.cluster.cluster import ROOT
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, serving, until, wait_until
 from tests.support.redis_setups import command
 from tests.support.systems import needs_linux, needs_unix
@@ -55,6 +56,48 @@ async def test_client_certificate(kind, tmp_path):
 async def test_tls_never_falls_back_to_plain_text():
     with Broker("nats") as broker:
         assert "secure connection" in await rejection(broker.url.replace("nats", "tls"))
+
+
+@async_test
+async def test_redis_password_is_never_sent_before_the_tls_handshake():
+    pytest.importorskip("redis")
+    first_bytes = []
+
+    async def record(reader, writer):
+        first_bytes.append(await reader.read(2))
+        writer.close()
+
+    async with serving(record) as port:
+        for url in ("rediss://:pw@127.0.0.1:{}", "rediss+sentinel://:pw@127.0.0.1:{}/0/main"):
+            first_bytes.clear()
+            async with Node(broker=url.format(port)):
+                assert set(first_bytes) == {b"\x16\x03"}  # a TLS handshake record
+
+
+@daily("redis")
+@async_test
+async def test_unreported_error_in_the_loop_is_logged_once_without_its_text(broker, caplog):
+    def fail():
+        raise LookupError(PASSWORD)
+
+    async def fail_in_task(error):
+        raise error
+
+    def plant():
+        guest.create_task(fail_in_task(ConnectionResetError()))  # `Session` reports these
+        guest.create_task(fail_in_task(ZeroDivisionError()))
+
+    loop_errors._log_once.cache_clear()
+    async with Node(broker=broker.url) as node:
+        guest = core_of(node).transport._loop
+        for callback in (fail, fail, plant):
+            guest.call_soon_threadsafe(callback)
+        await until(lambda: "ZeroDivisionError" in caplog.text)
+        assert node.connected
+    errors = [x.getMessage() for x in caplog.records if x.levelname == "ERROR"]
+    assert [text.split()[1] for text in errors] == ["LookupError", "ZeroDivisionError"]
+    assert __file__ in errors[0]
+    assert "s3cr" not in caplog.text
 
 
 def test_tls_context_is_kept_until_a_file_changes(tmp_path):
