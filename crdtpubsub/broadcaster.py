@@ -21,6 +21,7 @@ from crdtpubsub.api.undelivered import (
 )
 from crdtpubsub.names import quote
 from crdtpubsub.runtime.reports.logs import child_log
+from crdtpubsub.support.private_parts import warn_of_missing
 
 try:
     import broadcaster
@@ -71,7 +72,12 @@ class Backend(BroadcastBackend):
 
     async def connect(self) -> None:
         """Start the node of this process unless one was given, and wait up to 2 s for its peers."""
-        if (broadcast := _calling_broadcast()) is not None and broadcast is not self._broadcast:
+        if (broadcast := _calling_broadcast()) is None:
+            warn_of_missing(
+                "the Broadcast that calls Backend.connect",
+                "of the first subscribers of a channel that overlap, only the last gets messages",
+            )
+        elif broadcast is not self._broadcast:
             self._wait_in_subscribe(broadcast)
         node = await Node.shared(**self._options) if self._given is None else self._given
         self._scope = node if isinstance(node, Scope) else node.scope("broadcaster")
@@ -159,7 +165,7 @@ def _calling_broadcast() -> Broadcast | None:
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code is Broadcast.connect.__code__:
-            broadcast: Broadcast = frame.f_locals["self"]
+            broadcast: Broadcast | None = frame.f_locals.get("self")
             return broadcast
         frame = frame.f_back
     return None

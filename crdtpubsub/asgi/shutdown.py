@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ from typing import Any, Final, Protocol
 from crdtpubsub.asgi.service import Service
 from crdtpubsub.asgi.tasks import log
 from crdtpubsub.runtime.reports.throttle import Throttle
+from crdtpubsub.support.private_parts import private_attribute
 
 LEAVE_S: Final = 5.0
 """The longest wait for `on_leave`. Docker kills a container 10 s after it has asked it to stop."""
@@ -91,7 +93,13 @@ def _install_exit_hook() -> None:
     # These hooks run in reverse order, also in the workers of `multiprocessing`.
     with suppress(RuntimeError):  # the main thread has ended, and the server runs in another
         import_module("concurrent.futures.thread")
-        threading._register_atexit(_resume_stopped_loops)  # type: ignore[attr-defined]  # noqa: SLF001
+        register = private_attribute(
+            threading,
+            "_register_atexit",
+            of="threading",
+            otherwise="on_leave cannot use thread pools, as sync_to_async does, when Daphne stops",
+        )
+        (register or atexit.register)(_resume_stopped_loops)
 
 
 def _resume_stopped_loops() -> None:

@@ -5,10 +5,17 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
+from typing import Any, Final
 from weakref import ref
 
 from crdtpubsub.concurrency.signals import has_running_loop
 from crdtpubsub.concurrency.threads import in_blocking_call
+from crdtpubsub.support.private_parts import private_attribute
+
+_WAITS_FOR_CALLER: Final = (
+    "drain() and close() may wait until their timeout if a message loop or a leader's job awaits "
+    "them in another task, as through wait_for or gather"
+)
 
 
 class Caller:
@@ -45,12 +52,16 @@ def _awaits(outer: object, inner: object) -> bool:
     These run a call in a new task, whose done callback holds the future that their caller awaits.
     asyncio has no public record of that before Python 3.14. If in doubt, this returns False.
     """
-    if (awaited := getattr(outer, "_fut_waiter", None)) is None:
+    if outer is None or inner is None or (awaited := _part_of(outer, "_fut_waiter")) is None:
         return False
     held = [inner]
-    for callback, _context in getattr(inner, "_callbacks", None) or ():
+    for callback, _context in _part_of(inner, "_callbacks") or ():
         held += getattr(callback, "args", ())
         for cell in getattr(callback, "__closure__", None) or ():
             with suppress(ValueError):  # an empty cell
                 held.append(cell.cell_contents)
     return any(x is awaited for x in held)
+
+
+def _part_of(task: object, name: str) -> Any:
+    return private_attribute(task, name, of="asyncio.Task", otherwise=_WAITS_FOR_CALLER)

@@ -17,6 +17,7 @@ from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.signals import loop_of_task, wait_for_ring
 from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.support.dataclass import fast_dataclass
+from crdtpubsub.support.private_parts import private_attribute
 from crdtpubsub.system import monotonic
 
 _MIN_SLEEP_S: Final = 1e-6
@@ -59,7 +60,13 @@ class _IfFailed:
 
     def __call__(self, task: asyncio.Task[object]) -> None:
         # `exception()` would suppress the "never retrieved" log.
-        if (error := getattr(task, "_exception", None)) is not None:
+        error = private_attribute(
+            task,
+            "_exception",
+            of="asyncio.Task",
+            otherwise="a request whose handler task has failed may wait until its timeout",
+        )
+        if error is not None:
             self.function(error)
 
 

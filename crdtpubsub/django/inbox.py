@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Literal
@@ -11,11 +12,18 @@ from weakref import ref
 from crdtpubsub import Client, Exit, Message
 from crdtpubsub.api.undelivered import losses_of
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT
+from crdtpubsub.support.private_parts import warn_of_missing
 from crdtpubsub.system import monotonic
 
 GONE_S: Final = 5.0
 """A consumer of Channels is gone this long after its task has ended. Other listeners stay until
 `expiry`: between two calls of `receive` they may have no task at all."""
+
+_DISPATCH: Final = "await_many_dispatch"
+_NO_CONSUMERS: Final = (
+    "a consumer that has ended stays in its groups until expiry, and messages that expire in the "
+    "queue of a consumer are not logged"
+)
 
 
 class Inbox:
@@ -140,15 +148,24 @@ def _dispatches(creator: asyncio.Task[Any] | None, reader: asyncio.Task[Any] | N
     """Return whether `creator` awaits `reader` in `channels.utils.await_many_dispatch`."""
     awaited: Any = creator and creator.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        if frame.f_code.co_name == "await_many_dispatch":
-            return reader in frame.f_locals.get("tasks", ())
+        if frame.f_code.co_name == _DISPATCH:
+            if (tasks := frame.f_locals.get("tasks")) is None:
+                warn_of_missing(f"the variable tasks of Channels' {_DISPATCH}", _NO_CONSUMERS)
+            return reader in (tasks or ())
         awaited = awaited.cr_await
+    # Channels imports this module before it runs a consumer.
+    if (module := sys.modules.get("channels.consumer")) and not hasattr(module, _DISPATCH):
+        warn_of_missing(f"Channels' {_DISPATCH}", _NO_CONSUMERS)
     return False
 
 
 def _is_forgotten(task: asyncio.Task[Any] | None) -> bool:
     """Return whether the task runs a single `receive` that nobody awaits."""
-    return _is_receive(task) and not getattr(task, "_callbacks", True)
+    if not _is_receive(task):
+        return False
+    if not hasattr(task, "_callbacks"):
+        warn_of_missing("asyncio.Task._callbacks", "a failed consumer may never leave its groups")
+    return not getattr(task, "_callbacks", True)
 
 
 def _is_receive(task: asyncio.Task[Any] | None) -> bool:

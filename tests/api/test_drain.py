@@ -13,6 +13,7 @@ from crdtpubsub import ClosedError, ConfigError, Node, SyncNode, UnreachableErro
 from crdtpubsub.coordination import request_all
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, until
+from tests.support.private_parts import task_without
 
 pytestmark = pytest.mark.net
 
@@ -267,6 +268,20 @@ async def test_drain_does_not_wait_for_a_loop_that_awaits_it_in_another_task(wra
     async with backlog(1) as (_, _, worker, jobs), asyncio.timeout(WAIT_S):
         async for _ in jobs:
             await WRAPPERS[wrapper](worker.drain(timeout=FOR_EVER_S))
+
+
+@pytest.mark.parametrize("part", ["_fut_waiter", "_callbacks"])
+@async_test
+async def test_drain_ends_at_its_timeout_without_a_private_part_of_tasks(part, missing_parts):
+    async def work():
+        async for _ in jobs:
+            await asyncio.gather(task_without(part, worker.drain(timeout=0.2)))
+
+    async with backlog(1) as (_, _, worker, jobs), asyncio.timeout(WAIT_S):
+        await task_without(part, work())
+        assert not worker.healthy
+    (warning,) = missing_parts()
+    assert f"asyncio.Task.{part}, so drain() and close() may wait" in warning
 
 
 @async_test

@@ -15,6 +15,7 @@ import pytest
 from crdtpubsub import Client, Message, Node, SyncNode, UnreachableError
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nodes, until
+from tests.support.private_parts import task_without
 
 pytestmark = pytest.mark.net
 
@@ -163,6 +164,23 @@ async def test_failed_task_fails_the_request_that_it_was_handling() -> None:
         with pytest.raises(UnreachableError, match="may have been carried out"):
             await caller.request("work", 0, timeout=FOR_EVER_S)
         assert isinstance(working.exception(), ZeroDivisionError)
+
+
+@async_test
+async def test_request_times_out_if_its_failed_task_hides_the_exception(missing_parts) -> None:
+    async def work(worker: Client) -> None:
+        async with worker:
+            request = await message(worker)
+            request.reply(1 / request.data)
+
+    async with cluster(1) as (caller, node):
+        working = task_without("_exception", work(await joined(node, "ann", "work")))
+        with pytest.raises(TimeoutError):
+            await caller.request("work", 0, timeout=0.5)
+        with pytest.raises(ZeroDivisionError):
+            await working
+    (warning,) = missing_parts()
+    assert "asyncio.Task._exception, so a request whose handler task has failed" in warning
 
 
 @pytest.mark.parametrize("handler", ["inline", "task group"])

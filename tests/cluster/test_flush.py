@@ -176,10 +176,11 @@ elif __name__ == "__main__" and how != "atexit":
 """
 
 
-@pytest.mark.nightly
+NIGHTLY_ENDS: Final = ("atexit", "child exits", "billiard", "spawn", "forkserver")
+
+
 @pytest.mark.parametrize(
-    "how",
-    ["atexit", "child exits", "billiard", "fork", "spawn", "forkserver"],
+    "how", ["fork", *[pytest.param(how, marks=pytest.mark.nightly) for how in NIGHTLY_ENDS]]
 )
 def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> None:
     """Exit handlers, threads that outlive a worker's target, and nodes started by an import."""
@@ -193,3 +194,27 @@ def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> N
         command = [sys.executable, "-W", "ignore", str(path), node.endpoint, how]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True)
         assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
+
+
+WITHOUT_SHUTDOWN: Final = """
+import multiprocessing, sys, types
+from crdtpubsub import SyncNode
+from crdtpubsub.runtime import lifecycle
+
+lifecycle.threading = types.ModuleType("threading")  # multiprocessing needs the real `_shutdown`
+
+def publish():
+    node = SyncNode.shared(seeds=sys.argv[1:])
+    node.wait_for("room", timeout=30)
+    node.publish("room", bytes(3_000_000))
+
+multiprocessing.get_context("fork").Process(target=publish).start()
+"""
+
+
+def test_worker_that_cannot_join_its_threads_warns_and_closes_its_node() -> None:
+    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
+        command = [sys.executable, "-c", WITHOUT_SHUTDOWN, node.endpoint]
+        ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+        assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
+    assert ran.stderr.count("cannot find threading._shutdown, so a multiprocessing worker") == 1

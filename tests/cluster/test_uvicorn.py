@@ -97,3 +97,31 @@ def test_exit_does_not_wait_for_a_job_on_the_event_loop_that_it_blocks() -> None
     command = [sys.executable, "-c", LEADER]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (-signal.SIGTERM, "")
+
+
+WITHOUT_CAPTURED_SIGNALS: Final = """
+import inspect, signal, uvicorn, uvicorn.server
+from crdtpubsub import Node
+
+source = inspect.getsource(uvicorn.server).replace("_captured_signals", "_signals")
+exec(source, vars(uvicorn.server))
+uvicorn.Server = uvicorn.server.Server
+
+async def app(scope, receive, send):
+    await receive()
+    async with Node(), Node():
+        await send({"type": "lifespan.startup.complete"})
+        signal.raise_signal(signal.SIGTERM)
+        await receive()
+    print("closed", flush=True)
+    await send({"type": "lifespan.shutdown.complete"})
+
+uvicorn.Server(uvicorn.Config(app, port=0, log_level="error")).run()
+"""
+
+
+def test_server_without_its_list_of_signals_is_one_warning() -> None:
+    command = [sys.executable, "-c", WITHOUT_CAPTURED_SIGNALS]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (ran.returncode, ran.stdout) == (-signal.SIGTERM, "closed\n"), ran.stderr
+    assert ran.stderr.count("cannot find uvicorn.Server._captured_signals, so SIGTERM") == 1

@@ -21,6 +21,7 @@ from tests.integrations.gaps import signal_gap
 from tests.project.test_docs import programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
+from tests.support.private_parts import renamed
 
 pytestmark = pytest.mark.net
 
@@ -85,6 +86,18 @@ async def test_overlapping_first_subscribers_all_receive() -> None:
         await subscribed.wait()
         await b.publish("room", "hello")
         assert await readers == ["hello"] * 3
+
+
+@async_test
+async def test_backend_that_cannot_find_its_broadcast_warns_and_delivers(
+    missing_parts, monkeypatch
+):
+    monkeypatch.setattr(Broadcast, "connect", renamed(Broadcast.connect, "self", "this"))
+    async with broadcasts("a", "b") as (a, b), b.subscribe("room") as messages:
+        await a.publish("room", "hello")
+        assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "hello"
+    (warning,) = missing_parts()
+    assert "the Broadcast that calls Backend.connect" in warning
 
 
 @async_test

@@ -1,13 +1,23 @@
 """Fixtures that several tests of the API share."""
 
 import threading
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from crdtpubsub.runtime.reports import logs
+from crdtpubsub.support.private_parts import warn_of_missing
 
 
 @pytest.fixture
 def no_log_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the start of a log thread raise `RuntimeError`, as in a process out of threads."""
     monkeypatch.setattr(logs, "thread", lambda *_: threading.main_thread())
+
+
+@pytest.fixture
+def missing_parts(caplog: pytest.LogCaptureFixture) -> Iterator[Callable[[], list[str]]]:
+    """Return a function that lists the warnings of missing private parts in this test."""
+    warn_of_missing.cache_clear()
+    yield lambda: [text for text in caplog.messages if text.startswith("cannot find ")]
+    warn_of_missing.cache_clear()

@@ -162,3 +162,31 @@ def test_server_in_a_thread_outlives_the_main_thread() -> None:
     command = [sys.executable, "-c", IN_A_THREAD]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ran.stdout == "joined\n", ran.stderr
+
+
+WITHOUT_THREADING_HOOK: Final = """
+import asyncio, concurrent.futures.thread, threading
+from crdtpubsub.asgi import Channels, Presence, TestClient
+
+del threading._register_atexit
+
+async def authorize(join):
+    return Presence("ann")
+
+async def on_leave(leave):
+    print("left", flush=True)
+
+async def connect():
+    ann = await TestClient(Channels(authorize, on_leave=on_leave)).__aenter__()
+    await ann.join("room")
+    return ann
+
+ann = asyncio.new_event_loop().run_until_complete(connect())  # the loop stops, as that of Daphne
+"""
+
+
+def test_on_leave_runs_at_exit_without_the_hook_of_threading() -> None:
+    command = [sys.executable, "-c", WITHOUT_THREADING_HOOK]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ran.stdout == "left\n", ran.stderr
+    assert ran.stderr.count("cannot find threading._register_atexit, so on_leave") == 1

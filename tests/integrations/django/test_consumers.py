@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any, ClassVar, Final
 
 import pytest
+from channels import consumer as channels_consumer
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
@@ -33,6 +34,7 @@ from tests.integrations.django.helpers import (
 )
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
+from tests.support.private_parts import renamed, task_without
 
 pytestmark = pytest.mark.net
 
@@ -165,6 +167,44 @@ async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float],
     await swept(layer)
     later(inbox.GONE_S)
     assert await wait_until_empty(layer, "room")
+
+
+@pytest.mark.parametrize("part", ["tasks", "await_many_dispatch"])
+@async_test
+async def test_consumer_leaves_at_expiry_if_channels_renames_a_part(
+    part: str, later, missing_parts, monkeypatch
+) -> None:
+    dispatch = renamed(await_many_dispatch, part, "other")
+    call = renamed(
+        channels_consumer.AsyncConsumer.__call__, "await_many_dispatch", dispatch.__name__
+    )
+    monkeypatch.delattr(channels_consumer, "await_many_dispatch")
+    monkeypatch.setattr(channels_consumer, dispatch.__name__, dispatch, raising=False)
+    monkeypatch.setattr(channels_consumer.AsyncConsumer, "__call__", call)
+    for _ in range(2):
+        socket = await connected()
+        await socket.send_json_to("hello")
+        assert await said(socket, "hello")
+        await socket.disconnect(timeout=WAIT_S)
+    later(EXPIRY_S + 1)
+    assert await wait_until_empty(get_channel_layer(), "room")
+    (warning,) = missing_parts()
+    assert part in warning
+    assert "stays in its groups until expiry" in warning
+
+
+@async_test
+async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_parts) -> None:
+    layer = server()
+    channel = await asyncio.create_task(joined(layer, "room"))
+    receiving = task_without("_callbacks", layer.receive(channel))
+    await until(lambda: asyncio.sleep(0, bool(missing_parts())))
+    later(DAY_S)
+    await swept(layer)
+    await layer.group_send("room", HELLO)
+    assert await receiving == HELLO
+    (warning,) = missing_parts()
+    assert "asyncio.Task._callbacks, so a failed consumer" in warning
 
 
 @async_test

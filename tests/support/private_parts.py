@@ -1,0 +1,25 @@
+"""Variants of other libraries in which a private part is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import textwrap
+
+
+def task_without(name, coroutine, loop=None, **options):
+    """Start a task that hides an attribute from Python code. asyncio's C code still has it."""
+
+    def missing(_task):
+        raise AttributeError(name)
+
+    return type("Task", (asyncio.Task,), {name: property(missing)})(coroutine, loop=loop, **options)
+
+
+def renamed(function, old, new):
+    """Return a copy of `function` in whose source `old` is replaced by `new`."""
+    source, defined = textwrap.dedent(inspect.getsource(function)), {}
+    assert old in source
+    exec(source.replace(old, new), function.__globals__, defined)
+    (copy,) = defined.values()
+    return copy
