@@ -11,8 +11,6 @@ from redis.crc import key_slot
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from crdtpubsub.broker.client import Listener, UnusableError
-from crdtpubsub.broker.loop import GuestLoop
-from crdtpubsub.broker.tls import tls_context
 from crdtpubsub.broker.urls import BrokerUrl, SentinelAnswer, Server
 from crdtpubsub.system import monotonic
 
@@ -31,7 +29,8 @@ RECHECK_S: Final = 0.1
 """The shortest interval of the checks that an absent peer causes."""
 
 
-def connection_to(server: Server, url: BrokerUrl, username: str, password: str) -> Any:
+def connection_to(server: Server, username: str, password: str) -> Any:
+    """The loop adds TLS: see `GuestLoop.tls`."""
     options: dict[str, Any] = {
         "username": username or None,
         "password": password or None,
@@ -42,10 +41,6 @@ def connection_to(server: Server, url: BrokerUrl, username: str, password: str) 
     host, port = server
     if not port:
         return UnixDomainSocketConnection(path=host, **options)
-    # redis-py accepts no `SSLContext`, so the loop adds TLS. It serves one URL at a time.
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, GuestLoop)
-    loop.tls = tls_context(url)
     return Connection(host=host, port=port, **options)
 
 
@@ -82,7 +77,7 @@ class Sentinels:
 
     def __init__(self, url: BrokerUrl) -> None:
         login = url.options.get("sentinel_username", ""), url.options.get("sentinel_password", "")
-        self.connections = {x: connection_to(x, url, *login) for x in url.servers}
+        self.connections = {x: connection_to(x, *login) for x in url.servers}
         self._service = url.service
         self._answers = url.sentinel_answers  # they outlive a connection
         self._doubts = {server: asyncio.Event() for server in url.servers}

@@ -40,9 +40,8 @@ class _QueueingLogger(logging.Logger):
         return public_logger.hasHandlers()
 
     def makeRecord(self, *args: Any, **kwargs: Any) -> logging.LogRecord:  # noqa: N802
-        return public_logger.makeRecord(
-            *args, **kwargs
-        )  # the application may have set the logger class
+        # The application may have set the logger class.
+        return public_logger.makeRecord(*args, **kwargs)
 
     def handle(self, record: logging.LogRecord) -> None:
         if thread_state.put is None:

@@ -8,10 +8,9 @@ from struct import Struct
 from typing import Final
 
 from crdtpubsub.names import NodeId
-from crdtpubsub.support.dataclass import fast_dataclass
 from crdtpubsub.wire.errors import refuse
 from crdtpubsub.wire.limits import SENT_CS_MAX
-from crdtpubsub.wire.messages import RESUMES, Header
+from crdtpubsub.wire.messages import RESUMES, Header, Origin
 
 WIRE_VERSION: Final = 1
 
@@ -48,21 +47,10 @@ def pack_header(ends: bytes, flags: int, link: int, seq: int, published: int, no
     return _HEADER.pack(_MAGIC, WIRE_VERSION, flags, ends, link, seq, published)
 
 
-@fast_dataclass
-class Origin:
-    """The fields of a `Header` that rarely change from one frame of a link to the next."""
-
-    cluster: bytes
-    sender: NodeId
-    to: NodeId
-    link: int
-    flags: int
-
-    def header(self, seq_field: int, published: int) -> Header:
-        sent_cs, seq = divmod(seq_field, 1 << SEQ_BITS) if self.flags else (0, seq_field)
-        return Header(
-            self.cluster, self.sender, self.to, self.link, seq, published, self.flags, sent_cs
-        )
+def header_of(origin: Origin, seq_field: int, published: int) -> Header:
+    sent_cs, seq = divmod(seq_field, 1 << SEQ_BITS) if origin.flags else (0, seq_field)
+    ends = origin.cluster, origin.sender, origin.to
+    return Header(*ends, origin.link, seq, published, origin.flags, sent_cs)
 
 
 def read_origin(packed: bytes) -> Origin:

@@ -164,6 +164,25 @@ async def test_request_fails_if_a_broken_connection_does_not_return(
 
 
 @async_test
+async def test_request_that_an_older_node_has_no_room_for_reaches_a_current_one(monkeypatch):
+    async with nodes(3) as (here, there, far):
+        await there.client().join("work")
+        bob = await joined(far, "bob", "work")
+        await here.wait_for("work", 2, timeout=WAIT_S)
+        use_legacy_protocol(here, there)
+
+        def full(*_):
+            raise QueueFullError("4096 are open")
+
+        confirmed_sender_of(engine_of(here)).ask = full
+        monkeypatch.setattr(runtime_of(here).core.sender, "put", lambda *_: False)
+        for number in range(3):
+            asking = asyncio.create_task(here.request("work", number, timeout=WAIT_S))
+            (await message(bob)).reply(number)
+            assert (await asking).data == number
+
+
+@async_test
 async def test_member_with_too_many_open_requests_is_skipped() -> None:
     async with nodes(3) as (here, there, far):
         for node in (there, far):

@@ -23,7 +23,7 @@ from crdtpubsub.wire.decode import Decoder, decode
 from crdtpubsub.wire.encode import Encoder, chunk, frame
 from crdtpubsub.wire.envelope import ANSWER_ENVELOPE, DISCARD_ENVELOPE, REPLY_ENVELOPE, envelope_of
 from crdtpubsub.wire.errors import FrameError
-from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, read_origin, split_header
+from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag, header_of, read_origin, split_header
 from crdtpubsub.wire.limits import (
     CHUNK,
     FRAME_BYTES_MAX,
@@ -242,7 +242,7 @@ def test_every_frame_comes_back(frame_: Frame) -> None:
 @given(headers)
 def test_header_decodes_without_the_body(header: Header) -> None:
     origin, *position = split_header(header_bytes(header) + b"\xc1")
-    assert read_origin(origin).header(*position) == header
+    assert header_of(read_origin(origin), *position) == header
 
 
 @pytest.mark.parametrize("n", [0, 1, 15, 16, 65_535, RECORDS_MAX])
