@@ -11,7 +11,7 @@ from crdtpubsub.api.client import Client
 from crdtpubsub.api.removal import RemovalCall
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.waits import wait_for_round, wait_until_seen
+from crdtpubsub.api.waits import wait_for_members, wait_for_round, wait_until_seen
 from crdtpubsub.crdt.delta import HIDDEN
 from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import NotSeenError
@@ -55,6 +55,25 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
         await scope._requester.invite(channel, invited, None, "", limit_s, gives_up=gives_up)
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, consistency.membership_token(*member))
+
+
+async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
+    """In a new process, wait for a node that may be among those that have not answered yet."""
+    runtime = scope._runtime
+    await wait_for_members(
+        runtime,
+        scope._scope_name,
+        timeout_s,
+        lambda: runtime.queries.is_linked(node_id) or runtime.queries.may_return(node_id) is False,
+    )
+
+
+def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Return whether a node may be running, although this one has no link to it."""
+    runtime = scope._runtime
+    if (may_return := runtime.queries.may_return(node_id)) is None:
+        return bool(runtime.missing(scope._scope_name) or runtime.queries.unresponsive())
+    return may_return and not runtime.queries.is_linked(node_id)
 
 
 async def remove_members(

@@ -50,6 +50,7 @@ class RemovalCall:
         async def begin(skipped: Container[NodeId]) -> None:
             await self.begin_seqs(self._removals.observed(channel, skipped))
 
+        self._removals.revoke_invitations_to(channel, None)
         await self.begin_when_known(channel, begin, None)
 
     async def begin_seqs(self, seqs: list[tuple[NodeId, list[int]]]) -> None:
@@ -81,7 +82,7 @@ class RemovalCall:
         since = inf  # the first question seals the batch of earlier messages, which dates them
         while self._learn_s:
             known, awaited = removals.view(
-                owners, since, has_members=owners is None and self.count > 0
+                owners, since, has_removed=owners is None and self.count > 0
             )
             since, awaited = min(since, monotonic()), awaited | unanswered()
             if not awaited:

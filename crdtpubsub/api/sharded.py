@@ -224,6 +224,7 @@ class ShardedScope(Scope):
             await removal.begin_seqs(here)
 
         shard.follow(check_channel(channel))
+        runtime.scopes.removals(self._scope_name).revoke_invitations_to(channel, only)
         await removal.begin_when_known(channel, begin, owners, unanswered)
         with suppress(TimeoutError):
             await wait_until(

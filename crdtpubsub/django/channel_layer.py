@@ -246,7 +246,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def group_add(self, group: str, channel: str) -> None:
         """Add a consumer to a group. When this returns, every `group_send` reaches it.
 
-        The consumer leaves the group at `group_discard`, or when it ends.
+        If the consumer's process is silent, the consumer joins when that answers, or else the log
+        warns. The consumer leaves the group at `group_discard`, or when it ends.
         """
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)

@@ -18,6 +18,7 @@ from crdtpubsub.links.driver import Driver, Waiter
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.questions import Question, Questions
 from crdtpubsub.links.queueless import members_with_queues, prefer_members
+from crdtpubsub.links.revocations import Revocations
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import U32_MAX
@@ -96,6 +97,7 @@ class Requests:
         driver: Driver,
         order: Order,
     ) -> None:
+        self.revocations = Revocations(engine, sender, admission, questions.next_number)
         self._order = order
         self.is_paused = engine.cluster.is_paused
         self._engine = engine
@@ -226,6 +228,8 @@ class Requests:
         pending.outcome = pending.outcome or outcome
         if pending.reply is None:
             pending.gone = not self._engine.is_visible(pending.owner)
+            if pending.kind == INVITE and outcome is Outcome.UNKNOWN:
+                self.revocations.track(pending.owner, pending.message, pending.number)
         self._driver.wake(pending)
 
     def on_no_queue(self, owner: NodeId, number: int, listed: bytes) -> None:

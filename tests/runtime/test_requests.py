@@ -25,7 +25,7 @@ from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.request import RequestMessage
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
-from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_RESUME, Counted
+from crdtpubsub.wire.messages import KNOWS_AGE, KNOWS_BATCH, KNOWS_RESUME, Counted
 from tests.api.test_invited import ann_of
 from tests.api.test_requests import answering
 from tests.robustness.test_interrupts import PLACES_MIN, SPARED
@@ -169,7 +169,7 @@ async def test_request_that_an_older_node_has_no_room_for_reaches_a_current_one(
         await there.client().join("work")
         bob = await joined(far, "bob", "work")
         await here.wait_for("work", 2, timeout=WAIT_S)
-        use_legacy_protocol(here, there)
+        engine_of(here).handshake._capabilities[there.id] &= ~KNOWS_BATCH
 
         def full(*_):
             raise QueueFullError("4096 are open")

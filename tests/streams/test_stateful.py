@@ -291,6 +291,27 @@ def test_reader_waits_for_a_hung_writer_until_its_timeout() -> None:
 
 
 @pytest.mark.nightly
+def test_new_reader_waits_for_a_paused_writer_that_it_has_never_met() -> None:
+    with ExitStack() as stack:
+        keeper, writer = Child(keeps=True), Child(keeps=False)
+        for child in (keeper, writer):
+            stack.callback(child.kill)
+            until(lambda child=child: child("keepers"), "discovery")
+        writer("open", "s")
+        writer("append", "s", 0, 5)
+        until(lambda: keeper("held") == {"s": 5}, "the copy")
+        writer.process.send_signal(signal.SIGSTOP)
+        reader = Child(keeps=True)
+        stack.callback(reader.kill)
+        began_at, reading = time.monotonic(), reader("read", "s", None, 20)
+        until(lambda: len(reader("state", reading)["data"]) == 5, "the first entries")
+        keeper.begin_stopping(drains=False)
+        keeper.wait()
+        until(lambda: reader("state", reading)["end"], "the timeout")
+        assert time.monotonic() > began_at + 20
+
+
+@pytest.mark.nightly
 def test_reader_waits_for_the_only_keeper_of_a_finished_stream() -> None:
     with ExitStack() as stack:
         keeper, reader, writer = children = [Child(keeps=not n) for n in range(3)]

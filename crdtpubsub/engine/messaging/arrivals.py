@@ -10,7 +10,7 @@ from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import ANSWER, INVITE, MESSAGE, REPLY, Batch, Deltas, Envelope
+from crdtpubsub.wire.messages import ANSWER, INVITE, MESSAGE, REPLY, REVOKE, Batch, Deltas, Envelope
 
 _NOBODY: tuple[str, ...] = ()
 _PUBLISHED = (MESSAGE, REPLY)
@@ -41,7 +41,10 @@ class Arrivals:
         elif first.kind == INVITE:
             cluster.counters["confirmed_received"] += 1
             meta = batch.payloads[0] if batch.values[0] else None
-            took, full = self._invitations.accept(first, meta, sender, now)
+            if batch.values[0] == REVOKE:
+                took, full = self._invitations.revoke(first), 0
+            else:
+                took, full = self._invitations.accept(first, meta, sender, now)
             cluster.out.append(Invited(sender, batch.numbers[0], took, full, legacy_counter))
         else:
             age = cluster.inbound.ages.get(sender)

@@ -48,11 +48,11 @@ class ScopeRemovals:
         unknown = unsynced.peers or unsynced.suspended or core.engine.cluster.holds.unmet
         return discovery.complete and not (unknown or discovery.unreached_broker)
 
-    def view(self, owners: set[NodeId] | None, since: float, *, has_members: bool) -> View:
+    def view(self, owners: set[NodeId] | None, since: float, *, has_removed: bool) -> View:
         """Return what a call from `since` on can do about these owners, or about all.
 
         As for a key, a node that has been silent for seconds is awaited only as a last hope: until
-        the call `has_members`, and by no call after one that has waited in vain.
+        the call `has_removed` a member, and by no call after one that has waited in vain.
         """
         core, engine, scope = self._core, self._core.engine, self._scope
 
@@ -60,7 +60,7 @@ class ScopeRemovals:
             removals, discovery = core.dispatcher.removals, engine.cluster.discovery
             awaited, unsynced = removals.awaited(scope, since), core.scopes[scope].unsynced
             known = {engine.me, *engine.cluster.peers} - {*unsynced.peers, *unsynced.suspended}
-            is_patient = removals.is_patient and not has_members
+            is_patient = removals.is_patient and not has_removed
             names = engine.missing(scope) if is_patient else discovery.awaited()
             silent = {*map(NodeId, names)} - {discovery.unreached_broker}
             if owners is None:
@@ -132,7 +132,20 @@ class ScopeRemovals:
         return self._begin(lambda: seqs)
 
     def begin_rows(self, rows: Sequence[Row]) -> Begun:
+        self._revoke_invitations(lambda: rows)
         return self._begin(lambda: self._seqs(rows))
+
+    def revoke_invitations_to(self, channel: str, only: set[tuple[NodeId, str]] | None) -> None:
+        """Undo the unanswered invitations of these clients to a channel, or of all."""
+        revocations = self._core.dispatcher.requests.revocations
+        if only is None:
+            self._revoke_invitations(lambda: revocations.of_channel(self._scope, channel))
+        else:
+            self._revoke_invitations(lambda: [(owner, channel, client) for owner, client in only])
+
+    def _revoke_invitations(self, find: Callable[[], Sequence[Row]]) -> None:
+        if (revocations := self._core.dispatcher.requests.revocations).unanswered:
+            self._core.write(lambda _: revocations.revoke(self._scope, find()), lambda: None)
 
     def _begin(self, find: Callable[[], Seqs]) -> Begun:
         removals, can_wait = self._core.dispatcher.removals, not self._core.status.cannot_wait()

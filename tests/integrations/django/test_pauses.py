@@ -150,6 +150,48 @@ async def test_group_add_after_an_unfinished_group_discard_holds() -> None:
         assert await third.group_channels("room") == [consumer]
 
 
+@suspends
+@async_test
+async def test_group_discard_after_an_unfinished_group_add_holds() -> None:
+    port, layer, third = free_port(), server(0), server(1)
+    async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
+        (consumer,) = await third.group_channels("room")
+        await layer.group_channels("room")
+        with paused(worker.pid):
+            await layer.group_add("secret", consumer)
+            await layer.group_discard("secret", consumer)
+        await layer.send(consumer, {"type": "said", "text": "resumed"})
+        assert await next_text(ann) == "resumed"
+        await layer.group_send("secret", {"type": "said", "text": "leaked"})
+        await layer.send(consumer, {"type": "said", "text": "end"})
+        assert await next_text(ann) == "end"
+        assert await wait_until_empty(third, "secret")
+
+
+@suspends
+@async_test
+async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
+    port, third = free_port(), ChannelLayer()
+    async with running(*uvicorn(port), paused=True) as worker, browser(port):
+        (consumer,) = await third.group_channels("room")
+        story = f"async_to_sync(layer.group_add)('other', {consumer!r})"
+        await run_during_pause(worker.pid, SETUP, story)
+        assert await third.group_channels("other") == [consumer]
+
+
+@suspends
+@async_test
+async def test_group_add_warns_if_the_pause_outlasts_its_wait(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(local, "PAUSED_S", 0.1)
+    port, third = free_port(), ChannelLayer()
+    async with running(*uvicorn(port), paused=True) as worker, browser(port):
+        (consumer,) = await third.group_channels("room")
+        with paused(worker.pid):
+            async with new_process() as new:
+                await new.group_add("other", consumer)
+    assert f"{consumer} may not have joined group other" in caplog.text
+
+
 @async_test
 async def test_first_group_send_reaches_a_normal_channel_while_members_are_loading() -> None:
     worker = server()
