@@ -64,6 +64,24 @@ def test_first_jobs_are_spread(sharded):
     assert [len(worker.worked) for worker in workers] == [30, 30, 30]
 
 
+def test_job_that_waits_for_more_workers_hides_no_refusal():
+    world, _, worker, _ = crew(1)
+    worker.feed(lambda writer: writer.join("app", "jobs", "reader"))
+    world.pause(2)
+    script = world.slots[world.add_node()]
+    script.feed(lambda writer: writer.open_scope("app"))
+    world.run_until(lambda: script.engine.route("app", "jobs").group_names, within=1)
+    receipts = script.publish(*[job(n, 300) for n in range(20)])
+    assert script.dispatcher.late_routing.spreading
+    world.resume(2)
+    world.run_for(5)
+    accepted = [n for n, x in enumerate(receipts) if not x.owners[worker.node].refused]
+    assert accepted == [
+        int(payload) for client, _, payload in worker.delivered if client == "reader"
+    ]
+    assert 0 < len(accepted) < 20
+
+
 def test_request_goes_to_the_member_with_the_fewest_open():
     world, caller, *workers = crew(1, 2)
     slow = caller.request(job(0), 60)

@@ -234,17 +234,17 @@ def test_planted_bug_is_noticed_by_simulated_work(
 
 
 @pytest.mark.parametrize(
-    ("revert", "seed", "failure"),
+    ("revert", "nodes", "seed", "failure"),
     [
-        (draining_node_routes_by_channel_alone, 1, "the draining"),
-        (held_message_called_unsent, 2, "nothing was sent"),
-        (addressed_loss_called_harmless, 154, "lost without a report"),
-        (rerouted_job_dropped, 4, "lost without a report"),
+        (draining_node_routes_by_channel_alone, 4, 1, "the draining"),
+        (held_message_called_unsent, 4, 2, "nothing was sent"),
+        (addressed_loss_called_harmless, 5, 1, "lost without a report"),
+        (rerouted_job_dropped, 4, 4, "lost without a report"),
     ],
 )
-def test_reverted_fix_breaks_a_random_world(revert, seed, failure, monkeypatch):
+def test_reverted_fix_breaks_a_random_world(revert, nodes, seed, failure, monkeypatch):
     """A change of the code may shift the failure to one of the following seeds."""
-    run = partial(run_world, work=True, partition=True, nodes=4)
+    run = partial(run_world, work=True, partition=True, nodes=nodes)
     with monkeypatch.context() as patch:
         revert(patch)
         seed = next(x for x in range(seed, seed + WORLDS) if failure in run(x).failure)
