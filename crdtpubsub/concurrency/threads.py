@@ -44,6 +44,10 @@ def _here() -> _BlockingState:
     return _of_greenlet() if has_greenlets() else _of_thread
 
 
+class _Interrupt(BaseException):
+    """Carries a signal handler's `TimeoutError` past the code that handles our own timeouts."""
+
+
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine of this package to completion, blocking the thread at each wait.
 
@@ -57,6 +61,8 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as done:
         result: T = done.value
         return result
+    except _Interrupt as interrupt:
+        raise interrupt.args[0] from None
     finally:
         state.blocking, state.loop = before  # no call: an interrupt would lose the result
     coroutine.close()
@@ -159,6 +165,8 @@ def next_ring(bell: Bell, ready: Callable[[], bool], timeout_s: float | None) ->
     bell.subscribe(waker)
     try:
         return ready() or event.wait(timeout_s)
+    except TimeoutError as error:
+        raise _Interrupt(error) from None
     finally:
         bell.unsubscribe(waker)
         event.close()

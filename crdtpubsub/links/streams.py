@@ -87,8 +87,12 @@ class SendCounters:
 
     def stream(self, node_id: NodeId) -> Stream:
         streams = self._streams
-        stream = streams.pop(node_id) if node_id in streams else Stream(node_id)
-        streams[node_id] = stream
+        if node_id in streams:
+            stream = streams[node_id]
+            del streams[node_id]  # `pop` is a call, after which an interrupt would lose the stream
+            streams[node_id] = stream
+            return stream
+        stream = streams[node_id] = Stream(node_id)
         if len(streams) > self.NODE_IDS_MAX:
             unused = next(x for x, other in streams.items() if not other.in_use or other is stream)
             if unused != node_id:

@@ -111,8 +111,9 @@ async def test_eviction_of_a_slow_consumer_loses_nothing(kind, limit, logged):
             await until(lambda: connects(reader) > 1)
 
 
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stalled"])
 @async_test
-async def test_death_of_one_of_three_nats_servers_loses_nothing():
+async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog):
     ports = [free_port() for _ in range(3)]
     routes = ", ".join([f"nats://127.0.0.1:{port}" for port in ports])
     cluster = "cluster {{name: c, listen: 127.0.0.1:{}, routes: [{}]}}".format
@@ -127,8 +128,9 @@ async def test_death_of_one_of_three_nats_servers_loses_nothing():
             nodes = await started.enter_async_context(brokered(*urls))
             await line.listen()
             async with traffic(*nodes):
-                servers[0].kill()
-                await until(lambda: connects(nodes[0]) > 1)
+                servers[0].process.send_signal(fault)
+                await until(lambda: connects(nodes[0]) > 1, timeout=3 * WAIT_S)
+    assert "miscounts" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", KINDS)

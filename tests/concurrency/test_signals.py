@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from crdtpubsub.concurrency.signals import (
     wait_for_ring,
 )
 from tests.support.coroutines import async_test
+from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, until
 
 
@@ -153,6 +155,37 @@ def test_interrupt_in_one_task_forgets_no_other() -> None:
     loop.run_until_complete(asyncio.wait_for(running, WAIT_S))
     loop.close()
     assert woken == [1, 2]
+
+
+@pytest.mark.parametrize("check_in_loop", [False, True])
+@async_test
+async def test_interrupt_anywhere_in_a_wake_up_leaves_no_task_asleep(check_in_loop: bool) -> None:
+    bell, rings, seen = Bell(), [], []
+
+    async def follow() -> None:
+        with suppress(KeyboardInterrupt):
+            while True:
+                await wait_for_ring(bell, lambda: seen != rings, check_in_loop=check_in_loop)
+                seen[:] = rings
+
+    def wake_by_hand(place: int, result: asyncio.Future[bool]) -> None:
+        wake = partial(signals_of_this_loop().run_and_resume, bell.ring)
+        rings.append(place)
+        result.set_result(interrupted(place, wake, spared=frozenset({"ring"})))
+
+    loop, place, broken = asyncio.get_running_loop(), 1, True
+    while broken:
+        task, result = asyncio.create_task(follow()), loop.create_future()
+        await until(lambda: len(bell))
+        loop.call_soon(wake_by_hand, place, result)
+        broken = await result or task.done()
+        rings.append("later")
+        bell.ring()
+        await until(lambda task=task: task.done() or seen == rings)
+        task.cancel()
+        await until(task.done)
+        place += 1
+    assert place > 5
 
 
 def test_asyncio_run_cancels_all_tasks_that_still_wait() -> None:

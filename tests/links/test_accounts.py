@@ -21,6 +21,7 @@ from crdtpubsub.names import NodeId
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import ME, OTHER, PEER, engine, frame_from, linked, publication
 from tests.links.helpers import gossip, send_counters, unbound_outbox
+from tests.support.interrupts import interrupted
 
 STEPS = st.lists(
     st.sampled_from(["put", "put", "put", "draw", "draw", "arrive", "arrive", "ack", "reset"])
@@ -128,6 +129,16 @@ def test_every_publication_is_received_or_reported_lost(
     assert pair.queued == sent.publications + sent.unsent  # and so is this part of the sender's
     assert pair.gaps <= sent.unknown  # the sender's count is an upper bound
     assert sent.dropped_publications == pair.refused + sent.unsent
+
+
+def test_interrupt_anywhere_in_a_lookup_keeps_the_stream() -> None:
+    """A second stream for the node would number its messages anew."""
+    sent, place = SendCounters(print), 0
+    stream = sent.stream(OTHER)
+    while interrupted(place, lambda: sent.stream(OTHER)):
+        assert sent.stream(OTHER) is stream
+        place += 1
+    assert place
 
 
 def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import pytest
 
-from crdtpubsub import Client, Config, Exit, Member, Message, Node, Snapshot
+from crdtpubsub import Client, Config, Exit, Member, Message, Node, Snapshot, SyncNode
 from crdtpubsub.concurrency.fair_lock import FairLock
-from crdtpubsub.concurrency.threads import run
+from crdtpubsub.concurrency.threads import _ThreadEvent, run
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
@@ -601,6 +601,40 @@ def test_interrupts_by_signals_at_random_moments() -> None:
         gc.enable()
         signal.signal(signal.SIGUSR1, before)
         asyncio.run(node.close())
+
+
+@pytest.mark.parametrize("call", ["subscribe", "del_channel", "converged", "flush"])
+def test_timeout_error_of_a_signal_handler_is_not_taken_for_our_own(call: str) -> None:
+    alarm, main, done = TimeoutError("alarm"), threading.get_ident(), threading.Event()
+
+    def on_signal(number: int, frame: FrameType) -> None:
+        if frame.f_code is _ThreadEvent.wait.__code__ and not done.is_set():
+            done.set()
+            raise alarm
+
+    def strike() -> None:
+        while not done.wait(0.005):
+            signal.pthread_kill(main, signal.SIGUSR1)
+
+    before, striker = signal.signal(signal.SIGUSR1, on_signal), threading.Thread(target=strike)
+    with SyncNode() as node, SyncNode() as other, other.subscribe("room"):
+        node.wait_for("room", timeout=WAIT_S)
+        calls = {
+            "subscribe": lambda: node.subscribe("new").__enter__(),
+            "del_channel": lambda: node.del_channel("room"),
+        }
+        with core_of(other).lock:
+            node.publish("room", "unacknowledged")
+            node.client().join("unseen")
+            striker.start()
+            try:
+                with pytest.raises(TimeoutError) as raised:
+                    (calls.get(call) or getattr(node, call))()
+            finally:
+                done.set()
+                striker.join()
+                signal.signal(signal.SIGUSR1, before)
+    assert raised.value is alarm
 
 
 def test_interrupt_while_taking_or_releasing_the_lock_frees_it() -> None:

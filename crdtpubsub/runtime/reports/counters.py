@@ -44,9 +44,9 @@ _STEPS: Final = (
 
 _LOGGED: Final = (
     "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "key_refused",
-    "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "removal_incomplete",
-    "removal_overtakes", "removal_unsent", "same_name", "scope_large", "stranger_refused",
-    "subscribe_skipped", "token_unconfirmed", "unanswered", "unresolved",
+    "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "receive_interrupted",
+    "removal_incomplete", "removal_overtakes", "removal_unsent", "same_name", "scope_large",
+    "stranger_refused", "subscribe_skipped", "token_unconfirmed", "unanswered", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""
 

@@ -44,6 +44,7 @@ REMEDIES: Final[Mapping[str, str]] = {
     "owner_full": "raise that limit",
     "peers_full": "raise that limit",
     "postponed_call_failed": "correct that call, which a signal handler or a finalizer has made",
+    "receive_interrupted": "if a signal handler raises it, use loop.add_signal_handler",
     "stranger_refused": _HANDSHAKE,
 }
 """For the reports whose text names only the cause."""
