@@ -13,7 +13,17 @@ from tests.histories.__main__ import main
 from tests.histories.damage import DAMAGES, check_judge
 from tests.histories.judge import RULES, judge
 from tests.histories.records import DRIVER
-from tests.histories.settings import ALL, HOSTS, JOBS, NEWS, OUTBOX_BYTES, RESUME_S, TASKS, meeting
+from tests.histories.settings import (
+    ALL,
+    HOSTS,
+    JOBS,
+    NEWS,
+    OUTBOX_BYTES,
+    RESUME_S,
+    RPC,
+    TASKS,
+    meeting,
+)
 from tests.histories.synthetic import GUESTS, INBOX, Builder, healthy_history
 
 
@@ -151,6 +161,24 @@ def test_exit_overtakes_only_at_an_unreachable_node_and_with_a_warning(
     if has_gap:
         builder.add("h2", records.GapSignalled(GUESTS["default"], at=until))
     assert broken_rules(builder) == (set() if is_allowed else {"early_exit"})
+
+
+@pytest.mark.parametrize("error", ["", "UnreachableError"])
+def test_removal_need_not_count_an_unanswered_join(error: str) -> None:
+    builder, channel = Builder(), meeting("default", "h1")
+    builder.pause("h2", 28, 31)
+    builder.call("h1", "invite", 29, {"target": channel, "node_ids": ["h2"]}, error=error)
+    builder.leave("h1", channel, "h2", 30, count=0)
+    builder.exit("h2", channel, 31.1)
+    assert ("wrong_removal_count" in broken_rules(builder)) == (not error)
+
+
+@pytest.mark.parametrize(("wait_s", "is_allowed"), [(0.0005, True), (20, False)])
+def test_warning_of_a_late_read_needs_a_request_that_timed_out(wait_s, is_allowed) -> None:
+    builder = Builder()
+    builder.call("h1", "request", 30, {"target": RPC, "wait_s": wait_s}, error="TimeoutError")
+    builder.warn("h2", "a worker has read a request after its caller's timeout", 30.1)
+    assert ("needless_warning" not in broken_rules(builder)) == is_allowed
 
 
 def test_member_that_stays_must_get_all_messages() -> None:

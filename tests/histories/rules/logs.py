@@ -38,8 +38,18 @@ def needless_warning(history: History, outages: Outages) -> Violations:
         process = history.processes.get(name)
         if process and sent_much(process, log.at - REPEAT_S, log.at):
             continue
+        if _is_about_late_request(log, history):
+            continue
         if not (process and _is_documented_at_exit(process, log, outages)):
             yield log.at, f"{name}: {log.text}"
+
+
+def _is_about_late_request(log: records.Logged, history: History) -> bool:
+    """Some timeouts of the workload are so short that they end without a fault."""
+    return "has read a request after its caller's timeout" in log.text and any(
+        call.at + call.called.wait_s <= min(call.ended_at, log.at)
+        for call in history.calls("request")
+    )
 
 
 def _is_documented_at_exit(process: Process, log: records.Logged, outages: Outages) -> bool:

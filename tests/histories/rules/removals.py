@@ -77,7 +77,7 @@ def missing_exit(history: History, outages: Outages) -> Violations:
 
 def wrong_removal_count(history: History, outages: Outages) -> Violations:
     """Enforces the docstrings: `leave` returns "Whether the client was a member", and the others
-    "The number of memberships that were ended".
+    "The number of memberships that were ended", but "An unanswered `join` [...] does not count".
     """
     members_of = defaultdict(list)
     for member in history.memberships:
@@ -87,7 +87,7 @@ def wrong_removal_count(history: History, outages: Outages) -> Violations:
         certain = [
             member
             for member in members
-            if member.removed_at < inf
+            if (member.removed_at < inf and (not member.invite or member.invite.succeeded))
             or (member.owner.gone_at > removal.ended_at and _must_find(member, history, outages))
         ]
         if removal.succeeded and not len(certain) <= removal.returned.count <= len(members):
