@@ -22,6 +22,7 @@ from crdtpubsub import LIMITS, Config
 from crdtpubsub.cli.__main__ import _parser as command_line
 from crdtpubsub.cli.options import EXITS
 from crdtpubsub.engine.legacy.confirmed_sender import OPEN_MAX
+from crdtpubsub.engine.messaging.routes import Router
 from crdtpubsub.runtime.clients.watchers import CHANGES_MAX, ROWS_MAX
 from crdtpubsub.runtime.reports.notices import FEED_MAX
 from crdtpubsub.transport.options import FDS_PER_LINK
@@ -231,13 +232,18 @@ def limits_page() -> Iterator[str]:
                 f"{CHANGES_MAX:,}, or {ROWS_MAX:,} members",
                 "a fresh `Snapshot`; `SlowWatcher`",
             ),
+            (
+                "channels whose receivers a publisher has cached",
+                f"{Router.ROUTES_MAX:,} in a scope, at about 1.5 KB each",
+                "the cache is cleared",
+            ),
             ("events for an iterator", f"{FEED_MAX:,}", "the oldest are dropped; `Missed`"),
         ],
         "The cluster": [
             (
                 "known nodes",
                 f"{default.peers_max:,} (`Config.peers_max`)",
-                "the node that is down the longest is evicted, or the new node is rejected",
+                "the node that is hidden the longest is evicted, or the new node is rejected",
             ),
             (
                 "members of one node in a scope",

@@ -46,7 +46,7 @@ LIMITS: Final[Mapping[str, str]] = {
     "missing here; raise Config.owner_members_max",
     "peers_full": "a node was not admitted, because this node has reached its peer limit; raise "
     "Config.peers_max",
-    "peers_replaced": "a node that is down was forgotten early, to make room for another; "
+    "peers_replaced": "a hidden node was forgotten early, to make room for another; "
     "raise Config.peers_max",
     "requests_full": "a request was refused, because its receiver is stalled and the send "
     "buffer is full; wait for answers, or send fewer requests",
