@@ -18,7 +18,7 @@ from crdtpubsub.links.driver import Driver, Waiter
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.questions import Question, Questions
 from crdtpubsub.links.queueless import members_with_queues, prefer_members
-from crdtpubsub.links.revocations import Revocations
+from crdtpubsub.links.revocations import Invitation, Revocations
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import U32_MAX
@@ -32,6 +32,9 @@ REPLY_RETRY_MIN_S: Final = 1.0
 
 _WITHIN_MAX_S: Final = U32_MAX // 1000
 _DELIVERED: Final = Outcome.DELIVERED  # looking up a member of an enum is slow in CPython 3.11
+
+_ANSWERS: Final = (Outcome.DELIVERED, Outcome.REFUSED_NOBODY)
+"""The outcomes of an invitation that only its receiver can cause."""
 
 
 class PendingRequest(Question, Waiter):
@@ -47,6 +50,7 @@ class PendingRequest(Question, Waiter):
     gone = False  # the recipient's node is hidden, or has left
     ended = False  # this node has closed
     excluded: Collection[GroupMember] = ()
+    invitation: Invitation | None = None
     message: Outgoing
     requests: Requests
 
@@ -157,6 +161,8 @@ class Requests:
         self._order.send_earlier(to)
         pending.requests, pending.message, pending.kind = self, to, INVITE
         self._send_to_client(pending, to.owner, group, int(has_meta), timeout_s)
+        if pending.outcome is None:
+            pending.invitation = self.revocations.track(to.owner, to, pending.number)
         self._order.perform()
 
     def _send_to_client(
@@ -228,8 +234,8 @@ class Requests:
         pending.outcome = pending.outcome or outcome
         if pending.reply is None:
             pending.gone = not self._engine.is_visible(pending.owner)
-            if pending.kind == INVITE and outcome is Outcome.UNKNOWN:
-                self.revocations.track(pending.owner, pending.message, pending.number)
+            if pending.invitation is not None and outcome in _ANSWERS:
+                self.revocations.forget(pending.invitation)
         self._driver.wake(pending)
 
     def on_no_queue(self, owner: NodeId, number: int, listed: bytes) -> None:

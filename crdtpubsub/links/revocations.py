@@ -1,7 +1,7 @@
 """Lets a removal end a membership that this node has asked for, and has not seen yet.
 
-The caller of a join can give up while the client's node is paused. The invitation takes effect
-later, so a removal that follows must name the client, and travel behind the invitation.
+While the client's node is paused, the caller of a join waits or gives up. The invitation takes
+effect later, so a removal that follows must name the client, and travel behind the invitation.
 """
 
 from __future__ import annotations
@@ -14,11 +14,20 @@ from crdtpubsub.links.entry import MESSAGES, Entry
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.names import NodeId
+from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.envelope import NO_HEADERS, envelope_of
 from crdtpubsub.wire.messages import INVITE, KNOWS_REVOKE, REVOKE
 
 Membership = tuple[str, str, str]
 """A scope, a channel and a client."""
+
+
+@mutable_dataclass
+class Invitation:
+    owner: NodeId
+    membership: Membership
+    number: int
+    is_revoked: bool = False
 
 
 class Revocations:
@@ -27,20 +36,32 @@ class Revocations:
     def __init__(
         self, engine: Engine, queues: Queues, admission: Admission, next_number: Callable[[], int]
     ) -> None:
-        self.unanswered: dict[NodeId, dict[Membership, int]] = {}  # with their numbers
-        self._last: dict[NodeId, int] = {}  # the highest of these
+        self.unanswered: dict[NodeId, dict[Membership, list[Invitation]]] = {}
+        self._last: dict[NodeId, int] = {}  # the highest number of these
         self._engine = engine
         self._queues = queues
         self._admission = admission
         self._next_number = next_number
 
-    def track(self, owner: NodeId, invitation: Outgoing, number: int) -> None:
-        """Remember an invitation that was sent, and that no caller waits for any more."""
+    def track(self, owner: NodeId, message: Outgoing, number: int) -> Invitation:
+        """Remember an invitation that was sent."""
         self._prune()
+        invitation = Invitation(owner, (message.scope, message.channel, message.client), number)
         if self._engine.knows(owner, KNOWS_REVOKE):
-            membership = invitation.scope, invitation.channel, invitation.client
-            self.unanswered.setdefault(owner, {})[membership] = number
             self._last[owner] = max(number, self._last.get(owner, 0))
+            theirs = self.unanswered.setdefault(owner, {})
+            theirs.setdefault(invitation.membership, []).append(invitation)
+        return invitation
+
+    def forget(self, invitation: Invitation) -> None:
+        """Forget an invitation that was answered, and the earlier ones for its membership."""
+        theirs = self.unanswered.get(invitation.owner, {})
+        if later := [
+            x for x in theirs.get(invitation.membership, ()) if x.number > invitation.number
+        ]:
+            theirs[invitation.membership] = later
+        else:
+            theirs.pop(invitation.membership, None)
 
     def _prune(self) -> None:
         for owner, last in [*self._last.items()]:
@@ -56,8 +77,10 @@ class Revocations:
         """Undo the unanswered invitations among these `(owner, channel, client)`."""
         self._prune()
         for owner, channel, client in rows:
-            number = self.unanswered.get(owner, {}).pop((scope, channel, client), 0)
-            if number and not self._is_answered(owner, number):
+            invitations = self.unanswered.get(owner, {}).pop((scope, channel, client), ())
+            if invitations and not self._is_answered(owner, invitations[-1].number):
+                for invitation in invitations:
+                    invitation.is_revoked = True
                 envelope = envelope_of(INVITE, scope, channel, client)
                 record = self._queues.encoder.row(
                     (envelope, b"", NO_HEADERS, self._next_number(), REVOKE)
