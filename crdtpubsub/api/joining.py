@@ -64,16 +64,18 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
         runtime,
         scope._scope_name,
         timeout_s,
-        lambda: runtime.queries.is_linked(node_id) or runtime.queries.may_return(node_id) is False,
+        lambda: (
+            runtime.queries.is_linked(node_id) or runtime.queries.may_be_alive(node_id) is False
+        ),
     )
 
 
 def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return whether a node may be running, although this one has no link to it."""
     runtime = scope._runtime
-    if (may_return := runtime.queries.may_return(node_id)) is None:
+    if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
         return bool(runtime.missing(scope._scope_name) or runtime.queries.unresponsive())
-    return may_return and not runtime.queries.is_linked(node_id)
+    return may_be_alive and not runtime.queries.is_linked(node_id)
 
 
 async def remove_members(

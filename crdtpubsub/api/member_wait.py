@@ -160,7 +160,8 @@ class MemberWait:
         Raises:
             TimeoutError: a node that may have the recipient has not answered.
         """
-        runtime, scope, spread_until = self._runtime, self._scope, monotonic() + timeout_s / 4
+        runtime, scope = self._runtime, self._scope
+        await_workers_until = monotonic() + timeout_s / 4  # or the first one gets all requests
         found = partial(runtime.requests.has_recipient, message, skip)
 
         def missing() -> list[str]:
@@ -169,8 +170,8 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            is_early = message.owner is None and monotonic() < spread_until
-            return not (is_early and runtime.requests.awaits_more_workers(scope))
+            may_wait = message.owner is None and monotonic() < await_workers_until
+            return not (may_wait and runtime.requests.awaits_more_workers(scope))
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):

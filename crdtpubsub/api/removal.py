@@ -82,7 +82,7 @@ class RemovalCall:
         since = inf  # the first question seals the batch of earlier messages, which dates them
         while self._learn_s:
             known, awaited = removals.view(
-                owners, since, has_removed=owners is None and self.count > 0
+                owners, since, has_removed_any=owners is None and self.count > 0
             )
             since, awaited = min(since, monotonic()), awaited | unanswered()
             if not awaited:

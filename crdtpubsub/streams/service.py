@@ -197,7 +197,7 @@ class Service:
                 return None
             payloads = [] if start < log.first else log.page(start, self.store.page_bytes)
             page: list[object] = [max(start, log.first), payloads, log.count, log.end]
-        return [*page, bool(self.runtime.queries.may_return(log.origin.node))]
+        return [*page, bool(self.runtime.queries.may_be_alive(log.origin.node))]
 
     # ---------------------------------------------------------------- in the thread
 

@@ -48,11 +48,11 @@ class ScopeRemovals:
         unknown = unsynced.peers or unsynced.suspended or core.engine.cluster.holds.unmet
         return discovery.complete and not (unknown or discovery.unreached_broker)
 
-    def view(self, owners: set[NodeId] | None, since: float, *, has_removed: bool) -> View:
+    def view(self, owners: set[NodeId] | None, since: float, *, has_removed_any: bool) -> View:
         """Return what a call from `since` on can do about these owners, or about all.
 
         As for a key, a node that has been silent for seconds is awaited only as a last hope: until
-        the call `has_removed` a member, and by no call after one that has waited in vain.
+        the call has removed a member, and by no call after one that has waited in vain.
         """
         core, engine, scope = self._core, self._core.engine, self._scope
 
@@ -60,7 +60,7 @@ class ScopeRemovals:
             removals, discovery = core.dispatcher.removals, engine.cluster.discovery
             awaited, unsynced = removals.awaited(scope, since), core.scopes[scope].unsynced
             known = {engine.me, *engine.cluster.peers} - {*unsynced.peers, *unsynced.suspended}
-            is_patient = removals.is_patient and not has_removed
+            is_patient = removals.is_patient and not has_removed_any
             names = engine.missing(scope) if is_patient else discovery.awaited()
             silent = {*map(NodeId, names)} - {discovery.unreached_broker}
             if owners is None:
