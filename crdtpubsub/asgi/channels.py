@@ -232,10 +232,11 @@ class Channels:
             InvalidNameError: `topic` has control characters, or over 255 bytes with the prefix.
         """
         node, channel, key = await self._service.node(), self._channel(topic), str(key)
-        members = [member for member in await _members(node, channel) if key_of(member) == key]
+        listed = [x for x in await _members(node, channel, include_down=True) if key_of(x) == key]
+        members = [member for member in listed if not member.down]
         until, left_s = monotonic() + removals.CONFIRM_S, 0.0
         try:
-            await removals.announce(node, channel, key)
+            await removals.announce(node, channel, key, listed)
             left_s = until - monotonic()
         finally:  # this also reaches the nodes of earlier releases
             await remove_within(node, [(channel, Address(x.node, x.id)) for x in members], left_s)
@@ -309,9 +310,11 @@ class Channels:
         return None
 
 
-async def _members(node: Node | Scope, channel: str) -> tuple[Member, ...]:
+async def _members(
+    node: Node | Scope, channel: str, *, include_down: bool = False
+) -> tuple[Member, ...]:
     with suppress(ConfigError):  # a sharded scope that does not follow the channel yet
-        return node.members(channel)
+        return node.members(channel, include_down=include_down)
     return await node.wait_for(channel, 0, timeout=MET_S)
 
 

@@ -309,7 +309,11 @@ class Connection:
                 session.end()
             return
         self._outbox.put(reply)
-        if session is not None and not session.ended:
+        if session is None:
+            return
+        if session.rooms.rejoins.take_removal(session.room.channel, self._outbox):
+            session.end(frames.CLOSE)
+        if not session.ended:
             self._sessions[frame.topic] = session
             session.listen()
 

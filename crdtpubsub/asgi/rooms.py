@@ -14,7 +14,7 @@ from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.asgi import frames, removals
 from crdtpubsub.asgi.outbox import SEND_BYTES, Outbox
 from crdtpubsub.asgi.people import MemberId, People, identity_of
-from crdtpubsub.asgi.removals import REMOVALS, Attempt
+from crdtpubsub.asgi.removals import REMOVALS, Attempt, Rejoins
 from crdtpubsub.asgi.tasks import Tasks, log
 from crdtpubsub.asgi.types import Presence
 from crdtpubsub.runtime.reports.throttle import Throttle
@@ -73,6 +73,10 @@ class Room:
         """End the sessions of everybody."""
         for session in tuple(self._sessions):
             session.end(event)
+
+    def keys(self) -> dict[object, str]:
+        """Return the user of each connection."""
+        return {session.outbox: session.presence.key for session in self._sessions}
 
     def expel(self, key: str, spared: object) -> None:
         """End the sessions of one user for good, except that with the id `spared`."""
@@ -146,6 +150,7 @@ class Rooms:
         """Start the reader. Call `ended` when the last browser has left, or after a failure."""
         self.node = node
         self.tasks = tasks
+        self.rejoins = Rejoins(self._end_if_unused)
         self._prefix = prefix
         self._grace_s = grace_s
         self._ended = ended
@@ -186,6 +191,7 @@ class Rooms:
         for attempt in self._attempts:
             if attempt.channel == channel and attempt.id != spared:
                 attempt.removed.add(key)
+        self.rejoins.remove(channel, key)
         if (room := self._rooms.get(channel)) is not None:
             room.expel(key, spared)
 
@@ -240,7 +246,7 @@ class Rooms:
                 await self._client.leave(room.channel)
 
     def _end_if_unused(self) -> None:
-        if self._open and not self._rooms and not self._attempts:
+        if self._open and not (self._rooms or self._attempts or self.rejoins):
             self._end()
             self._reader.cancel()
 
@@ -248,6 +254,7 @@ class Rooms:
         """Accept no more browsers. Connected browsers join again, and find new rooms."""
         self._open = False
         self._ended(self)
+        self.rejoins.clear()
         for room in tuple(self._rooms.values()):
             self._shut(room)
             room.end(frames.ERROR)
@@ -258,6 +265,7 @@ class Rooms:
         for attempt in self._attempts:
             attempt.missed = True
         for room in tuple(self._rooms.values()):
+            self.rejoins.expect(room.channel, room.keys())
             room.end(frames.ERROR)
 
     def _shut(self, room: Room) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -13,10 +14,10 @@ from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, await_in_thread, by_token, site
 from tests.integrations.asgi.workers import workers
 from tests.integrations.gaps import signal_gap
-from tests.integrations.pauses import run_during_pause
+from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
@@ -143,6 +144,55 @@ async def test_a_worker_that_does_not_confirm_is_logged(
             assert "has not confirmed that 'eve' is removed" in caplog.text
             with pytest.raises(ClosedError):
                 await eve.receive("staff")
+
+
+@async_test
+async def test_a_removal_between_a_gap_and_the_rejoin_holds() -> None:
+    async with (
+        site() as (sockets, node),
+        TestClient(sockets, token="eve") as eve,
+        TestClient(sockets, token="ann") as ann,
+    ):
+        for user in (eve, ann):
+            await user.join("staff")
+        signal_gap(node)
+        await until(lambda: not node.count("web:staff"))
+        await sockets.remove("staff", "eve")
+        await ann.join("staff")
+        with suppress(ClosedError):
+            await eve.join("staff")
+        await sockets.publish("staff", {"n": 1})
+        assert await ann.receive("staff") == {"n": 1}
+        with pytest.raises(ClosedError):
+            await eve.receive("staff")
+        await eve.join("staff")  # by the user's own choice
+        await sockets.publish("staff", {"n": 2})
+        assert await eve.receive("staff") == {"n": 2}
+
+
+@pytest.mark.nightly
+@suspends
+@async_test
+async def test_a_user_on_a_hidden_worker_stays_removed(caplog: pytest.LogCaptureFixture) -> None:
+    async with (
+        workers(1) as (worker,),
+        Node() as node,
+        TestClient(sockets := Channels(by_token, node=node), token="bob") as bob,
+        browser(worker.port, "/socket/websocket") as ann,
+    ):
+        await ann.join("room", name="Ann")
+        await bob.join("other")
+        await node.wait_for("web:room", timeout=WAIT_S)
+        with paused(worker.pid):
+            await until(lambda: not node.count("web:room"))
+            await sockets.remove("room", "ann")
+            assert "has not confirmed that 'ann' is removed" in caplog.text
+        await ann.until(lambda: ann.events("phx_error") or ann.events("phx_close"))
+        await until(lambda: all(peer.state == "alive" for peer in node.peers()))
+        await node.flush()
+        if not ann.events("phx_close"):
+            await ann.line.send('["2","2","room","phx_join",{"name":"Ann"}]')
+        await ann.event("phx_close")
 
 
 @async_test
