@@ -5,10 +5,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import DrainError, Node, Outcome
+from crdtpubsub import DrainError, Exit, Node, Outcome
+from crdtpubsub.coordination import request_all
+from crdtpubsub.engine.membership import discovery
 from crdtpubsub.runtime.core import CLOSE_MAX_S
 from tests.support.brokers import brokered
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, until
 from tests.support.ports import free_port
@@ -122,3 +125,43 @@ async def test_node_that_started_without_its_broker_loses_nothing_after_its_last
             received.append(data)
     assert received == sent[received[0] :]
     assert received[0] <= gaps[-1]
+
+
+@pytest.mark.parametrize("call", ["drain", "request", "request_all", "del_channel"])
+@async_test
+async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_later(
+    broker, call, monkeypatch
+):
+    async def act():
+        match call:
+            case "drain":
+                await script.publish("room", "ping")
+                await script.drain(timeout=WAIT_S)
+            case "request":
+                await script.request("room", "ping", timeout=WAIT_S)
+            case "request_all":
+                assert len(await request_all(script, "room", "ping", timeout=2 * WAIT_S)) == 1
+            case "del_channel":
+                await until(lambda: script.connected)
+                assert await script.del_channel("room") == 1
+
+    async with cut_off(broker) as (reader, readers_line):
+        await readers_line.listen()
+        await until(lambda: reader.connected)
+        client = await joined(reader, "reader", "room")
+        await readers_line.close()
+        monkeypatch.setattr(discovery, "BROKER_RETURN_S", 4.0)  # for a busy machine
+        async with cut_off(broker) as (script, line), asyncio.TaskGroup() as tasks:
+            await until(lambda: core_of(script).engine.cluster.discovery.unreached_broker)
+            tasks.create_task(act())
+            await line.listen()
+            await until(lambda: core_of(script).engine.brokered.has_roll)
+            await readers_line.listen()
+            async with asyncio.timeout(WAIT_S):
+                item = await client.get()
+            if call == "del_channel":
+                assert isinstance(item, Exit)
+            else:
+                assert item.data == "ping"
+                if call != "drain":
+                    await item.reply("pong")
