@@ -19,8 +19,8 @@ from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import HUNG_S
 from crdtpubsub.system import monotonic
 
-_INVITE_HUNG_S: Final = 0.05
-"""Enough for an invitation to leave."""
+_INVITE_HIDDEN_S: Final = 0.05
+"""The wait for a hidden node: enough for an invitation to leave."""
 
 
 async def join_and_wait(
@@ -39,22 +39,25 @@ def begin_join(client: Client, channel: str) -> None:
 
 
 async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> None:
-    """Like `join_and_wait`, for a client of any node. Errors are those of `join`."""
-    runtime, began_at = scope._runtime, monotonic()
-    consistency, is_hung = runtime.consistency, address.node in hung_peers(scope)
-    patient_until = began_at + (_INVITE_HUNG_S if is_hung else consistency.patience_s())
+    """Like `join_and_wait`, for a client of any node. Errors are those of `join`.
+
+    Only the client's own node can make it a member, so the call waits for that until it is hidden.
+    """
+    runtime, patient_until = scope._runtime, monotonic() + _INVITE_HIDDEN_S
 
     def gives_up() -> bool:
-        return monotonic() >= patient_until and not consistency.awaits_owner(address.node, began_at)
+        return monotonic() >= patient_until and not runtime.queries.is_visible(address.node)
 
     if address.node == scope.node.id:
         await scope.join(channel, address)
     else:
         invited = Member(check_channel(channel), address.client, address.node)
-        limit_s = max(runtime.config.resume_s, HUNG_S) + HUNG_S  # so `gives_up` warns first
-        await scope._requester.invite(channel, invited, None, "", limit_s, gives_up=gives_up)
+        limit_s = max(runtime.config.resume_s, HUNG_S)
+        await scope._requester.invite(
+            channel, invited, None, "", limit_s, gives_up=gives_up, renews=True
+        )
     member = scope._scope_name, channel, address.node, address.client
-    await _wait_unless_hung(scope, consistency.membership_token(*member))
+    await _wait_unless_hung(scope, runtime.consistency.membership_token(*member))
 
 
 async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
@@ -71,11 +74,17 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
 
 
 def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
-    """Return whether a node may be running, although this one has no link to it."""
+    """Return whether a node may be running, although it is hidden or has no link to this one."""
     runtime = scope._runtime
     if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
         return bool(runtime.missing(scope._scope_name) or runtime.queries.unresponsive())
-    return may_be_alive and not runtime.queries.is_linked(node_id)
+    queries = runtime.queries
+    return may_be_alive and not (queries.is_linked(node_id) and queries.is_visible(node_id))
+
+
+def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
+    """Warn, as `del_channel` does, if a removal cannot know the members of some node."""
+    scope._runtime.scopes.removals(scope._scope_name).warn_if_incomplete(channel, None)
 
 
 async def remove_members(

@@ -246,9 +246,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc,unused-ignore]
     async def group_add(self, group: str, channel: str) -> None:
         """Add a consumer to a group. When this returns, every `group_send` reaches it.
 
-        If the consumer's process is silent, the log warns instead: the consumer joins only when
-        that answers, and misses the messages until then. The consumer leaves the group at
-        `group_discard`, or when it ends.
+        The call waits for the consumer's process. If that is hidden, it logs a warning instead: the
+        consumer may join late, or not at all. The consumer leaves the group at `group_discard`, or
+        when it ends.
         """
         self.require_valid_group_name(group)
         self.require_valid_channel_name(channel)

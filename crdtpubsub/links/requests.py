@@ -22,7 +22,7 @@ from crdtpubsub.links.revocations import Invitation, Revocations
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
 from crdtpubsub.wire.limits import U32_MAX
-from crdtpubsub.wire.messages import DISCARD, INVITE, REQUEST, Row
+from crdtpubsub.wire.messages import DISCARD, INVITE, KNOWS_REVOKE, RENEW, REQUEST, Row
 
 RECONNECT_S: Final = 2.0
 """A request waits this long for a broken connection to a visible peer."""
@@ -154,13 +154,15 @@ class Requests:
         return unreachable
 
     def invite(
-        self, pending: PendingRequest, to: Outgoing, group: str, has_meta: bool, timeout_s: float
+        self, pending: PendingRequest, to: Outgoing, group: str, value: int, timeout_s: float
     ) -> None:
-        """Ask the owner of a client to join it to a channel, with the payload as its metadata."""
+        """Ask the owner of a client to join it to a channel. `value` is that of an `INVITE`."""
         assert to.owner is not None
         self._order.send_earlier(to)
         pending.requests, pending.message, pending.kind = self, to, INVITE
-        self._send_to_client(pending, to.owner, group, int(has_meta), timeout_s)
+        if value == RENEW and not self._engine.knows(to.owner, KNOWS_REVOKE):
+            value = 0
+        self._send_to_client(pending, to.owner, group, value, timeout_s)
         if pending.outcome is None:
             pending.invitation = self.revocations.track(to.owner, to, pending.number)
         self._order.perform()

@@ -10,7 +10,17 @@ from crdtpubsub.engine.effects import Deliver, Invited, Segment
 from crdtpubsub.engine.messaging.invitations import Invitations
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import NodeId
-from crdtpubsub.wire.messages import ANSWER, INVITE, MESSAGE, REPLY, REVOKE, Batch, Deltas, Envelope
+from crdtpubsub.wire.messages import (
+    ANSWER,
+    INVITE,
+    MESSAGE,
+    RENEW,
+    REPLY,
+    REVOKE,
+    Batch,
+    Deltas,
+    Envelope,
+)
 
 _NOBODY: tuple[str, ...] = ()
 _PUBLISHED = (MESSAGE, REPLY)
@@ -40,11 +50,12 @@ class Arrivals:
             cluster.counters["publications_late"] += len(batch.payloads)
         elif first.kind == INVITE:
             cluster.counters["confirmed_received"] += 1
-            meta = batch.payloads[0] if batch.values[0] else None
-            if batch.values[0] == REVOKE:
+            if (value := batch.values[0]) == REVOKE:
                 took, full = self._invitations.revoke(first), 0
             else:
-                took, full = self._invitations.accept(first, meta, sender, now)
+                renews = value == RENEW
+                meta = batch.payloads[0] if value and not renews else None
+                took, full = self._invitations.accept(first, meta, sender, now, renews=renews)
             cluster.out.append(Invited(sender, batch.numbers[0], took, full, legacy_counter))
         else:
             age = cluster.inbound.ages.get(sender)

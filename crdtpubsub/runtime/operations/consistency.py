@@ -99,9 +99,6 @@ class Consistency:
         """Count these peers, and the open dials of the start, as hung, unless they are busy."""
         self._core.write(lambda x: x.join_acks.skip(node_ids, x.now - waited_s), float)
 
-    def awaits_owner(self, node_id: NodeId, since: float) -> bool:
-        return self._core.write(lambda x: x.join_acks.awaits_owner(node_id, since), bool)
-
     def warn_unconfirmed(self, why: str) -> None:
         reporter = self._core.reporter
         if reporter.throttle.allows("changes_unconfirmed"):

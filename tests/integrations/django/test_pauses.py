@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 
 import pytest
@@ -132,22 +132,62 @@ async def test_group_discard_waits_once_for_a_paused_worker(send: str) -> None:
                     assert await wait_until_empty(third, group)
 
 
+async def begin(call: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    """Start a call that has to wait for a paused worker, for longer than the other calls do."""
+    task = asyncio.create_task(call)
+    await asyncio.wait([task], timeout=1.5 * HUNG_S)
+    assert not task.done()
+    return task
+
+
+@pytest.mark.parametrize("adder", [0, 1], ids=["same process", "other process"])
 @suspends
 @async_test
-async def test_group_add_after_an_unfinished_group_discard_holds() -> None:
+async def test_group_add_after_an_unfinished_group_discard_holds(adder: int) -> None:
+    port, layers = free_port(), [server(0), server(1)]
+    async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
+        for layer in layers:
+            (consumer,) = await layer.group_channels("room")
+        with paused(worker.pid):
+            # The backlog lets the other process's invitation arrive before the removal.
+            for _ in range(30):
+                await layers[0].group_send("room", {"type": "said", "text": ["x" * 100_000]})
+            await layers[0].group_discard("room", consumer)
+            adding = await begin(layers[adder].group_add("room", consumer))
+        await adding
+        assert layers[0]._local is not None
+        await layers[0]._local.node.flush(timeout=WAIT_S)
+        await layers[0]._local.node.converged(timeout=WAIT_S)
+        assert await layers[1].group_channels("room") == [consumer]
+        await layers[1].group_send("room", {"type": "said", "text": ["end"]})
+        assert len(await receive_until_text(ann, ["end"])) == 31
+
+
+@suspends
+@async_test
+async def test_group_add_waits_for_the_paused_worker_of_its_consumer() -> None:
     port, layer, third = free_port(), server(0), server(1)
     async with running(*uvicorn(port), paused=True) as worker, browser(port) as (ann, _):
         (consumer,) = await third.group_channels("room")
         await layer.group_channels("room")
         with paused(worker.pid):
-            await layer.group_send("room", {"type": "said", "text": "earlier"})
-            await layer.group_discard("room", consumer)
-            await layer.group_add("room", consumer)
-        assert await next_text(ann) == "earlier"
-        assert layer._local is not None
-        await layer._local.node.flush(timeout=WAIT_S)
-        await layer._local.node.converged(timeout=WAIT_S)
-        assert await third.group_channels("room") == [consumer]
+            adding = await begin(layer.group_add("other", consumer))
+        await adding
+        await third.group_send("other", {"type": "said", "text": "first"})
+        assert await next_text(ann) == "first"
+
+
+@pytest.mark.nightly
+@suspends
+@async_test
+async def test_group_add_warns_once_the_worker_of_its_consumer_is_hidden(caplog) -> None:
+    port, layer = free_port(), ChannelLayer()
+    async with running(*uvicorn(port), quiet=False) as worker, browser(port):
+        (consumer,) = await layer.group_channels("room")
+        with paused(worker.pid):
+            await layer.group_add("other", consumer)
+            assert await layer.group_channels("room") == []
+    assert f"{consumer} may not have joined group other" in caplog.text
 
 
 @suspends
@@ -158,8 +198,9 @@ async def test_group_discard_after_an_unfinished_group_add_holds() -> None:
         (consumer,) = await third.group_channels("room")
         await layer.group_channels("room")
         with paused(worker.pid):
-            await layer.group_add("secret", consumer)
+            adding = await begin(layer.group_add("secret", consumer))
             await layer.group_discard("secret", consumer)
+        await adding
         await layer.send(consumer, {"type": "said", "text": "resumed"})
         assert await next_text(ann) == "resumed"
         await layer.group_send("secret", {"type": "said", "text": "leaked"})
