@@ -8,7 +8,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final
 
-from crdtpubsub import PayloadError, PayloadTooLargeError, names
+from crdtpubsub import ClosedError, PayloadError, PayloadTooLargeError, names
 from crdtpubsub.asgi import frames, shutdown
 from crdtpubsub.asgi.frames import HEARTBEATS, Incoming
 from crdtpubsub.asgi.inbox import DELAY_S, SUPERSEDED, Inbox
@@ -297,9 +297,12 @@ class Connection:
             session = await self._admit(frame)
         except PushError as error:
             reply = frames.failure(frame, error.reason)
-        except Exception:  # noqa: BLE001  (authorize can raise anything)
-            log.exception("joining topic %r failed", frame.topic)
-            reply = frames.failure(frame, "internal error")
+        except Exception as error:  # noqa: BLE001  (authorize can raise anything)
+            if isinstance(error, ClosedError) and self._service.is_draining:
+                reply = frames.failure(frame, "shutting down")
+            else:
+                log.exception("joining topic %r failed", frame.topic)
+                reply = frames.failure(frame, "internal error")
         else:
             reply = frames.success(frame, {})
         if previous is not None:

@@ -34,6 +34,11 @@ class Service:
     _met: Node | Scope | None = None
     _rooms: dict[asyncio.AbstractEventLoop, Rooms] = field(default_factory=dict)
 
+    @property
+    def is_draining(self) -> bool:
+        """Whether the node refuses joins because the worker is shutting down."""
+        return self._met is not None and self._met.node.draining
+
     async def started(self) -> Node | Scope:
         """Return the node, and start the shared one at the first call."""
         return await Node.shared() if self.given is None else self.given

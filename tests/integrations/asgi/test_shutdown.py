@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub.asgi import Leave, TestClient, shutdown
+from crdtpubsub.asgi import Leave, Presence, PushError, TestClient, shutdown
 from crdtpubsub.runtime.reports.throttle import Throttle
 from tests.cluster.cluster import ROOT
 from tests.integrations.asgi.client import browser
@@ -190,3 +190,15 @@ def test_on_leave_runs_at_exit_without_the_hook_of_threading() -> None:
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ran.stdout == "left\n", ran.stderr
     assert ran.stderr.count("cannot find threading._register_atexit, so on_leave") == 1
+
+
+@async_test
+async def test_join_during_a_drain_is_refused_without_a_traceback(caplog) -> None:
+    async def authorize(join):
+        await node.drain()
+        return Presence("ann")
+
+    async with site(authorize=authorize) as (sockets, node), TestClient(sockets) as ann:
+        with pytest.raises(PushError, match="shutting down"):
+            await ann.join("room")
+    assert not caplog.text
