@@ -70,14 +70,17 @@ async def has_receivers(scope: ScopeBase, channel: str, timeout_s: float) -> boo
     return bool(await wait_until_known(scope, timeout_s, found)) or found()
 
 
-async def confirm_or_hold(scope: ScopeBase, to: Address, data: object, limit_s: float) -> Outcome:
+async def confirm_or_hold(
+    scope: ScopeBase, to: Address, data: object, limit_s: float, *, wait_s: float
+) -> Outcome | None:
     """Send with confirmation; for a node that may be paused, hold the message unconfirmed.
 
-    Either is queued before the call suspends, so concurrent calls keep their order.
+    Either is queued before the call suspends, so concurrent calls keep their order. Return None if
+    the node is silent for `wait_s`. It gets the message later.
     """
     runtime, payload = scope._runtime, scope._packers.packer.pack(data, scope._payload_max)
     message = addressed(to, scope._outgoing("", payload, {}, None, None))
-    ticket = runtime.publisher.confirm(message, limit_s)
+    ticket = runtime.publisher.confirm(message, limit_s, wait_s)
     if not ticket.ready:
         await wait_until_ready(ticket)
     elif ticket.owners[to.node] is Outcome.REFUSED_NO_LINK and (
@@ -87,7 +90,7 @@ async def confirm_or_hold(scope: ScopeBase, to: Address, data: object, limit_s: 
         return Outcome.UNKNOWN
     else:
         await scope._pace(payload)
-    return ticket.owners[to.node]
+    return None if ticket.overdue else ticket.owners[to.node]
 
 
 async def confirmed(

@@ -9,7 +9,6 @@ from typing import Final
 from crdtpubsub import Address, NodeId, Outcome, QueueFullError, Receipt, Scope
 from crdtpubsub.api.joining import ask_hung_peers, hung_peers, skip_peers
 from crdtpubsub.api.starting import confirm_or_hold, confirmed_or_silent, wait_for_links
-from crdtpubsub.concurrency.timeouts import time_limit
 from crdtpubsub.django.isolation import log
 from crdtpubsub.system import monotonic
 
@@ -42,16 +41,15 @@ class Peers:
 
     async def send(self, address: Address, data: bytes) -> Outcome:
         """Send to one client, and return when its process has the message, or hangs."""
-        patience_s = 0.0 if address.node in self.hanging() else SEND_S
+        scope, wait_s = self._scope, 0.0 if address.node in self.hanging() else SEND_S
         try:
-            async with time_limit(patience_s):
-                return await confirm_or_hold(self._scope, address, data, self._expiry_s)
-        except TimeoutError:
-            if patience_s:
-                self._skip([address.node], SEND_S)
+            outcome = await confirm_or_hold(scope, address, data, self._expiry_s, wait_s=wait_s)
         except QueueFullError:  # an earlier release takes it unconfirmed; else a reported loss
-            await self._scope.send(address, data)
-        return Outcome.UNKNOWN
+            await scope.send(address, data)
+            return Outcome.UNKNOWN
+        if outcome is None and wait_s:
+            self._skip([address.node], wait_s)
+        return outcome or Outcome.UNKNOWN
 
     async def publish(
         self, channel: str, data: object, max_age_s: float | None = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
+from crdtpubsub.engine.effects import Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import MEMBER_GONE, Outcome, outcome_of
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
@@ -176,10 +177,22 @@ class Confirmations:
                 return
             if outcome in _UNSENT and not question.gap_flagged and self.leaves_gap(question):
                 self._sender.flag_gap(question.owner)
+        if not clients and ticket.reports_loss:
+            self._report_loss(question, outcome)
         ticket.settle(question.owner, outcome, clients, question.group)
         if not (ticket.waiting or ticket.picks or ticket.routing or ticket.overdue):
             self._wake_at.pop(ticket, None)
             self._driver.wake(ticket)
+
+    def _report_loss(self, question: _Confirmation, outcome: Outcome) -> None:
+        """Report what the caller cannot act on: a doubt, or a refusal after its wait."""
+        ticket, is_job = question.ticket, question.group is not None
+        if not is_job and question.owner in ticket.owners_maybe_empty:
+            return
+        if outcome is Outcome.UNKNOWN:
+            self._driver.report(Report("lost_unknown", question.owner))
+        elif ticket.overdue and (is_job or outcome in _UNSENT):
+            self._driver.report(Report("lost_unsent", question.owner))
 
     def leaves_gap(self, question: _Confirmation) -> bool:
         """Return whether the message is a broadcast that has not expired."""

@@ -27,6 +27,7 @@ class Ticket(Waiter):
         self.message = message
         self.since, self.deadline = now, now + confirm_s
         self.overdue = False  # the caller was woken before all answers had arrived
+        self.reports_loss = False  # as for an unconfirmed message: the caller may not wait
         self.routing = True  # more nodes or queue groups may be asked
         self.waiting: set[NodeId] = set()  # the owners of ungrouped members that have not answered
         self.picks: set[str] = set()  # the queue groups that have not answered

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import time
 from collections.abc import AsyncIterator, Coroutine
@@ -13,7 +14,9 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, local
+from crdtpubsub.django.addressing import READERS
 from crdtpubsub.engine.replication.join_acks import HUNG_S
+from tests.cluster.cluster import suspend
 from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
 from tests.integrations.django.running import WAIT_S, browser, next_text, running
 from tests.integrations.django.test_processes import SETUP, receive_until_text, uvicorn
@@ -231,6 +234,33 @@ async def test_group_add_warns_if_the_pause_outlasts_its_wait(caplog, monkeypatc
             async with new_process() as new:
                 await new.group_add("other", consumer)
     assert f"{consumer} may not have joined group other" in caplog.text
+
+
+WORKER = """
+async_to_sync(layer.receive)("jobs")
+"""
+
+
+@pytest.mark.parametrize("call", ["job", "consumer", "group"])
+@suspends
+@async_test
+async def test_loss_to_a_worker_that_is_killed_during_a_pause_is_logged(call: str, caplog) -> None:
+    port, layer = free_port(), ChannelLayer()
+    async with (
+        running(*uvicorn(port), quiet=False) as web,
+        running("-c", SETUP + WORKER, quiet=False) as worker,
+        browser(port),
+    ):
+        (consumer,) = await layer.group_channels("room")
+        assert layer._local is not None
+        await layer._local.scope.wait_for(READERS + "jobs", timeout=WAIT_S)
+        suspend((victim := worker if call == "job" else web).pid)
+        if call == "group":
+            await layer.group_send("room", HELLO)
+        else:
+            await layer.send("jobs" if call == "job" else consumer, HELLO)
+        victim.kill()
+        await until(lambda: re.search(r"1 message\(s\) for .* may be lost", caplog.text))
 
 
 @async_test
