@@ -9,13 +9,14 @@ from crdtpubsub.api.waits import POLL_S, wait_until_seen
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import pause, wait_until, yield_gil
+from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
 from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
 
 LEAVE_CONFIRM_S: Final = 1.0
-"""The longest wait for peers to confirm that this node's clients have left."""
+"""The wait for peers to confirm that this node's clients have left. A broker outage extends it."""
 
 FLUSH_SHARE: Final = 0.25
 FLUSH_MAX_S: Final = 2.0
@@ -63,9 +64,18 @@ async def _leave_channels(runtime: Runtime, until: float) -> None:
     runtime.request_acks()
     for token in runtime.consistency.tokens():
         # A peer's answer arrives after all messages that the peer sent to these clients.
-        left_s = max(0.0, min(LEAVE_CONFIRM_S, until - monotonic()))
-        with suppress(NotSeenError, ClosedError):
-            await wait_until_seen(runtime, token, timeout_s=left_s, linked_only=True)
+        while not await _is_confirmed(runtime, token, min(LEAVE_CONFIRM_S, until - monotonic())):
+            if monotonic() >= until or not runtime.drain.may_lack_jobs():
+                break
+
+
+async def _is_confirmed(runtime: Runtime, token: Token, timeout_s: float) -> bool:
+    try:
+        with suppress(ClosedError):
+            await wait_until_seen(runtime, token, timeout_s=max(timeout_s, 0.0), linked_only=True)
+    except NotSeenError:
+        return False
+    return True
 
 
 def drain_in_background(runtime: Runtime, timeout_s: float) -> None:

@@ -69,12 +69,15 @@ class Backlog:
         return Counter([x.owner for x in questions if x.flushed and x.since <= self._until])
 
     def is_settled(self) -> bool:
-        """Return whether each message is acknowledged, lost, or held for a hidden node."""
-        is_visible = self._engine.is_visible
+        """Return whether each message is acknowledged or lost, or not awaited."""
         for stream, entries in self._queues.unacknowledged():
-            if is_visible(stream.node_id) and any(self._count(stream, x) for x in entries):
+            if self._awaits(stream.node_id) and any(self._count(stream, x) for x in entries):
                 return False
-        return not (any(map(is_visible, self._unanswered())) or self._unfound())
+        return not (any(map(self._awaits, self._unanswered())) or self._unfound())
+
+    def _awaits(self, node_id: NodeId) -> bool:
+        """A node that is hidden during the wait may return before its end."""
+        return self._engine.is_visible(node_id) or node_id not in self._down
 
     def owed(self) -> Counter[NodeId]:
         """Count the unacknowledged messages of each peer; 0 if only other records are queued."""
@@ -92,8 +95,7 @@ class Backlog:
 
     def _is_owed(self, entry: Unrouted, node_id: NodeId) -> bool:
         """A node that went down during the wait may have a queue group that lacks the job."""
-        was_up = self._engine.is_visible(node_id) or node_id not in self._down
-        return was_up or entry.is_owed(node_id)
+        return self._awaits(node_id) or entry.is_owed(node_id)
 
     def _unfound(self) -> list[str]:
         """Return the nodes that messages are kept for, and that have not answered yet."""

@@ -6,7 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import DrainError, Exit, Node, Outcome
+from crdtpubsub.api import draining
 from crdtpubsub.coordination import request_all
+from crdtpubsub.engine.membership import brokered as brokered_module
 from crdtpubsub.engine.membership import discovery
 from crdtpubsub.runtime.core import CLOSE_MAX_S
 from tests.support.brokers import brokered
@@ -31,6 +33,16 @@ async def cut_off(broker):
             yield node, line
     finally:
         await line.close()
+
+
+@asynccontextmanager
+async def behind_a_line(broker):
+    """Yield a connected node, and its line to the broker."""
+    async with (
+        Line(broker.port) as line,
+        Node(broker=f"{broker.kind}://127.0.0.1:{line.port}") as node,
+    ):
+        yield node, line
 
 
 @ENDS
@@ -145,9 +157,7 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
                 await until(lambda: script.connected)
                 assert await script.del_channel("room") == 1
 
-    async with cut_off(broker) as (reader, readers_line):
-        await readers_line.listen()
-        await until(lambda: reader.connected)
+    async with behind_a_line(broker) as (reader, readers_line):
         client = await joined(reader, "reader", "room")
         await readers_line.close()
         monkeypatch.setattr(discovery, "BROKER_RETURN_S", 4.0)  # for a busy machine
@@ -165,3 +175,50 @@ async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_late
                 assert item.data == "ping"
                 if call != "drain":
                     await item.reply("pong")
+
+
+@ENDS
+@async_test
+async def test_wait_for_delivery_outlasts_a_peer_that_is_hidden_meanwhile(broker, end):
+    async with brokered(broker.url) as (publisher,), behind_a_line(broker) as (reader, line):
+        client = await joined(reader, "reader", "room")
+        await publisher.wait_for("room", timeout=WAIT_S)
+        line.silence()
+        await publisher.publish("room", "ping")
+        ending = asyncio.create_task(getattr(publisher, end)(timeout=3 * WAIT_S))
+        await asyncio.sleep(0)  # the call notes who is hidden already
+        await line.close()
+        await until(lambda: ending.done() or not publisher.count("room"))
+        line.mend()
+        await line.listen()
+        await ending
+        assert (await client.get()).data == "ping"
+
+
+@async_test
+async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects_later(
+    broker, monkeypatch
+):
+    monkeypatch.setattr(draining, "LEAVE_CONFIRM_S", 0.02)
+    monkeypatch.setattr(brokered_module, "BROKER_RETURN_S", WAIT_S)
+
+    async def work():
+        return [job.data async for job in jobs]
+
+    async with (
+        behind_a_line(broker) as (publisher, publishers_line),
+        behind_a_line(broker) as (worker, workers_line),
+        worker.subscribe("jobs", queue="workers") as jobs,
+    ):
+        await publisher.wait_for("jobs", timeout=WAIT_S)
+        await asyncio.gather(publishers_line.close(), workers_line.close())
+        await until(lambda: not (publisher.connected or worker.connected))
+        for number in range(20):
+            await publisher.publish("jobs", number)
+        working = asyncio.create_task(work())
+        ending = asyncio.create_task(worker.drain(timeout=3 * WAIT_S))
+        await workers_line.listen()
+        await until(lambda: worker.connected or ending.done())
+        await publishers_line.listen()
+        await ending
+        assert await working == [*range(20)]

@@ -24,7 +24,8 @@ LOSSES: Final[Mapping[str, str]] = {
     "lost_unknown": "{count} message(s) for {who} may be lost: it ended or became unreachable "
     "before it acknowledged them; check that process, and use request for work that must complete",
     "refused_lagging": "refused {count} message(s) for {who}, because it does not read and the "
-    "send buffer is full; find out what blocks that process, or raise Config.outbox_bytes_max",
+    "send buffer is full; find out what blocks that process or the connection to it, or raise "
+    "Config.outbox_bytes_max",
     "refused_no_link": "refused {count} message(s) for {who}, because there is no connection to "
     "it; if that process still runs, `crdtpubsub doctor` tests its address",
 }
