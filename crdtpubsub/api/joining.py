@@ -54,7 +54,7 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
         invited = Member(check_channel(channel), address.client, address.node)
         limit_s = max(runtime.config.resume_s, HUNG_S)
         await scope._requester.invite(
-            channel, invited, None, "", limit_s, gives_up=gives_up, renews=True
+            channel, invited, None, "", limit_s, gives_up=gives_up, renews=True, seen_s=HUNG_S
         )
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, runtime.consistency.membership_token(*member))

@@ -331,9 +331,13 @@ class Connection:
         join = Join(topic, params, self._query, self._token, self._scope)
         for _ in range(ATTEMPTS_MAX):
             rooms = await service.rooms()
-            with rooms.attempt(topic) as attempt:
+            with rooms.attempt(topic, self._outbox) as attempt:
                 await rooms.subscribed()
-                presence = await self._authorize(join, attempt.id)
+                try:
+                    presence = await self._authorize(join, attempt.id)
+                except PushError:
+                    rooms.rejoins.take_removal(channel, self._outbox)  # the refusal replaces it
+                    raise
                 room = await rooms.enter(topic)
                 session = Session(
                     rooms, room, attempt.id, presence, frame.join_ref, self._outbox, self._forget

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Final
 
 from crdtpubsub import Member, Message, Node, NoMembersError, PayloadError, Scope, UnreachableError
 from crdtpubsub.api.joining import is_out_of_reach, warn_of_unknown_members
 from crdtpubsub.asgi.tasks import log
+from crdtpubsub.system import monotonic
 
 REMOVALS: Final = "crdtpubsub.asgi.removals"
 """The channel of the messages `[channel, key, id of the attempt to spare or None]`."""
@@ -27,6 +29,7 @@ CONFIRM_S: Final = 2.0
 REJOIN_S: Final = 15.0
 """Browsers rejoin within this time after `phx_error`: the Phoenix client waits at most 10 s."""
 
+_SWEEP_S: Final = 1.0
 _UNCONFIRMED: Final = "a worker has not confirmed that %r is removed from %r: %s"
 
 authorizing: Final = ContextVar[str | None]("authorizing", default=None)
@@ -36,10 +39,11 @@ authorizing: Final = ContextVar[str | None]("authorizing", default=None)
 class Attempt:
     """One run of `authorize` and the join after it, with the removals that arrive meanwhile."""
 
-    __slots__ = ("channel", "id", "missed", "removed")
+    __slots__ = ("channel", "connection", "id", "missed", "removed")
 
-    def __init__(self, channel: str) -> None:
+    def __init__(self, channel: str, connection: object) -> None:
         self.channel = channel
+        self.connection = connection
         self.id = f"c-{os.urandom(8).hex()}"  # of the member, if it succeeds
         self.removed: set[str] = set()
         self.missed = False  # whether a removal may have been lost
@@ -47,6 +51,13 @@ class Attempt:
     def is_stale(self, key: str) -> bool:
         """Return whether `authorize` may have admitted this user before a ban."""
         return self.missed or key in self.removed
+
+
+@dataclass(slots=True)
+class _Rejoin:
+    key: str
+    until: float
+    is_removed: bool = False
 
 
 class Rejoins:
@@ -57,46 +68,49 @@ class Rejoins:
     """
 
     def __init__(self, on_expired: Callable[[], object]) -> None:
-        self._keys: dict[str, dict[object, str]] = {}  # by channel and connection
-        self._removed: set[tuple[str, object]] = set()
+        self._expected: dict[str, dict[object, _Rejoin]] = {}  # by channel and connection
         self._on_expired = on_expired
         self._timer: asyncio.TimerHandle | None = None
 
     def __bool__(self) -> bool:
-        return self._timer is not None
+        return bool(self._expected)
 
     def expect(self, channel: str, keys: Mapping[object, str]) -> None:
         """Record the user of each connection that has left this channel."""
-        self._keys.setdefault(channel, {}).update(keys)
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(REJOIN_S, self._expire)
+        until = monotonic() + REJOIN_S
+        for connection, key in keys.items():
+            self._expected.setdefault(channel, {})[connection] = _Rejoin(key, until)
+        self._schedule()
 
-    def remove(self, channel: str, key: str) -> None:
-        """Record a removal for the expected connections of a user."""
-        keys = self._keys.get(channel, {})
-        self._removed.update([(channel, x) for x, known in keys.items() if known == key])
+    def remove(self, channel: str, key: str, spared: Container[object]) -> None:
+        """Record a removal for the expected connections of a user, except those `spared`."""
+        for connection, rejoin in self._expected.get(channel, {}).items():
+            rejoin.is_removed |= rejoin.key == key and connection not in spared
 
     def take_removal(self, channel: str, connection: object) -> bool:
         """Forget a connection that has rejoined; return whether its user was removed meanwhile."""
-        keys = self._keys.get(channel, {})
-        keys.pop(connection, None)
-        was_removed = (channel, connection) in self._removed
-        self._removed.discard((channel, connection))
-        if not keys:
-            self._keys.pop(channel, None)
-        if not self._keys:
-            self.clear()
-        return was_removed
+        rejoins = self._expected.get(channel, {})
+        rejoin = rejoins.pop(connection, None)
+        if not rejoins:
+            self._expected.pop(channel, None)
+        return rejoin is not None and rejoin.is_removed
 
     def clear(self) -> None:
         """Expect no more rejoins."""
         if self._timer is not None:
             self._timer.cancel()
-        self._keys, self._removed, self._timer = {}, set(), None
+        self._expected, self._timer = {}, None
 
-    def _expire(self) -> None:
-        self.clear()
+    def _schedule(self) -> None:
+        if self._expected and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
+
+    def _sweep(self) -> None:
+        self._timer, now = None, monotonic()
+        for channel, rejoins in [*self._expected.items()]:
+            for connection in [x for x, rejoin in rejoins.items() if now >= rejoin.until]:
+                self.take_removal(channel, connection)
+        self._schedule()
         self._on_expired()
 
 
@@ -110,8 +124,9 @@ async def announce(node: Node | Scope, channel: str, key: str, members: Iterable
     except UnreachableError as error:
         log.warning(_UNCONFIRMED, key, channel, error)
         return
-    if any(member.down and is_out_of_reach(node, member.node) for member in members):
-        log.warning(_UNCONFIRMED, key, channel, "it is hidden")  # which a receipt accepts
+    for owner in sorted({member.node for member in members if member.down}):
+        if is_out_of_reach(node, owner):  # a receipt accepts that
+            log.warning(_UNCONFIRMED, key, channel, f"node {owner[:8]} is hidden")
 
 
 def read(message: Message) -> tuple[str, str, object] | None:

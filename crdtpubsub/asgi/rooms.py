@@ -172,9 +172,9 @@ class Rooms:
             await join_and_wait(self._client, REMOVALS, visible=False)
 
     @contextmanager
-    def attempt(self, topic: str) -> Iterator[Attempt]:
+    def attempt(self, topic: str, connection: Outbox) -> Iterator[Attempt]:
         """Record the removals from a topic while a browser joins it."""
-        attempt = Attempt(self._prefix + topic)
+        attempt = Attempt(self._prefix + topic, connection)
         self._attempts.add(attempt)
         try:
             yield attempt
@@ -191,7 +191,7 @@ class Rooms:
         for attempt in self._attempts:
             if attempt.channel == channel and attempt.id != spared:
                 attempt.removed.add(key)
-        self.rejoins.remove(channel, key)
+        self.rejoins.remove(channel, key, [x.connection for x in self._attempts if x.id == spared])
         if (room := self._rooms.get(channel)) is not None:
             room.expel(key, spared)
 

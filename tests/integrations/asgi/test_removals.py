@@ -170,6 +170,51 @@ async def test_a_removal_between_a_gap_and_the_rejoin_holds() -> None:
         assert await eve.receive("staff") == {"n": 2}
 
 
+@async_test
+async def test_a_rejoin_survives_its_own_removal_of_other_tabs() -> None:
+    async def one_tab(join: Join) -> Presence | None:
+        await sockets.remove(join.topic, join.token)
+        return await by_token(join)
+
+    async with site(authorize=one_tab) as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        signal_gap(node)
+        await until(lambda: not node.count("web:room"))
+        await ann.join("room")
+        await sockets.publish("room", {})
+        assert await ann.receive("room") == {}
+
+
+@async_test
+async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin() -> None:
+    database = Database()
+    database.answered.set()
+    async with (
+        site(authorize=database.authorize) as (sockets, node),
+        TestClient(sockets, token="eve") as eve,
+    ):
+        await eve.join("room")
+        signal_gap(node)
+        await until(lambda: not node.count("web:room"))
+        database.banned.add("eve")
+        await sockets.remove("room", "eve")
+        with pytest.raises(PushError, match="unauthorized"):
+            await eve.join("room")
+        database.banned.clear()
+        await eve.join("room")
+        await sockets.publish("room", {})
+        assert await eve.receive("room") == {}
+
+
+@async_test
+async def test_a_worker_stops_waiting_for_browsers_that_do_not_rejoin(monkeypatch) -> None:
+    monkeypatch.setattr(removals, "REJOIN_S", 0.0)
+    async with site() as (sockets, node), TestClient(sockets, token="eve") as eve:
+        await eve.join("room")
+        signal_gap(node)
+        await until(lambda: not sockets._service._rooms)
+
+
 @pytest.mark.nightly
 @suspends
 @async_test

@@ -14,16 +14,18 @@ import pytest
 
 from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, local
-from crdtpubsub.django.addressing import READERS
+from crdtpubsub.django.addressing import GROUP, READERS
 from crdtpubsub.engine.replication.join_acks import HUNG_S
 from tests.cluster.cluster import suspend
+from tests.integrations.asgi.direct import await_in_thread
 from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
 from tests.integrations.django.running import WAIT_S, browser, next_text, running
 from tests.integrations.django.test_processes import SETUP, receive_until_text, uvicorn
 from tests.integrations.gaps import signal_gap
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
-from tests.support.nodes import until
+from tests.support.internals import core_of
+from tests.support.nodes import until, wait_until
 from tests.support.ports import free_port
 from tests.support.systems import suspends
 
@@ -178,6 +180,23 @@ async def test_group_add_waits_for_the_paused_worker_of_its_consumer() -> None:
         await adding
         await third.group_send("other", {"type": "said", "text": "first"})
         assert await next_text(ann) == "first"
+
+
+@async_test
+async def test_group_add_returns_if_the_consumer_leaves_before_the_caller_looks() -> None:
+    layer, owner = server(0), server(1)
+    consumer = await joined(owner, "room")
+    assert await layer.group_channels("room") == [consumer]
+    assert layer._local is not None
+    assert owner._local is not None
+    here, there = layer._local.scope, owner._local.scope
+    with core_of(there.node).lock:
+        adding = asyncio.create_task(layer.group_add("other", consumer))
+        await until(lambda: core_of(here.node).dispatcher.questions.open)
+    wait_until(lambda: here.count(GROUP + "other"))  # these block the loop of `adding`
+    await_in_thread(owner.group_discard("other", consumer))
+    wait_until(lambda: not here.count(GROUP + "other"))
+    await asyncio.wait_for(adding, WAIT_S)
 
 
 @pytest.mark.nightly
