@@ -78,7 +78,7 @@ class Moderation(Programs):
             room = _Room(f"room-{self._number()}", owner, rng.choice(("", "", "pack")))
             to = Outgoing(MAIN, room.channel, b"", owner=owner.node, client=GUEST)
             with inviter.burst():
-                inviter.dispatcher.requests.invite(PendingRequest(), to, room.group, False, 5.0)
+                inviter.dispatcher.requests.invite(PendingRequest(), to, room.group, 0, 5.0)
             self._rooms.append(room)
         world.run_for(1.0)
 

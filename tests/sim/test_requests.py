@@ -112,7 +112,7 @@ def test_invitations_through_loss_are_joins() -> None:
         client, sent[n] = "ann" if n % 4 else "bob", PendingRequest()
         to = Outgoing(DEFAULT_SCOPE, f"room-{n}", b"", owner=there.node, client=client)
         with here.burst():
-            here.dispatcher.requests.invite(sent[n], to, "", False, 30.0)
+            here.dispatcher.requests.invite(sent[n], to, "", 0, 30.0)
         world.run_for(0.01)
     world.run_for(20.0)
     world.network.calm()

@@ -120,7 +120,7 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
     if change == "invitation":
         to = Outgoing(CHAT, "room", b"", owner=owner.node, client="bob")
         with third.burst():
-            third.dispatcher.requests.invite(PendingRequest(), to, "", False, 5.0)
+            third.dispatcher.requests.invite(PendingRequest(), to, "", 0, 5.0)
     else:
         third.remove(CHAT, {owner.node: [1]})
     world.run_for(0.1)
