@@ -120,6 +120,15 @@ def test_first_message_reaches_all_even_if_they_are_paused(pause_s):
     assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
 
 
+def test_first_message_reaches_a_node_that_started_a_millisecond_earlier():
+    world = Roomy(1, 1)
+    world.join(0, "room")
+    world.run_for(0.001)
+    world.publish(world.add_node(), "room", b"first")
+    world.run_for(2.0)
+    assert len(world.slots[0].delivered) == 1
+
+
 def test_new_node_remembers_a_node_of_its_roll_that_lost_the_broker_before_it_answered():
     world = formed()
     world.half_open(0)

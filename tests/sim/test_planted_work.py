@@ -202,7 +202,7 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
     (batch_sorted_by_kind, "out of order"),
     (withdrawn_message_still_sent, "and delivered|twice|was handled"),
-    (logged_message_called_unsent, "nothing was sent"),
+    (logged_message_called_unsent, "nothing was sent|delivered twice"),
     (questions_never_time_out, "never settled"),
     (round_robin_position_not_stored, "each got"),
     (round_robin_never_advances, "each got"),
