@@ -6,9 +6,11 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.engine.membership import discovery
+from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.broker import BrokerWorld
+from crdtpubsub.wire.messages import View
 from tests.sim.test_subscribing import begin, received, subscribe
 
 
@@ -207,7 +209,7 @@ def test_age_includes_a_pause_if_the_sender_was_met_right_after_an_earlier_one()
     assert age_ms == pytest.approx(2000, abs=50)
 
 
-def test_flush_fails_if_a_worker_with_unknown_groups_goes_down_meanwhile():
+def test_flush_waits_for_a_worker_with_unknown_groups_that_is_hidden_meanwhile():
     world = World(1, nodes=3)
     for i, group in enumerate(("pack", "ship", None)):
         world.open_scope(i, "work", sharded=True)
@@ -217,8 +219,12 @@ def test_flush_fails_if_a_worker_with_unknown_groups_goes_down_meanwhile():
     world.pause(1)
     world.publish(2, "jobs", b"job", scope="work")
     backlog = world.slots[2].dispatcher.backlog(later=False)
-    world.run_until(backlog.is_settled, within=20.0)
+    world.run_for(20.0)
+    assert not backlog.is_settled()
     assert (received(world, 0), backlog.missing()) == ([b"job"], {world.slots[1].node: 1})
+    world.resume(1)
+    world.run_until(backlog.is_settled, within=5.0)
+    assert (received(world, 1), backlog.missing()) == ([b"job"], {})
 
 
 def test_confirmed_job_that_waits_for_the_groups_of_a_node_is_not_reported_as_refused():
@@ -247,3 +253,18 @@ def test_node_that_was_found_before_the_first_message_gets_no_replay_after_a_pur
     assert log.entries
     assert received(world, 0) == [b"first"]
     assert log.replay(world.slots[0].node, ["default"], since=0.0) == ([], [])
+
+
+def test_nodes_that_are_all_seeds_ask_each_other_about_their_views_sparingly(monkeypatch):
+    views, plain = [], Cluster.send
+
+    def send(self, node_ids, record):
+        node_ids = [*node_ids]
+        views.extend(node_ids if isinstance(record, View) else ())
+        return plain(self, node_ids, record)
+
+    monkeypatch.setattr(Cluster, "send", send)
+    world = World(1, nodes=30, settle=False)
+    world.run_for(5.0)
+    assert all(process.engine.cluster.discovery.complete for process in world.slots)
+    assert len(views) < 30 * 29
