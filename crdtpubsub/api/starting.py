@@ -83,7 +83,7 @@ async def confirm_or_hold(
     ticket = runtime.publisher.confirm(message, limit_s, wait_s)
     if not ticket.ready:
         await wait_until_ready(ticket)
-    elif ticket.owners[to.node] is Outcome.REFUSED_NO_LINK and (
+    elif ticket.owners.get(to.node) is Outcome.REFUSED_NO_LINK and (
         runtime.queries.is_held(to.node) or runtime.awaited(scope._scope_name)
     ):
         await scope.send(to, data, max_age_s=limit_s)
