@@ -52,6 +52,8 @@ NETWORKS = pytest.mark.parametrize(
 
 NEED_A_VISIBLE_NODE = {"confirmed direct"}
 NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
+NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel == "jobs"}
+"""A sharded scope asks a node for its groups again when that returns."""
 PARTITION = Rules(drop=between(["sender"], ["receiver"]))
 
 
@@ -98,8 +100,11 @@ async def recover(arena, sender, receiver):
     return await finish(sender)
 
 
-def violations(calls, logs, *, may_fail=(), may_lose=False):
-    """Compare what the callers were told with what arrived. `may_lose`: with `on_gap` in place."""
+def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=()):
+    """Compare what the callers were told with what arrived. `may_lose`: with `on_gap` in place.
+
+    In a sharded scope, concurrent calls can overtake the kinds that `may_wait` for a member list.
+    """
     found = {}
     for lane, told in calls.items():
         scope = lane.partition(" ")[0]
@@ -109,7 +114,8 @@ def violations(calls, logs, *, may_fail=(), may_lose=False):
             if number == GAP:
                 gap = True
                 continue
-            if number <= last:
+            has_waited = number < last and scope == "sharded" and told[number][0] in may_wait
+            if number <= last and not (has_waited and log.count(number) == 1):
                 found.setdefault(f"{scope} {told[number][0]}: late or repeated", number)
             covered.update(range(last + 1, number) if gap and may_lose else ())
             last, gap = max(last, number), False
@@ -312,4 +318,5 @@ async def test_half_open_connection_to_the_broker(network, who):
         arena.processes[who].proxy.forget_connections()
         await until(reconnected, poll_s=0.1)
         calls = await recover(arena, sender, receiver)
-        await check(calls, receiver, gaps=who == "receiver", may_fail=NEED_A_VISIBLE_NODE)
+        allowed = {"may_fail": NEED_A_VISIBLE_NODE, "may_wait": NEED_QUEUE_GROUPS}
+        await check(calls, receiver, gaps=who == "receiver", **allowed)

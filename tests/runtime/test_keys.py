@@ -12,6 +12,7 @@ import pytest
 
 from crdtpubsub import ClosedError, Node, Outcome, QueueFullError, UnreachableError
 from crdtpubsub.cli.demo.proxy import Network
+from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.sharding.follows import Followers
 from tests.api.adapters import scope_of, scopes
 from tests.api.test_keys import hire, key_of, owner_id, read
@@ -201,7 +202,8 @@ async def test_interrupt_anywhere_in_a_publication_leaves_the_key_with_its_owner
 
 @pytest.mark.nightly
 @async_test
-async def test_hung_seed_is_left_out_only_if_other_members_are_known() -> None:
+async def test_hung_seed_is_left_out_only_if_other_members_are_known(monkeypatch) -> None:
+    monkeypatch.setattr(Holds, "paused", lambda *_: None)  # or the seed assumes a gap by itself
     async with nodes(1) as (seed,):
         gaps: list[None] = []
         worker = await joined(seed, "worker", "jobs")

@@ -60,7 +60,7 @@ async def _at_once(*_: Any, **__: Any) -> None:
 
 
 PLANTED: Final = {
-    "synced does not wait": ("crdtpubsub.api.presence.wait_until_seen", _at_once),
+    "synced does not wait": ("crdtpubsub.api.presence.wait_until_seen_by_all", _at_once),
     "changes of other nodes leave routes stale": (
         "crdtpubsub.engine.messaging.routes.Router.changed",
         lambda *_: None,

@@ -37,8 +37,9 @@ SERVERS: Final = {
 @pytest.mark.parametrize("name", SERVERS)
 @async_test
 async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
-    server = SERVERS[name][0]
-    pytest.importorskip(server, reason=f"{server} is not installed: pip install -e '.[nightly]'")
+    for package in name.split(" with "):
+        reason = f"{package} is not installed: pip install -e '.[nightly]'"
+        pytest.importorskip(package, reason=reason)
     async with workers(2, SERVERS[name]) as (one, two), AsyncExitStack() as stack:
         browsers: list[Browser] = []
         for n in range(8):

@@ -31,6 +31,7 @@ async def running(
     quiet: bool = True,
     lossy: bool = False,
     paused: bool = False,
+    skips: bool = False,
     **environ: str,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process of the project; a `quiet` one has nothing to complain about."""
@@ -51,6 +52,8 @@ async def running(
             said = (without_losses if lossy else without_slowness)((await errors)[1].decode())
         if paused:  # after a long pause, this warning is correct
             said = re.sub(r"(?m)^crdtpubsub: \S+ consumers may have missed messages.*\n", "", said)
+        if skips:  # a consumer has joined a group beside a hung process
+            said = re.sub(r"(?m)^crdtpubsub: \S+ subscribe_skipped: .*\n", "", said)
         assert not quiet or not said, said
     finally:
         with suppress(ProcessLookupError, PermissionError):  # the latter: macOS, for zombies

@@ -66,8 +66,8 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
     for _ in range(40):  # the owner keeps sending, and reads nothing
         await owner.send(listener, HELLO)
         await asyncio.wait([adding], timeout=HUNG_S / 20)
-    if is_skipped := adding.done():  # a busy machine has paused the owner
-        await until(lambda: "has not answered" in caplog.text)
+    if is_skipped := adding.done():  # a busy machine has let the owner be hidden
+        await until(lambda: "may not have joined" in caplog.text)
     core.run_locked(partial(core.call_soon, "frame", catch_up))
     await adding
     if not is_skipped:

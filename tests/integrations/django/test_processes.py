@@ -90,7 +90,7 @@ async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
 @async_test
 async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> None:
     ports = [free_port() for _ in range(3)]
-    async with running(*uvicorn(ports[0])), browser(ports[0]) as (ann, _):
+    async with running(*uvicorn(ports[0]), skips=True), browser(ports[0]) as (ann, _):
         async with running(*uvicorn(ports[1])) as killed, browser(ports[1]) as (bob, _):
             await bob.send('"here"')
             assert await next_text(ann) == await next_text(bob) == "here"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 from typing import Any
 
@@ -113,13 +112,13 @@ def test_failing_part_does_not_lose_the_others(
     write(tmp_path / "headlines.jsonl", throughput("ours", 50.0))
     monkeypatch.setenv("BENCH_COMMIT", "abc")
     monkeypatch.setitem(record.PARTS, "slow_reader", "slow_reader --no-such-option")
-    argv = ["record", "--quick", "--only", "slow_reader,calls", "--into", str(tmp_path)]
+    argv = ["record", "--quick", "--only", "slow_reader,first_message", "--into", str(tmp_path)]
     monkeypatch.setattr("sys.argv", argv)
     assert record.main() == 1
     output = capsys.readouterr()
     assert "--only slow_reader\n" in output.err
     assert f"| {MISSING} times that without them |" in output.out
-    assert re.search(r"a join takes \d+ Python calls", output.out)
+    assert "read_ms" in (tmp_path / "first_message.jsonl").read_text("utf-8")
     assert "| 50 |" in output.out
 
 
