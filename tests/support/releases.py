@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import subprocess
 import zipfile
 from pathlib import Path
@@ -16,6 +17,8 @@ RELEASES = (*RELEASES_0_1, "c2cf8e1", *RELEASES_WITH_BROKERS)
 
 
 def unpack_release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
     packed = subprocess.run(
         ["git", "archive", "--format=zip", "-0", commit, "crdtpubsub"],
         cwd=ROOT,
