@@ -231,6 +231,8 @@ async def test_direct_member_stays_until_a_paused_sender_knows_that_it_has_retir
 @pytest.mark.parametrize("release", RELEASES[1:])
 @async_test
 async def test_earlier_release_shares_a_group_in_both_directions(release, tmp_path_factory) -> None:
+    if release in ("a6a80e1", "c2cf8e1"):
+        pytest.importorskip("channels", minversion="4.2.2")  # as these releases require
     new = server()
     await open_pages(new, "new", "stays")
     await wait_for_count(new, 2)
