@@ -83,8 +83,8 @@ def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
 
 
 def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
-    """Warn, as `del_channel` does, if a removal cannot know the members of some node."""
-    scope._runtime.scopes.removals(scope._scope_name).warn_if_incomplete(channel, None)
+    """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
+    scope._runtime.scopes.removals(scope._scope_name).warn_of_unmet(channel)
 
 
 async def remove_members(

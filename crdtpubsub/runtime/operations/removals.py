@@ -85,6 +85,10 @@ class ScopeRemovals:
             node_id == cluster.me.node or node_id in cluster.peers or node_id in cluster.left
         )
 
+    def warn_of_unmet(self, channel: str) -> None:
+        if unmet := {*self._core.engine.cluster.holds.unmet}:
+            self.warn_if_incomplete(channel, unmet)
+
     def warn_if_incomplete(self, channel: str, owners: set[NodeId] | None) -> None:
         """Warn if members of these owners, or of any, may have been unknown."""
         core, cluster = self._core, self._core.engine.cluster
