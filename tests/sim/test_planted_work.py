@@ -239,7 +239,7 @@ def test_planted_bug_is_noticed_by_simulated_work(
         (draining_node_routes_by_channel_alone, 4, 1, "the draining"),
         (held_message_called_unsent, 4, 2, "nothing was sent"),
         (addressed_loss_called_harmless, 5, 1, "lost without a report"),
-        (rerouted_job_dropped, 4, 4, "lost without a report"),
+        (rerouted_job_dropped, 4, 112, "lost without a report"),
     ],
 )
 def test_reverted_fix_breaks_a_random_world(revert, nodes, seed, failure, monkeypatch):

@@ -99,11 +99,11 @@ def test_invitations_through_loss_are_joins() -> None:
     there.may_invite = lambda _scope, client, _needs_messages: client == "ann"
     accept = invitations.accept
 
-    def journalled(invite, *rest) -> tuple[int, int]:
+    def journalled(invite, *rest, **options) -> tuple[int, int]:
         if invite.client != "ann":
-            return accept(invite, *rest)
+            return accept(invite, *rest, **options)
         with world.checks.joining(there, invite.scope, invite.channel, invite.client):
-            return accept(invite, *rest)
+            return accept(invite, *rest, **options)
 
     invitations.accept = journalled  # type: ignore[method-assign]
     sent = {}
