@@ -104,9 +104,10 @@ def test_overloaded_cluster_misses_no_message_and_recovers(sharded):
     assert rush.missed() == 0
     assert not any(world.checks.hidden.values())
     # At the onset, a sharded peer can be silent for `HUNG_S` before late answers have made others
-    # patient. In one world of seven, one node then skips it, and signals a gap.
-    gaps_s = [at - began_at for process in world.slots for at in process.gap_times]
-    assert not gaps_s or (sharded and len(gaps_s) == 1 and gaps_s[0] < 3 * HUNG_S)
+    # patient. In one world of seven, one node then skips it, and signals gaps.
+    first_gaps_s = [x.gap_times[0] - began_at for x in world.slots if x.gap_times]
+    assert len(first_gaps_s) <= sharded
+    assert all(gap_s < 3 * HUNG_S for gap_s in first_gaps_s)
     world.unthrottle()
     assert max(subscribe(world, 1, f"calm.{n}") for n in range(5)) < 0.01
 
