@@ -65,7 +65,7 @@ async def _leave_channels(runtime: Runtime, until: float) -> None:
     for token in runtime.consistency.tokens():
         # A peer's answer arrives after all messages that the peer sent to these clients.
         while not await _is_confirmed(runtime, token, min(LEAVE_CONFIRM_S, until - monotonic())):
-            if monotonic() >= until or not runtime.drain.may_lack_jobs():
+            if monotonic() >= until or not runtime.drain.expects_queued_jobs():
                 break
 
 

@@ -53,9 +53,12 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
     else:
         invited = Member(check_channel(channel), address.client, address.node)
         limit_s = max(runtime.config.resume_s, HUNG_S)
-        await scope._requester.invite(
-            channel, invited, None, "", limit_s, gives_up=gives_up, renews=True, seen_s=HUNG_S
-        )
+        try:
+            await scope._requester.invite(
+                channel, invited, None, "", limit_s, gives_up=gives_up, renews=True, sync_s=HUNG_S
+            )
+        except NotSeenError:  # equal digests show that the client has left again, or has arrived
+            await scope.converged(timeout=HUNG_S)
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, runtime.consistency.membership_token(*member))
 
@@ -73,18 +76,24 @@ async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) ->
     )
 
 
-def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
-    """Return whether a node may be running, although it is hidden or has no link to this one."""
+def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Return False if a node has ended, or is unknown although all others have answered."""
     runtime = scope._runtime
     if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
         return bool(runtime.missing(scope._scope_name) or runtime.queries.unresponsive())
-    queries = runtime.queries
-    return may_be_alive and not (queries.is_linked(node_id) and queries.is_visible(node_id))
+    return may_be_alive
+
+
+def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
+    """Return whether a node may be running, although it is hidden or has no link to this one."""
+    queries = scope._runtime.queries
+    is_reached = queries.is_linked(node_id) and queries.is_visible(node_id)
+    return not is_reached and may_be_running(scope, node_id)
 
 
 def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
     """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
-    scope._runtime.scopes.removals(scope._scope_name).warn_of_unmet(channel)
+    scope._runtime.scopes.removals(scope._scope_name).warn_of_unknown_owners(channel)
 
 
 async def remove_members(

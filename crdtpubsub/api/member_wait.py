@@ -170,8 +170,8 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            may_wait = message.owner is None and monotonic() < await_workers_until
-            return not (may_wait and runtime.requests.awaits_more_workers(scope))
+            can_spread = message.owner is None and monotonic() < await_workers_until
+            return not (can_spread and runtime.requests.awaits_more_workers(scope))
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -75,17 +75,17 @@ class Rejoins:
     def __bool__(self) -> bool:
         return bool(self._expected)
 
-    def expect(self, channel: str, keys: Mapping[object, str]) -> None:
+    def expect(self, channel: str, users: Mapping[object, str]) -> None:
         """Record the user of each connection that has left this channel."""
         until = monotonic() + REJOIN_S
-        for connection, key in keys.items():
+        for connection, key in users.items():
             self._expected.setdefault(channel, {})[connection] = _Rejoin(key, until)
         self._schedule()
 
-    def remove(self, channel: str, key: str, spared: Container[object]) -> None:
-        """Record a removal for the expected connections of a user, except those `spared`."""
+    def remove(self, channel: str, key: str, spared: object) -> None:
+        """Record a removal for the expected connections of a user, except the `spared` one."""
         for connection, rejoin in self._expected.get(channel, {}).items():
-            rejoin.is_removed |= rejoin.key == key and connection not in spared
+            rejoin.is_removed |= rejoin.key == key and connection is not spared
 
     def take_removal(self, channel: str, connection: object) -> bool:
         """Forget a connection that has rejoined; return whether its user was removed meanwhile."""
@@ -125,7 +125,7 @@ async def announce(node: Node | Scope, channel: str, key: str, members: Iterable
         log.warning(_UNCONFIRMED, key, channel, error)
         return
     for owner in sorted({member.node for member in members if member.down}):
-        if is_out_of_reach(node, owner):  # a receipt accepts that
+        if is_out_of_reach(node, owner):  # `check` does not raise for hidden nodes
             log.warning(_UNCONFIRMED, key, channel, f"node {owner[:8]} is hidden")
 
 

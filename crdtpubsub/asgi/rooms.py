@@ -74,7 +74,7 @@ class Room:
         for session in tuple(self._sessions):
             session.end(event)
 
-    def keys(self) -> dict[object, str]:
+    def users(self) -> dict[object, str]:
         """Return the user of each connection."""
         return {session.outbox: session.presence.key for session in self._sessions}
 
@@ -188,10 +188,13 @@ class Rooms:
             await asyncio.shield(self._subscribed)
 
     def _expel(self, channel: str, key: str, spared: object) -> None:
+        spared_connection = None
         for attempt in self._attempts:
-            if attempt.channel == channel and attempt.id != spared:
+            if attempt.id == spared:
+                spared_connection = attempt.connection
+            elif attempt.channel == channel:
                 attempt.removed.add(key)
-        self.rejoins.remove(channel, key, [x.connection for x in self._attempts if x.id == spared])
+        self.rejoins.remove(channel, key, spared_connection)
         if (room := self._rooms.get(channel)) is not None:
             room.expel(key, spared)
 
@@ -265,7 +268,7 @@ class Rooms:
         for attempt in self._attempts:
             attempt.missed = True
         for room in tuple(self._rooms.values()):
-            self.rejoins.expect(room.channel, room.keys())
+            self.rejoins.expect(room.channel, room.users())
             room.end(frames.ERROR)
 
     def _shut(self, room: Room) -> None:

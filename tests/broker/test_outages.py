@@ -222,3 +222,21 @@ async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects
         await publishers_line.listen()
         await ending
         assert await working == [*range(20)]
+
+
+@async_test
+async def test_publisher_that_reconnects_after_the_drain_learns_of_its_lost_jobs(broker, caplog):
+    async with (
+        behind_a_line(broker) as (publisher, publishers_line),
+        behind_a_line(broker) as (worker, workers_line),
+        worker.subscribe("jobs", queue="workers"),
+    ):
+        await publisher.wait_for("jobs", timeout=WAIT_S)
+        await asyncio.gather(publishers_line.close(), workers_line.close())
+        await until(lambda: not (publisher.connected or worker.connected))
+        await publisher.publish("jobs", "late")
+        await workers_line.listen()
+        await worker.drain(timeout=WAIT_S)
+        await publishers_line.listen()
+        await until(lambda: not publisher.count("jobs"))
+    assert f"1 for {worker.name}" in caplog.text

@@ -64,7 +64,7 @@ class Drain:
         self._workers.update([client for _, client, _, (_, group, _) in rows if group])
         return self._core.leave(scope, [row[:2] for row in rows])
 
-    def may_lack_jobs(self) -> bool:
+    def expects_queued_jobs(self) -> bool:
         """Return whether peers may hold jobs for this node because of an outage of the broker."""
         return bool(self._workers) and self._core.engine.brokered.is_recovering
 

@@ -85,7 +85,7 @@ class ScopeRemovals:
             node_id == cluster.me.node or node_id in cluster.peers or node_id in cluster.left
         )
 
-    def warn_of_unmet(self, channel: str) -> None:
+    def warn_of_unknown_owners(self, channel: str) -> None:
         if unmet := {*self._core.engine.cluster.holds.unmet}:
             self.warn_if_incomplete(channel, unmet)
 

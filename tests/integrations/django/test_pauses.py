@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import Node
+from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
 from crdtpubsub.engine.replication.join_acks import HUNG_S
@@ -183,7 +183,7 @@ async def test_group_add_waits_for_the_paused_worker_of_its_consumer() -> None:
 
 
 @async_test
-async def test_group_add_returns_if_the_consumer_leaves_before_the_caller_looks() -> None:
+async def test_group_add_returns_if_the_consumer_leaves_before_the_caller_looks(caplog) -> None:
     layer, owner = server(0), server(1)
     consumer = await joined(owner, "room")
     assert await layer.group_channels("room") == [consumer]
@@ -197,6 +197,32 @@ async def test_group_add_returns_if_the_consumer_leaves_before_the_caller_looks(
     await_in_thread(owner.group_discard("other", consumer))
     wait_until(lambda: not here.count(GROUP + "other"))
     await asyncio.wait_for(adding, WAIT_S)
+    assert "may not have joined" not in caplog.text
+
+
+@async_test
+async def test_group_add_warns_if_a_visible_worker_does_not_answer(caplog, monkeypatch) -> None:
+    owner = server()
+    consumer = await joined(owner, "room")
+    monkeypatch.setattr(core_of(owner._local.node).performer.receiver, "_answer", lambda *_: None)
+    async with Node(config=Config(resume_s=1)) as node:
+        layer = ChannelLayer(node=node)
+        assert await layer.group_channels("room") == [consumer]
+        await layer.group_add("other", consumer)
+        assert await layer.group_channels("room") == [consumer]
+    assert f"{consumer} may not have joined group other" in caplog.text
+
+
+@async_test
+async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> None:
+    owner = server()
+    consumer = await joined(owner, "room")
+    async with Node(config=Config(owner_members_max=1)) as node:
+        layer = ChannelLayer(node=node)
+        assert await layer.group_channels("room") == [consumer]
+        await layer.group_add("other", consumer)
+        assert await layer.group_channels("other") == []
+    assert f"{consumer} may not have joined group other" in caplog.text
 
 
 @pytest.mark.nightly
