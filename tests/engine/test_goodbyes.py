@@ -59,3 +59,22 @@ def test_peer_that_got_the_goodbye_gets_nothing_more() -> None:
     assert peer.state is PeerState.ALIVE
     node.say_goodbye(20.0)
     assert sent(node) == []
+
+
+def test_closing_node_keeps_its_alarm() -> None:
+    node = engine()
+    linked(node)
+    node.handle(ev.Tick(), 0.2)
+    node.say_goodbye(0.2, (PEER,))
+    node.set_alarm(0.21)
+    assert node.next_deadline() == 0.21
+
+
+def test_work_of_a_closing_node_does_not_postpone_its_tick() -> None:
+    node = engine()
+    linked(node)
+    node.handle(ev.Tick(), 0.2)
+    node.say_goodbye(0.2, (PEER,))
+    due_at = node.next_deadline()
+    node.writer(0.24)
+    assert 0.2 < node.next_deadline() == due_at
