@@ -19,6 +19,7 @@ from benchmarks.harness.output import emit, parser
 
 STEP_S = 0.25
 WATCHED_MIN_S = 5.0
+SETTLED_S = 15.0  # the questions of the start have ended
 
 
 def measure(world: Crowd, case: str, dead: Sequence[int] = ()) -> None:
@@ -50,7 +51,7 @@ def main() -> None:
     for nodes in cli.parse_args().nodes:
         world = Crowd(1, nodes=nodes)
         world.run_until(world.met, within=MET_S, what="all met")
-        world.run_for(2.0)
+        world.run_for(SETTLED_S)
         measure(world, "idle")
         world.pause(2)
         world.later(2.0, world.resume, 2)

@@ -106,7 +106,7 @@ class Arena:
         else:
             where = {
                 "server": self._server,
-                "port": port or free_port(),
+                "port": port,
                 "seeds": seeds or [],
                 "group": self._group,
             }

@@ -26,6 +26,7 @@ class Ours(Driver):
 
     async def open(self) -> str:
         # Created here, so that formation includes deriving the keys from a secret.
+        # A fixed port makes it a possible seed, whose peers log their first seconds of messages.
         bind, seeds = f"tcp://127.0.0.1:{self.where.port or '*'}", list(self.where.seeds)
         self._node = Node(bind, seeds=seeds, secret=self.SECRET, config=PATIENT)
         await self._node.start()

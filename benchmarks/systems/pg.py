@@ -104,6 +104,7 @@ class ErlangNode:
             [*command, "-orders", str(out), "-answers", str(back)],
             env=env,
             pass_fds=(out, back),
+            stdout=2,  # Erlang logs to stdout, which carries our JSON lines
         )
         os.close(out)
         os.close(back)

@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.systems.driver import WAIT_S, Driver, Note, Where, fresh
 from benchmarks.systems.packing import new_packer, unpack
+from tests.support.ports import free_port
 
 
 class Zenoh(Driver):
@@ -32,9 +33,10 @@ class Zenoh(Driver):
         config.insert_json5("connect/endpoints", json.dumps(seeds))
         # By default, a node that starts before its seed waits for a second.
         config.insert_json5("connect/retry", "{period_init_ms: 10, period_max_ms: 100}")
-        config.insert_json5("listen/endpoints", f'["tcp/127.0.0.1:{self.where.port}"]')
+        endpoint = f"tcp/127.0.0.1:{self.where.port or free_port()}"
+        config.insert_json5("listen/endpoints", f'["{endpoint}"]')
         self._session = self._zenoh.open(config)
-        return f"tcp/127.0.0.1:{self.where.port}"
+        return endpoint
 
     async def close(self) -> None:
         self._session.close()
