@@ -170,8 +170,9 @@ class MemberWait:
         def ready() -> bool:
             if not found():
                 return not missing()
-            can_spread = message.owner is None and monotonic() < await_workers_until
-            return not (can_spread and runtime.requests.awaits_more_workers(scope))
+            if message.owner is not None or monotonic() >= await_workers_until:
+                return True
+            return not runtime.requests.awaits_more_workers(scope)
 
         await self._in_turn((message.channel, message.owner), ready, timeout_s / 2, timeout_s)
         if not (found() or runtime.status.cannot_wait()) and (silent := missing()):
