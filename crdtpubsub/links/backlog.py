@@ -90,7 +90,8 @@ class Backlog:
                 if count and (not isinstance(entry, Unrouted) or self._is_owed(entry, node_id)):
                     counts[node_id] += count
                     confirmed[node_id] += count - entry.publications
-        counts.update(self._unanswered() - confirmed)
+        if self._questions.open:
+            counts.update(self._unanswered() - confirmed)
         return counts
 
     def _is_owed(self, entry: Unrouted, node_id: NodeId) -> bool:

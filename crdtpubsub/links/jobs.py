@@ -16,7 +16,7 @@ from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.links.admission import Admission, Waits
 from crdtpubsub.links.batch import batch_in, entries_of, entry_of
 from crdtpubsub.links.driver import Driver
-from crdtpubsub.links.entry import Entry, stand_in
+from crdtpubsub.links.entry import Entry, Unrouted, stand_in
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.names import NodeId
@@ -157,7 +157,7 @@ class Jobs:
                 self._note_all(node_id, entry)
 
     def _note_all(self, node_id: NodeId, entry: Entry) -> None:
-        if (batch := batch_in(entry)) is not None:
+        if not isinstance(entry, Unrouted) and (batch := batch_in(entry)) is not None:
             for envelope in dict.fromkeys(batch.envelopes):
                 self._note(node_id, envelope)
 
