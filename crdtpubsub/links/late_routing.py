@@ -124,15 +124,17 @@ class LateRouting:
         """Return the leading entries for which the groups of a node are known."""
         if not self._is_expected(node_id):  # they are about to be reported, except for those jobs
             return [entry for entry in held.unrouted if entry.audience.promised - entry.served]
-        known: dict[tuple[str, str], bool] = {}
+        peer = self._engine.cluster.peers[node_id]
+        known: dict[tuple[str, str, bool], bool] = {}
 
         def is_routable(entry: Unrouted) -> bool:
-            scope, channel = place = entry.audience.scope, entry.audience.channel
+            scope, channel = entry.audience.scope, entry.audience.channel
             if isinstance(entry, Barrier):
                 return (node_id, scope) not in self._barriers.owed
-            if place not in known:
+            if (place := (scope, channel, entry.since < peer.first_groups_until)) not in known:
                 state = self._scopes.get(scope)
-                known[place] = state is None or not state.lacks_groups(node_id, channel)
+                lacks = state is not None and state.lacks_groups(node_id, channel)
+                known[place] = not lacks or peer.had_no_groups(channel, entry.since)
                 if known[place] and self._groups_due(entry, [node_id]):
                     known[place] = not self.awaits_more_workers(scope, channel)
                     self.spreading |= not known[place]

@@ -10,7 +10,8 @@ from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.broker import BrokerWorld
-from crdtpubsub.wire.messages import View
+from crdtpubsub.wire.limits import WELCOME_MARKS_MAX
+from crdtpubsub.wire.messages import Deltas, Digest, Summary, View
 from tests.sim.test_subscribing import begin, received, subscribe
 
 
@@ -156,6 +157,70 @@ def test_confirmed_message_for_an_earlier_release_does_not_overtake_an_unrouted_
     publisher.confirm(Outgoing("default", "news", b"done"), 1.0)
     world.run_for(1.0)
     assert received(world, 0) == [b"job", b"done"]
+
+
+def start_beside_workers(channels, *, sharded=False):
+    """Start node 1 beside a reader of "news", and workers in other channels and scopes."""
+    world = OneSeed(1, nodes=1, weather=Weather(delay_s=0.05))
+    world.open_scope(0, "work", sharded=sharded)
+    world.join(0, "news", scope="work")
+    for number in range(channels):
+        world.join(0, f"jobs.{number}", group="pack", scope=("work", "default")[number % 2])
+    world.run_for(3.0)
+    world.open_scope(world.add_node(), "work", sharded=sharded)
+    return world
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("channels", [0, 2, WELCOME_MARKS_MAX])
+def test_first_message_does_not_wait_for_the_members_of_a_peer(channels, sharded):
+    world = start_beside_workers(channels, sharded=sharded)
+    world.publish(1, "news", b"first", scope="work")
+    publisher, reader = world.slots[1], world.slots[0].node
+    step_until(world, lambda: publisher.engine.link_of(reader))
+    world.run_for(0.005)
+    assert publisher.engine.replication.scopes["work"].lacks_groups(reader, "news")
+    assert not publisher.dispatcher.late_routing.waits_for(reader)
+    world.run_for(1.0)
+    assert received(world, 0) == [b"first"]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("channels", [1, WELCOME_MARKS_MAX, WELCOME_MARKS_MAX + 1])
+def test_first_job_keeps_its_place_among_messages_that_need_no_worker(channels, sharded):
+    world = start_beside_workers(channels, sharded=sharded)
+    for channel, payload in ("news", b"begin"), ("jobs.0", b"job"), ("news", b"done"):
+        world.publish(1, channel, payload, scope="work")
+    world.run_for(3.0)
+    assert received(world, 0) == [b"begin", b"job", b"done"]
+
+
+@pytest.mark.parametrize("dropped", [Deltas, Summary, Digest])
+def test_first_job_arrives_if_a_full_queue_drops_part_of_the_introduction(dropped, monkeypatch):
+    world, send = start_beside_workers(1), Cluster.send
+    until = world.now + 1.0
+
+    def send_or_drop(cluster, node_ids, message):
+        if not (isinstance(message, dropped) and world.now < until):
+            send(cluster, node_ids, message)
+
+    monkeypatch.setattr(Cluster, "send", send_or_drop)
+    world.publish(1, "jobs.0", b"job", scope="work")
+    world.run_for(5.0)
+    assert received(world, 0) == [b"job"]
+
+
+def test_worker_that_joins_after_the_welcome_gets_the_jobs_published_after_its_join():
+    world = OneSeed(1, nodes=1, weather=Weather(delay_s=0.05))
+    world.run_for(Config().resume_s + 1.0)  # a node with an incomplete view would wait
+    publisher, links = world.slots[world.add_node()], world.slots[0].engine.cluster.links
+    publisher.publish(Outgoing("default", "jobs", b"early"))
+    step_until(world, lambda: any(link.guest == publisher.node for link in links.values()))
+    assert subscribe(world, 0, "jobs", group="pack") == 0
+    publisher.publish(Outgoing("default", "jobs", b"job"))
+    assert not publisher.engine.cluster.peers
+    world.run_for(3.0)
+    assert received(world, 0)[-1:] == [b"job"]
 
 
 def test_lone_seed_stops_logging_when_it_is_busy(monkeypatch):

@@ -230,7 +230,9 @@ _invitations = st.builds(
 
 messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     Hello: st.builds(Hello, infos, u64s, u64s),
-    Welcome: st.builds(Welcome, u64s, u64s, infos, _infos, _processes, st.just(0) | u64s),
+    Welcome: st.builds(
+        Welcome, u64s, u64s, infos, _infos, _processes, st.just(0) | u64s, st.none() | _packed_marks
+    ),
     Echo: st.builds(Echo, u64s),
     Goodbye: st.builds(Goodbye),
     Probe: st.builds(Probe, u64s, _infos),
@@ -247,7 +249,7 @@ messages_by_kind: dict[type[Message], st.SearchStrategy[Message]] = {
     Abandoned: st.builds(Abandoned, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Removal: st.builds(Removal, names, ranges()),
     Rival: st.builds(Rival, names, names, st.integers(0, 2**64 - 1)),
-    Summary: st.builds(Summary, names, ranges(), _packed_marks),
+    Summary: st.builds(Summary, names, ranges(), _packed_marks, ranges()),
     Accuse: st.builds(Accuse, node_ids, u32s, st.sampled_from(Opinion)),
     Departed: st.builds(Departed, st.lists(node_ids, max_size=RELAYS_MAX).map(tuple)),
     Deltas: st.builds(

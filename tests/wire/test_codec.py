@@ -183,6 +183,8 @@ GOLDEN_FRAMES = {type(m).__name__: Frame(HEADER, (m,)) for m in EXAMPLES} | {
     "a header with flags": Frame(FLAGGED, (Echo(9),)),
     "a welcome with a process": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS),)),
     "a welcome with capabilities": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 31),)),
+    "a welcome with groups": Frame(HEADER, (Welcome(1, 2, INFO, (), PROCESS, 1023, b"mark"),)),
+    "a summary behind its workers": Frame(HEADER, (Summary("default", (1, 9), b"", (2, 4)),)),
     "a batch with one envelope": Frame(HEADER, (Batch((PRICES,), (b"\x01", b"\xc0")),)),
     "a batch with an invitation": Frame(
         HEADER, (Batch((INVITATION,), (b"\x01",), (), (7,), (1,)),)
@@ -361,8 +363,10 @@ def test_each_kind_has_an_example() -> None:
     variants = {
         Kind.PICKED,
         Kind.PUBLICATION_AFTER,
+        Kind.SUMMARY_AHEAD,
         Kind.WELCOME_PROCESS,
         Kind.WELCOME_CAPABILITIES,
+        Kind.WELCOME_GROUPS,
     }
     kinds = {msgpack.unpackb(Encoder().message(example))[0] for example in EXAMPLES}
     assert kinds == set(Kind) - variants
@@ -588,6 +592,8 @@ def test_a_delta_that_cannot_be(lie: str) -> None:
         [K.SUMMARY, "s", q(1, 3), b"odd"],
         [K.WELCOME_CAPABILITIES, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, 0],
         [K.WELCOME_CAPABILITIES, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, True],
+        [K.WELCOME_GROUPS, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, 1, b"odd"],
+        [K.WELCOME_GROUPS, 1, 2, [NODE_ID, "n", "tcp://x", 0, []], [], None, 1, b"mark" * 65],
         [K.ECHO, True],
         [K.ECHO, -1],
         [True],
