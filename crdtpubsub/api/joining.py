@@ -59,6 +59,8 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
             )
         except NotSeenError:  # equal digests show that the client has left again, or has arrived
             await scope.converged(timeout=HUNG_S)
+            if is_out_of_reach(scope, address.node):  # so its digest was not compared
+                raise
     member = scope._scope_name, channel, address.node, address.client
     await _wait_unless_hung(scope, runtime.consistency.membership_token(*member))
 

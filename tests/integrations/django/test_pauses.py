@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import Config, Node
+from crdtpubsub.api import joining
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
 from crdtpubsub.engine.replication.join_acks import HUNG_S
@@ -222,6 +223,24 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
         assert await layer.group_channels("room") == [consumer]
         await layer.group_add("other", consumer)
         assert await layer.group_channels("other") == []
+    assert f"{consumer} may not have joined group other" in caplog.text
+
+
+@async_test
+async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_arrives(
+    caplog, monkeypatch
+) -> None:
+    monkeypatch.setattr(joining, "HUNG_S", WAIT_S)
+    owner = server()
+    consumer = await joined(owner, "room")
+    async with Node(config=Config(owner_members_max=1, suspicion_max_mult=1)) as node:
+        layer = ChannelLayer(node=node)
+        assert await layer.group_channels("room") == [consumer]
+        adding = asyncio.create_task(layer.group_add("other", consumer))
+        await until(lambda: owner._local.scope.count(GROUP + "other"))
+        await until(lambda: not core_of(node).dispatcher.questions.open)
+        with core_of(owner._local.node).lock:
+            await adding
     assert f"{consumer} may not have joined group other" in caplog.text
 
 
