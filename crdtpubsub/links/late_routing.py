@@ -131,7 +131,7 @@ class LateRouting:
             scope, channel = entry.audience.scope, entry.audience.channel
             if isinstance(entry, Barrier):
                 return (node_id, scope) not in self._barriers.owed
-            if (place := (scope, channel, entry.since < peer.first_groups_until)) not in known:
+            if (place := (scope, channel, entry.since < peer.group_marks_until)) not in known:
                 state = self._scopes.get(scope)
                 lacks = state is not None and state.lacks_groups(node_id, channel)
                 known[place] = not lacks or peer.had_no_groups(channel, entry.since)

@@ -100,7 +100,7 @@ def test_newcomer_is_told_of_a_peer_that_no_welcome_named() -> None:
     node.receive(frame_from(OTHER, msg.Hello(newcomer, 7), to=ANYBODY, seq=1), 100, 0.2)
     node.receive(frame_from(OTHER, msg.Welcome(nonce, 7, newcomer, ()), seq=2), 100, 0.2)
     introduction = msg.NodeInfos((info_of(PEER, PEER_ENDPOINT),))
-    assert ef.Send((OTHER_ENDPOINT,), introduction) in node.take()
+    assert ef.Send((OTHER_ENDPOINT,), introduction, urgent=True) in node.take()
 
 
 def test_lost_frame_ack_is_requested_and_repeated() -> None:

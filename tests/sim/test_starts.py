@@ -8,10 +8,11 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine.membership import discovery
 from crdtpubsub.engine.membership.cluster import Cluster
 from crdtpubsub.links.outgoing import Outgoing
+from crdtpubsub.links.queues import Queues
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.wire.limits import WELCOME_MARKS_MAX
-from crdtpubsub.wire.messages import Deltas, Digest, Summary, View
+from crdtpubsub.wire.messages import Deltas, Digest, Kind, Summary, View
 from tests.sim.test_subscribing import begin, received, subscribe
 
 
@@ -208,6 +209,21 @@ def test_first_job_arrives_if_a_full_queue_drops_part_of_the_introduction(droppe
     world.publish(1, "jobs.0", b"job", scope="work")
     world.run_for(5.0)
     assert received(world, 0) == [b"job"]
+
+
+@pytest.mark.parametrize("later_s", [0.02, 0.05, 0.08])
+def test_full_queue_of_the_seed_does_not_hide_a_node_that_starts_too(later_s, monkeypatch):
+    def put_or_drop(queues, endpoint, record):
+        return record[1] != Kind.NODE_INFOS and put_gossip(queues, endpoint, record)
+
+    world, put_gossip = OneSeed(1, nodes=1, weather=Weather(delay_s=0.05)), Queues.put_gossip
+    world.run_for(Config().resume_s + 1.0)
+    monkeypatch.setattr(Queues, "put_gossip", put_or_drop)
+    world.join(reader := world.add_node(), "news")
+    world.run_for(later_s)
+    world.publish(world.add_node(), "news", b"first")
+    world.run_for(5.0)
+    assert received(world, reader) == [b"first"]
 
 
 def test_worker_that_joins_after_the_welcome_gets_the_jobs_published_after_its_join():
