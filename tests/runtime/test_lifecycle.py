@@ -40,7 +40,7 @@ def test_close_just_before_the_thread_runs_returns(
 
     def close_meanwhile(runtime: Runtime) -> None:
         closer.start()
-        wait_until(lambda: runtime.status.closing and runtime.bell)
+        wait_until(lambda: runtime.status.closing and runtime.end_bell)
 
     monkeypatch.setattr(runtime_module, "register_started", close_meanwhile)
     with pytest.raises(ClosedError):
