@@ -49,6 +49,7 @@ class _Turn(NamedTuple):
     writer: Process
     publisher: Process
     number: int
+    token: Token
     readers: list[Process]
 
 
@@ -170,7 +171,7 @@ class Moderation(Programs):
         publisher = rng.choice((writer, writer, rng.choice(self._world.running())))
         if token is not None and not publisher.paused:
             payload = b"turn %d" % number
-            self._turns[payload] = _Turn(writer, publisher, number, self._readers)
+            self._turns[payload] = _Turn(writer, publisher, number, token, self._readers)
             self.run(publisher, self._publish_after(publisher, token, payload))
         yield 0.0
 
@@ -203,6 +204,8 @@ class Moderation(Programs):
         if not (engine.replication.followed(MAIN, _USERS) and (is_own or is_met)):
             return
         users = [int(x) for owner, x, _ in engine.members(MAIN, _USERS) if owner == writer.node]
+        if not users and self._users[writer] > turn.number and engine.seen_tokens.seen(turn.token):
+            return  # the message carried the later leave of this user, but not the next one's join
         if min(users, default=0) < turn.number and not self.history.exceeds_resume_s:
             self._world.checks.fail(
                 f"node {reader.index} got {payload.decode()} of node {writer.index} before the "

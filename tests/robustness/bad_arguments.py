@@ -234,6 +234,8 @@ class World:
         for name, parameter in parameters(called).items():
             if name in wrong:
                 given[name] = INVALID[wrong[name]](self)
+            elif name == "prefix" and "channel" in given:
+                continue  # they cannot be combined
             elif full or parameter.default is parameter.empty or name == "timeout":
                 assert name in RIGHT or parameter.default is not parameter.empty, f"RIGHT: {name}?"
                 listed = name in RIGHT and not isinstance(parameter.default, bool)  # two `wait`s
