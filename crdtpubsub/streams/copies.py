@@ -247,6 +247,7 @@ class Copies:
         log.expires_at = max(log.expires_at, sent_at + offer.left_s)
         if offer.end is not None and log.count == offer.total:
             log.end, log.expires_at = offer.end, sent_at + offer.left_s
+            log.targets = None  # the sweep passes the end on to keepers that the sender ignores
         return log.progress
 
     def _make_room(self, block: Block, size_bytes: int) -> None:

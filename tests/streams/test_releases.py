@@ -12,6 +12,7 @@ from subprocess import PIPE
 import pytest
 
 from crdtpubsub.streams import service
+from crdtpubsub.streams.placement import Keepers
 from crdtpubsub.streams.store import Store
 from tests.streams.helpers import cluster, held, meet, outcome, write
 from tests.streams.test_api import until
@@ -31,6 +32,9 @@ with SyncNode.from_env() as node, SyncStreams(node, keep_copies={keeps}) as stre
         if items:
             with streams.writer(name) as writer:
                 [*map(writer.append, items)]
+                if name == "slow":  # it ends at the next line
+                    print("null", flush=True)
+                    next(sys.stdin)
         print(json.dumps([entry.data for entry in streams.read(name)]), flush=True)
 """
 
@@ -86,3 +90,21 @@ async def test_keepers_keep_what_a_writer_that_ignores_hosts_has_chosen(release,
         logs = [log for keeper in keepers for log in keeper._service.store.snapshot()]
         await until(lambda: all(log.copied == 2 for log in logs))
         assert not dropped
+
+
+@async_test
+async def test_end_of_a_slow_stream_reaches_the_host_that_its_writer_ignores(release, monkeypatch):
+    def ranking(keepers, log, silent, *, by_host=True):
+        """Prefer the keeper that the release has left out, as if it had a host of its own."""
+        return plain(keepers, log, silent, by_host=False)[:: -1 if by_host else 1]
+
+    plain = Keepers.ranking
+    monkeypatch.setattr(Keepers, "ranking", ranking)
+    async with cluster(3) as keepers, old_process(release, keeps=False) as old:
+        await old("slow", [1])
+        await until(lambda: [*map(held, keepers)] == [{"slow": 1}] * 3)
+        logs = [log for keeper in keepers for log in keeper._service.store.snapshot()]
+        await until(lambda: all(log.copied == 1 for log in logs))
+        await old("")
+        await until(lambda: [*map(held, keepers)] == [{"slow": 2}] * 3)
+        await until(lambda: all(log.copied == 2 for log in logs))
