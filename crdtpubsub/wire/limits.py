@@ -27,7 +27,7 @@ RELAYS_MAX: Final = 16
 """Most nodes that relay one indirect probe. Nodes in a chain of 18 still see each other."""
 
 WELCOME_MARKS_MAX: Final = 64
-"""A node with queue groups in more channels names none in its WELCOME."""
+"""A node that knows queue groups in more channels names none in its WELCOME."""
 
 PAIR: Final = Struct(">QQ")
 """Two u64s."""

@@ -239,6 +239,19 @@ def test_worker_that_joins_after_the_welcome_gets_the_jobs_published_after_its_j
     assert received(world, 0)[-1:] == [b"job"]
 
 
+@pytest.mark.parametrize("handover_s", [0.08, 0.11, 0.14])
+def test_first_job_reaches_a_worker_that_takes_over_during_the_handshake(handover_s):
+    world = OneSeed(1, nodes=2, weather=Weather(delay_s=0.05))
+    world.join(1, "jobs", group="pack")
+    world.run_for(Config().resume_s + 1.0)
+    world.publish(world.add_node(), "jobs", b"job")
+    world.run_for(handover_s)
+    subscribe(world, 0, "jobs", group="pack", limit_s=5.0)
+    world.leave(1, "jobs")
+    world.run_for(5.0)
+    assert received(world, 0) + received(world, 1) == [b"job"]
+
+
 def test_lone_seed_stops_logging_when_it_is_busy(monkeypatch):
     monkeypatch.setattr(discovery, "SEED_MESSAGES_MAX", 10)
     world = OneSeed(1, nodes=1)
