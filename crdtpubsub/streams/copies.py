@@ -227,8 +227,7 @@ class Copies:
         latest = newest(store.scope, offer.channel)
         if store.scope.node.draining or (latest and latest.epoch > offer.epoch):
             return None
-        with store.lock:
-            self._make_room(block, offer.size_bytes)
+        self._check_room(block, offer.size_bytes)
         log = Log(offer.channel, offer.epoch, Address.parse(offer.origin), offer.keep_s, block)
         log.expires_at = sent_at + offer.left_s
         return log if await store.add(log) else None
@@ -242,7 +241,7 @@ class Copies:
         if (known := log.count - offer.start) >= 0 and (new := offer.payloads[known:]):
             if max(map(len, new)) > store.entry_bytes_max:
                 raise QueueFullError("an entry exceeds Config.payload_bytes_max of this node")
-            self._make_room(log.block, size_of(new))
+            self._check_room(log.block, size_of(new))
             log.update(0, new)
         log.expires_at = max(log.expires_at, sent_at + offer.left_s)
         if offer.end is not None and log.count == offer.total:
@@ -250,5 +249,5 @@ class Copies:
             log.targets = None  # the sweep passes the end on to keepers that the sender ignores
         return log.progress
 
-    def _make_room(self, block: Block, size_bytes: int) -> None:
-        self._store.make_room(block, size_bytes + int(block.max_bytes * (1 - SHARE)))
+    def _check_room(self, block: Block, size_bytes: int) -> None:
+        self._store.check_room(block, size_bytes + int(block.max_bytes * (1 - SHARE)))

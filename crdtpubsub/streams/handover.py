@@ -18,6 +18,7 @@ class Handover:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._throttle = Throttle()
+        self._dropped_count = 0
 
     async def wait(self, logs: Sequence[Log], blocks: Sequence[Block] = ()) -> None:
         """Wait `PATIENCE_S` for the copies, and longer while those of `blocks` make progress."""
@@ -54,6 +55,18 @@ class Handover:
                 self._store.scope.node.name,
                 len(sole),
                 sole[0].channel,
+            )
+
+    def warn_of_dropped_leftovers(self, logs: Sequence[Log]) -> None:
+        self._dropped_count += len(logs)
+        if self._throttle.allows("dropped"):
+            logger.warning(
+                "%s: dropped %d stream(s) without a copy so far, such as %r: the streams of ended "
+                "blocks exceed max_bytes=%d. Raise it, or run another node with Streams",
+                self._store.scope.node.name,
+                self._dropped_count,
+                logs[0].channel,
+                self._store.leftovers.max_bytes,
             )
 
     def _warn(self, log: Log, cause: str) -> None:

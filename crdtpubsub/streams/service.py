@@ -91,7 +91,7 @@ class Service:
     async def open(self, block: Block) -> None:
         with self.store.lock:
             self.check(block)
-            self.store.open(block)
+            self.store.blocks[block] = None
         try:
             if block.keeps_copies:
                 await self._join_keepers()
@@ -157,7 +157,7 @@ class Service:
             if log.dropped or log.end is not None:
                 return 0
             first, freed_bytes = log.excess(limit_bytes - size_bytes)
-            store.make_room(log.block, size_bytes - freed_bytes)
+            store.check_room(log.block, size_bytes - freed_bytes)
             was_idle, self._changed[log] = not self._changed, None
             log.update(first, (payload,))
             log.live_bytes += size_bytes
@@ -235,7 +235,7 @@ class Service:
             if not store.closing and self._copies.had_other_keepers:
                 self.handover.warn_of_sole_leftovers()
             store.closing = True
-            for log in (*store.snapshot(), *store.evicted):
+            for log in store.snapshot():
                 await store.drop(log)
 
     async def _retire_blocks_until_closing(self, tasks: asyncio.TaskGroup) -> None:
@@ -247,6 +247,9 @@ class Service:
     async def _retire(self, block: Block) -> None:
         await self._hand_over([block], are_keepers=block.keeps_copies)
         await self.store.retire(block)
+        if lost := await self.store.trim_leftovers():
+            self.handover.warn_of_dropped_leftovers(lost)
+        block.handed_over = True
         self._bell.ring()
 
     async def _hand_over(self, blocks: list[Block], *, are_keepers: bool) -> None:
@@ -308,8 +311,6 @@ class Service:
     async def _sweep(self) -> None:
         for number in count(1):
             await asyncio.sleep(SWEEP_S)
-            while self.store.evicted:
-                await self.store.drop(self.store.evicted.pop())
             now = monotonic()
             for log in self.store.snapshot():
                 if log.end is None and self._is_idle(log, now) and self._has_writer(log):

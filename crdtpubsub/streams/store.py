@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import pairwise, takewhile
+from itertools import chain, pairwise
 from math import inf
 from typing import Final
 
@@ -39,8 +39,6 @@ class Block:
     keeps_copies: bool
     logs: dict[Log, None] = field(default_factory=dict)
     used_bytes: int = 0
-    number: int = 0  # the blocks that had ended when it began; their leftovers count too
-    inherited_bytes: int = 0  # of those leftovers
     closed: bool = False
     handed_over: bool = False
     progress_at: float = -inf  # when a keeper last acknowledged more of its logs
@@ -62,7 +60,6 @@ class Log:
     listing: Client | None = None
     dropped: bool = False
     live_bytes: int = 0  # appended since the last round of copying
-    retired_as: int = 0  # for a leftover: the blocks that had ended, including its own
     has_writer: bool = False  # it is open here, or its writer waits for the copies
 
     targets: list[Address] | None = None  # the keepers that should hold it
@@ -151,9 +148,8 @@ class Store:
         self.lock = RLock()
         self.logs: dict[str, Log] = {}  # by channel
         self.blocks: dict[Block, None] = {}  # those that have not handed over yet
-        self.leftovers = Block(0, keeps_copies=False, closed=True)  # what ended blocks wrote
-        self._retired = 0
-        self.evicted: list[Log] = []  # they are still listed
+        # What ended blocks have left. Its `max_bytes` is the largest of theirs.
+        self.leftovers = Block(0, keeps_copies=False, closed=True)
         self.closing = False
         self.entry_bytes_max = scope.node.config.payload_bytes_max - HEADER_BYTES
         self.page_bytes = min(PAGE_BYTES, self.entry_bytes_max)
@@ -168,50 +164,47 @@ class Store:
             blocks = () if self.closing else self.blocks
             return next((x for x in blocks if x.keeps_copies and not x.closed), None)
 
-    def open(self, block: Block) -> None:
-        with self.lock:
-            block.number, block.inherited_bytes = self._retired, self.leftovers.used_bytes
-            self.blocks[block] = None
-
     async def retire(self, block: Block) -> None:
         """Keep what a block has written. Its copies go to the next keeper here, or are dropped."""
         with self.lock:
             self._pass_on(block)
             self.blocks.pop(block, None)
+            self.leftovers.max_bytes = max(self.leftovers.max_bytes, block.max_bytes)
         for log in [*block.logs]:
             await self.drop(log)
-        block.handed_over = True
 
     def _pass_on(self, block: Block) -> None:
-        heir, self._retired = self.keeper(), self._retired + 1
+        heir = self.keeper()
         for log in [*block.logs]:
             if log.origin == self.address:
-                log.retired_as = self._retired
                 log.move_to(self.leftovers)
             elif heir is not None:
-                has_room = heir.used_bytes + log.size_bytes <= SHARE * heir.max_bytes
-                if has_room or not log.has_copy:
+                if heir.used_bytes + log.size_bytes <= SHARE * heir.max_bytes:
                     log.move_to(heir)
+                elif not log.has_copy:
+                    log.move_to(self.leftovers)
 
-    def make_room(self, block: Block, size_bytes: int, *, but: Log | None = None) -> None:
-        """Evict leftovers that have a copy, or else raise `QueueFullError`. Requires the lock."""
-        excess_bytes = block.used_bytes + block.inherited_bytes + size_bytes - block.max_bytes
-        if excess_bytes <= 0:
-            return
-        spare = []
-        for log in takewhile(lambda x: x.retired_as <= block.number, self.leftovers.logs):
-            if log.has_copy and log is not but:
-                spare.append(log)
-                if (excess_bytes := excess_bytes - log.size_bytes) <= 0:
-                    break
-        else:
+    async def trim_leftovers(self) -> list[Log]:
+        """Drop the oldest leftovers beyond their budget, the sole copies last. Return those."""
+        leftovers, excess = self.leftovers, []
+        with self.lock:
+            excess_bytes = leftovers.used_bytes - leftovers.max_bytes
+            copied = (log for log in leftovers.logs if log.has_copy)
+            sole = (log for log in leftovers.logs if not log.has_copy)
+            candidates = chain(copied, sole)
+            while excess_bytes > 0:
+                excess.append(log := next(candidates))
+                excess_bytes -= log.size_bytes
+        for log in excess:
+            await self.drop(log)
+        return [log for log in excess if not log.has_copy]
+
+    def check_room(self, block: Block, size_bytes: int) -> None:
+        if block.used_bytes + size_bytes > block.max_bytes:
             raise QueueFullError(
                 f"the streams of this block on node {self.scope.node.name!r} have reached "
                 f"max_bytes={block.max_bytes}; raise it, or lower keep_s"
             )
-        self.evicted += spare
-        for log in spare:
-            self._remove(log)
 
     async def add(self, log: Log) -> bool:
         """Hold and list `log` in place of an earlier one. Return False if a rival has its name."""
@@ -221,9 +214,8 @@ class Store:
             old = self.logs.get(log.channel)
             if old and (old.epoch > log.epoch or self._is_written_here(old, log)):
                 return False
-            is_charged = old and (old.block is log.block or 0 < old.retired_as <= log.block.number)
-            freed_bytes = old.size_bytes if old and is_charged else 0
-            self.make_room(log.block, LOG_BYTES - freed_bytes, but=old)
+            freed_bytes = old.size_bytes if old and old.block is log.block else 0
+            self.check_room(log.block, LOG_BYTES - freed_bytes)
             if old:
                 self._remove(old)
             self.logs[log.channel] = log
@@ -253,6 +245,4 @@ class Store:
         if self.logs.get(log.channel) is log:
             del self.logs[log.channel]
             log.refund()
-            for block in self.blocks if log.retired_as else ():
-                block.inherited_bytes -= log.size_bytes * (log.retired_as <= block.number)
             log.update(log.count, ())  # a `Writer` may refer to it for long

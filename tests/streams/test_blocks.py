@@ -9,7 +9,7 @@ from itertools import cycle
 
 import pytest
 
-from crdtpubsub import ClosedError, QueueFullError, SyncNode
+from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.streams import StreamError, Streams, SyncStreams, copies, handover, service
 from crdtpubsub.streams.copies import Copies, Due
 from crdtpubsub.streams.store import Log
@@ -71,28 +71,6 @@ async def test_end_of_a_block_affects_no_other_block():
 
 
 @async_test
-async def test_leftovers_with_a_copy_make_room_and_sole_copies_do_not():
-    entry, options = [bytes(10_000)], {"max_bytes": 40_000}
-    async with new_node() as worker:
-        async with cluster(1) as (web,):
-            for number in range(6):
-                last = await task(worker, f"s{number}", entry, keepers=1, **options)
-            assert (len(held(web)), [*held(last)]) == (6, ["s4", "s5"])
-            await until(lambda: last._service.scope.stats().clients == 3)
-        await until(lambda: not any(log.has_copy for log in last._service.store.snapshot()))
-        with pytest.raises(QueueFullError, match="max_bytes=40000"):
-            await task(worker, "more", entry, **options)
-        assert held(last).items() >= {"s4": 2, "s5": 2}.items()
-
-
-@async_test
-async def test_block_is_not_charged_for_what_ends_beside_it():
-    async with cluster(1, max_bytes=100_000) as (server,), server.writer("s") as writer:
-        await task(server._node, "large", [bytes(200_000)])
-        await writer.append(1)
-
-
-@async_test
 async def test_last_keeper_block_hands_over_what_other_blocks_have_left():
     names, entries = [f"s{number}" for number in range(20)], [bytes(200_000)] * 2
     async with new_node() as node, AsyncExitStack() as first, AsyncExitStack() as second:
@@ -122,6 +100,7 @@ async def test_node_that_closes_with_a_sole_leftover_warns(caplog):
     await until(lambda: "1 stream(s), such as 'stream:s', end with this node" in caplog.text)
 
 
+@pytest.mark.slow
 @async_test
 async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(monkeypatch):
     accept, completed = Copies.accept, []
