@@ -59,6 +59,13 @@ def cluster(packages: dict[str, Path]) -> Iterator[Clusters]:
         yield start
 
 
+@pytest.fixture(scope="module")
+def spare(packages: dict[str, Path]) -> Iterator[Callable[[str], Remote]]:
+    """One more process of each version, in which a test starts and stops nodes."""
+    with ExitStack() as stack:
+        yield cache(lambda name: stack.enter_context(Remote(name, packages[name])))
+
+
 @pytest.fixture
 def pair(request: pytest.FixtureRequest, cluster: Clusters) -> Pair:
     """Two processes, whose variable `channel` is a name that no other test uses."""
@@ -70,9 +77,17 @@ def pair(request: pytest.FixtureRequest, cluster: Clusters) -> Pair:
     return sender, receiver
 
 
+def slow_if(is_slow: bool) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.slow] if is_slow else []
+
+
 def both_directions(releases: tuple[str, ...]) -> pytest.MarkDecorator:
     pairs = [
-        pytest.param((kind, sender, receiver), id=f"{kind}-{sender}-to-{receiver}")
+        pytest.param(
+            (kind, sender, receiver),
+            id=f"{kind}-{sender}-to-{receiver}",
+            marks=slow_if(kind != "seeds"),
+        )
         for kind, supported in SUPPORTED.items()
         for old in releases
         if old in supported
@@ -219,52 +234,61 @@ CALLS: Final = {
     "request": "node.request('jobs', 'request', timeout=30)",
 }
 
-each_seed: Final = pytest.mark.parametrize(
-    ("kind", "seed"), [("seeds", LATEST), ("seeds", "current"), *[(x, None) for x in KINDS]]
+
+def seeds_among(*names: str) -> list[tuple[str, str | None]]:
+    """Return each kind of network, and for a mesh each choice of its seed."""
+    return [*[("seeds", name) for name in names], *[(kind, None) for kind in KINDS]]
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed", "sender", "receiver"),
+    [
+        pytest.param(kind, seed, *names, marks=slow_if(old != LATEST or kind != "seeds"))
+        for old in RELEASES_WITH_BROKERS
+        for kind, seed in seeds_among(old, "current")
+        for names in ((old, "current"), ("current", old))
+    ],
 )
-
-
-@each_seed
-@pytest.mark.parametrize(("sender", "receiver"), [(LATEST, "current"), ("current", LATEST)])
 def test_first_messages_of_a_script_arrive(
     kind: str,
     seed: str | None,
     sender: str,
     receiver: str,
     cluster: Clusters,
-    packages: dict[str, Path],
+    spare: Callable[[str], Remote],
 ) -> None:
     """Each kind of message is the first once."""
     processes, options = cluster(kind)
-    worker, names = processes[receiver], [*CALLS]
+    script, worker, names = spare(sender), processes[receiver], [*CALLS]
     if seed:
         options = {**options, "seeds": [processes[seed].ask("node.endpoint")]}
     worker.run("work(node)")
     try:
-        with Remote("script", packages[sender]) as script:
-            for first in range(len(names)):
-                sent = names[first:] + names[:first]
-                calls = ", ".join([CALLS[name] for name in sent])
-                script.send_command(f"[start(**{options}), {calls}, node.flush(), stop()][-1]")
-                received = worker.read(len(sent))
-                assert (script.answer(), worker.ask("worker.pending")) == (None, 0)
-                if sender == "9c7f0c5":  # its first broadcasts may overtake its first jobs
-                    received.sort(key=sent.index)
-                assert received == sent
+        for first in range(len(names)):
+            sent = names[first:] + names[:first]
+            calls = ", ".join([CALLS[name] for name in sent])
+            script.send_command(f"[start(**{options}), {calls}, node.flush(), stop()][-1]")
+            received = worker.read(len(sent))
+            assert (script.answer(), worker.ask("worker.pending")) == (None, 0)
+            if sender == "9c7f0c5":  # its first broadcasts may overtake its first jobs
+                received.sort(key=sent.index)
+            assert received == sent
     finally:
         worker.run("worker.close()")
 
 
-@each_seed
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), seeds_among(*RELEASES_WITH_BROKERS, "current"))
 def test_releases_that_start_together_form_one_cluster(
-    kind: str, seed: str | None, packages: dict[str, Path]
+    kind: str, seed: str | None, spare: Callable[[str], Remote]
 ) -> None:
     names = [*SUPPORTED[kind], "current"]
+    processes = [*map(spare, names)]
     with network(kind) as (first, others), ExitStack() as stack:
-        processes = [stack.enter_context(Remote(name, packages[name])) for name in names]
         for process in processes:
             options = first if process.name == seed else others
             process.send_command(f"start(**{options}) or join('all')")
+            stack.callback(process.run, "stop()")
         for process in processes:
             assert process.answer() is None
             process.send_command(f"len(node.wait_for('all', {len(names)}, timeout=30))")
@@ -272,8 +296,8 @@ def test_releases_that_start_together_form_one_cluster(
         for process in processes:
             assert process.ask("node.publish('all', name, confirm=30).members") == len(names)
         assert [process.ask("queued('all')") for process in processes] == [names] * len(names)
-        latest = processes[-2:]
-        for sender, worker in (latest, latest[::-1]):
+        pairs = [(spare(old), spare("current")) for old in RELEASES_WITH_BROKERS]
+        for sender, worker in (*pairs, *map(reversed, pairs)):
             worker.run("work(node)")
             sender.send_command(f"[{', '.join(CALLS.values())}, node.flush()][-1]")
             assert (worker.read(len(CALLS)), sender.answer()) == ([*CALLS], None)

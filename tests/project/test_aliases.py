@@ -16,7 +16,7 @@ import pytest
 import crdtpubsub
 from crdtpubsub import sim
 from crdtpubsub.support.aliases import MOVED
-from tests.support.releases import RELEASES, RELEASES_0_1, ROOT, unpack_release
+from tests.support.releases import EACH_RELEASE, RELEASES_0_1, ROOT, unpack_release
 
 MODULES_OF_CLASSES = """
 import json, crdtpubsub, crdtpubsub.sim
@@ -42,7 +42,7 @@ def describe(name, value):
                 yield f"{name} has a default for {x.name}"
 
 CREATED_BY_NODES = "Client", "Events", "Scope", "Subscription", "Watch"
-PARTS = ".asgi .broadcaster .coordination .django .metrics .sim .socketio .testing"
+PARTS = ".asgi .broadcaster .coordination .django .metrics .sim .socketio .streams .testing"
 facts = []
 for part in "", *PARTS.split():
     # An editable install would find the modules of today.
@@ -110,7 +110,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=EACH_RELEASE)
 def commit(request: pytest.FixtureRequest) -> str:
     return request.param
 

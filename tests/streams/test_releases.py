@@ -1,4 +1,4 @@
-"""Release 0.3 and today's code read and copy each other's streams."""
+"""Earlier releases and today's code read and copy each other's streams."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from crdtpubsub.streams.store import Store
 from tests.streams.helpers import cluster, held, meet, outcome, write
 from tests.streams.test_api import until
 from tests.support.coroutines import async_test
-from tests.support.releases import unpack_release
+from tests.support.releases import EACH_RELEASE, RELEASES_WITH_BROKERS, unpack_release
 
 pytestmark = pytest.mark.net
 
@@ -39,9 +39,12 @@ with SyncNode.from_env() as node, SyncStreams(node, keep_copies={keeps}) as stre
 """
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return unpack_release("9c7f0c5", tmp_path_factory)
+@pytest.fixture(params=EACH_RELEASE[-len(RELEASES_WITH_BROKERS) :])
+def release(request, tmp_path_factory):
+    return unpack_release(request.param, tmp_path_factory)
+
+
+ignores_hosts = pytest.mark.parametrize("release", ["9c7f0c5"], indirect=True)
 
 
 @asynccontextmanager
@@ -78,6 +81,7 @@ async def test_streams_move_to_the_release_and_back(release):
     await successor.__aexit__(None, None, None)
 
 
+@ignores_hosts
 @async_test
 async def test_keepers_keep_what_a_writer_that_ignores_hosts_has_chosen(release, monkeypatch):
     hosts, drop, dropped = cycle("aab"), Store.drop, []
@@ -92,6 +96,7 @@ async def test_keepers_keep_what_a_writer_that_ignores_hosts_has_chosen(release,
         assert not dropped
 
 
+@ignores_hosts
 @async_test
 async def test_end_of_a_slow_stream_reaches_the_host_that_its_writer_ignores(release, monkeypatch):
     def ranking(keepers, log, silent, *, by_host=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import subprocess
 import zipfile
@@ -12,25 +13,52 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES_0_1 = ("87ef7b9", "a6a80e1")
-RELEASES_WITH_BROKERS = ("9c7f0c5",)
+RELEASES_WITH_BROKERS = ("9c7f0c5", "e21020d")  # 0.3.0 and 0.4.0; these also have streams
 RELEASES = (*RELEASES_0_1, "c2cf8e1", *RELEASES_WITH_BROKERS)
+
+EACH_RELEASE = tuple(
+    pytest.param(commit, marks=() if commit == RELEASES[-1] else pytest.mark.slow)
+    for commit in RELEASES
+)
+"""`RELEASES` for `parametrize`. All but the last are marked `slow`."""
 
 
 def unpack_release(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the package of a release. Do not write into it.
+
+    All tests and xdist workers of a run share it, so that Python compiles each module once.
+    """
+    base = tmp_path_factory.getbasetemp()
+    shared = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{commit}"
+    if shared.exists():
+        return shared
+    place = tmp_path_factory.mktemp("unpacking")
+    extract(commit, place, "crdtpubsub")
+    if commit == "87ef7b9":  # it sets a socket option that makes libzmq abort at random
+        with (place / "crdtpubsub/transport/security.py").open("a") as source:
+            source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
+    try:
+        place.rename(shared)
+    except OSError:
+        if not shared.exists():  # otherwise another worker was faster
+            raise
+    return shared
+
+
+def extract(commit: str, place: Path, *paths: str) -> None:
+    """Write these paths of a commit, or all, into `place`. Skip the test without that commit."""
+    no_history = "the history of this repository is not here"
+    if not (ROOT / ".git").exists():  # git would search the directories above
+        pytest.skip(no_history)
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     packed = subprocess.run(
-        ["git", "archive", "--format=zip", "-0", commit, "crdtpubsub"],
+        ["git", "archive", "--format=zip", "-0", commit, *paths],
         cwd=ROOT,
         check=False,
         capture_output=True,
     )
-    if packed.returncode:
-        pytest.skip("the history of this repository is not here")
-    place = tmp_path_factory.mktemp("released")
+    if packed.returncode:  # a shallow clone
+        pytest.skip(no_history)
     with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
         archive.extractall(place)
-    if commit == "87ef7b9":  # it sets a socket option that makes libzmq abort at random
-        with (place / "crdtpubsub/transport/security.py").open("a") as source:
-            source.write("NullSecurity.prepare_outbound = lambda *_: None  # no ZAP domain\n")
-    return place
