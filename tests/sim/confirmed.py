@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from random import Random
+from typing import Any
 
 from crdtpubsub.config import Config
 from crdtpubsub.errors import QueueFullError
-from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CutMode, Weather
+from crdtpubsub.sim.process import Process
+from crdtpubsub.wire.messages import CAPABILITIES, KNOWS_BATCH
 from tests.sim.queues import QueueCheck, Verdict
 
 QUICK = Config(
@@ -21,8 +25,30 @@ QUICK = Config(
 )
 """Dead nodes are detected and forgotten within seconds of simulated time."""
 
-EARLIER = {"earlier_share": 1.0, "earlier_resumes": True}
-"""All nodes speak the confirmed protocol of the earlier releases."""
+_RELEASE_0_2 = KNOWS_BATCH - 1
+
+RELEASES = {
+    "current": (CAPABILITIES,),
+    "earlier": (_RELEASE_0_2,),
+    "earlier_node_0": (_RELEASE_0_2, CAPABILITIES, CAPABILITIES),
+    "earlier_node_1": (CAPABILITIES, _RELEASE_0_2, CAPABILITIES),
+}
+"""The capabilities of nodes 0, 1, ..., repeated for further nodes.
+
+Two nodes use the confirmed protocol of `engine/legacy` if either of them is of release 0.2.
+"""
+
+
+class ReleaseWorld(World):
+    """A world whose nodes run the `RELEASES` of that name, also after a restart."""
+
+    def __init__(self, release: str, seed: int, nodes: int, **options: Any) -> None:
+        self._releases = RELEASES[release]
+        super().__init__(seed, nodes, **options)
+
+    def _create(self, index: int, node: NodeId, **options: Any) -> Process:
+        options["capabilities"] = self._releases[index % len(self._releases)]
+        return super()._create(index, node, **options)
 
 
 class Confirmed:
@@ -82,9 +108,40 @@ class Confirmed:
                     self.check.received(what, n, client)
         return self.check.verdict(given_up=dead)
 
+    def overtaken(self) -> list[str]:
+        """Return the messages that arrived after a later one of their publisher.
 
-def storm(seed: int, *, messages: int = 200, earlier: bool = True) -> tuple[Confirmed, Verdict]:
-    """Inject loss, resets with late frames, cuts, pauses and restarts; then settle and check."""
+        Only two nodes of the current protocol promise the order.
+        """
+        processes = self.world.processes
+        sent = {
+            what: (processes[asker], number) for number, (asker, _, what) in enumerate(self.open)
+        }
+        newest: defaultdict[tuple[Process, Process], int] = defaultdict(int)
+        late = []
+        for owner in processes:
+            for _, _, payload in owner.delivered:
+                publisher, number = sent[payload.decode()]
+                if publisher.batches and owner.batches and number < newest[publisher, owner]:
+                    late.append(payload.decode())
+                newest[publisher, owner] = max(newest[publisher, owner], number)
+        return late
+
+    def failure(self) -> str:
+        """Describe what is wrong with the receipts and deliveries, or return ''."""
+        verdict = self.verdict()
+        counts = {
+            "lost": verdict.lost,
+            "duplicated": verdict.duplicated,
+            "unexpected": verdict.unexpected,
+            "never settled": verdict.open,
+            "out of order": len(self.overtaken()),
+        }
+        return ", ".join(f"{count} {what}" for what, count in counts.items() if count)
+
+
+def storm(seed: int, release: str = "current", *, messages: int = 200) -> Confirmed:
+    """Inject loss, resets with late frames, cuts, pauses and restarts; then settle."""
     rng = Random(seed)
     weather = Weather(
         loss=rng.choice((0.0, 0.0, 0.05, 0.2)),
@@ -92,9 +149,7 @@ def storm(seed: int, *, messages: int = 200, earlier: bool = True) -> tuple[Conf
         shuffle=rng.choice((0.0, 0.05)),
     )
     nodes = rng.randint(2, 4)
-    world = World(
-        seed=seed, nodes=nodes, weather=weather, config=QUICK, **(EARLIER if earlier else {})
-    )
+    world = ReleaseWorld(release, seed, nodes, weather=weather, config=QUICK)
     confirmed = Confirmed(world)
     confirmed.join(*range(nodes), clients=rng.randint(1, 2))
     for _ in range(messages):
@@ -113,9 +168,9 @@ def storm(seed: int, *, messages: int = 200, earlier: bool = True) -> tuple[Conf
     world.network.calm()
     for i in range(nodes):
         world.resume(i)
-    world.run_for(60.0)
+    world.run_for(25.0)  # beyond the longest `confirm_s`, and the latest frame
     world.run_until_quiet()
-    return confirmed, confirmed.verdict()
+    return confirmed
 
 
 def _accident(world: World, rng: Random, nodes: int) -> None:

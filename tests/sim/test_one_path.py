@@ -6,10 +6,10 @@ from crdtpubsub.config import Config
 from crdtpubsub.engine.legacy.confirmed_sender import ConfirmedSender
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.errors import NoMembersError, UnreachableError
+from crdtpubsub.links.outbox import Outbox
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.receipt import Receipt
-from crdtpubsub.sim import World
-from tests.sim.confirmed import EARLIER
+from tests.sim.confirmed import RELEASES, ReleaseWorld
 from tests.sim.test_deliveries import numbers, roomy
 
 
@@ -21,8 +21,8 @@ def hire(process, group="workers"):
     process.feed(lambda writer: writer.join("app", "jobs", "worker", group))
 
 
-def crew(*workers, group="workers", sharded=False, **options):
-    world = World(1, nodes=3, settle=True, **options)
+def crew(*workers, group="workers", sharded=False, release="current", **options):
+    world = ReleaseWorld(release, 1, nodes=3, settle=True, **options)
     for process in world.slots:
         process.feed(lambda writer: writer.open_scope("app", sharded=sharded))
         process.feed(lambda writer: writer.follow("app", "jobs"))
@@ -174,9 +174,9 @@ def test_check_does_not_call_a_held_message_unsent(starting):
     assert numbers(worker) == [0]
 
 
-@pytest.mark.parametrize("release", [{}, EARLIER], ids=["current", "earlier"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_resent_confirmed_messages_keep_their_order(release):
-    world, caller, worker, _ = crew(1, group="", **release)
+    world, caller, worker, _ = crew(1, group="", release=release)
     for number in range(3):
         caller.confirm(job(number), 30)
         if number == 1:
@@ -203,6 +203,13 @@ def test_check_that_ignores_held_messages_is_noticed(monkeypatch):
         test_check_does_not_call_a_held_message_unsent(starting=False)
 
 
+def test_resent_messages_in_the_wrong_order_are_noticed(monkeypatch):
+    plain = Outbox.suspend
+    monkeypatch.setattr(Outbox, "suspend", lambda self: plain(self)[::-1])
+    with pytest.raises(AssertionError):
+        test_resent_confirmed_messages_keep_their_order("current")
+
+
 def test_unsent_messages_that_overtake_resent_ones_are_noticed(monkeypatch):
     plain = ConfirmedSender._send
 
@@ -211,4 +218,4 @@ def test_unsent_messages_that_overtake_resent_ones_are_noticed(monkeypatch):
 
     monkeypatch.setattr(ConfirmedSender, "_send", send)
     with pytest.raises(AssertionError):
-        test_resent_confirmed_messages_keep_their_order(EARLIER)
+        test_resent_confirmed_messages_keep_their_order("earlier")

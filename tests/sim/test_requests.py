@@ -13,7 +13,7 @@ from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.faults import Weather
-from tests.sim.confirmed import EARLIER, QUICK
+from tests.sim.confirmed import QUICK, ReleaseWorld
 
 
 def answer_all(world: World, i: int, done: Counter[tuple[int, int]]) -> None:
@@ -42,13 +42,23 @@ def accident(world: World, rng: Random) -> None:
             world.join(1, "work", "ann")
 
 
-@pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("release", [{}, EARLIER], ids=["current", "earlier"])
+@pytest.mark.parametrize(
+    ("release", "seed"),
+    [
+        pytest.param(release, seed, marks=[pytest.mark.slow] if seed >= quick else [])
+        for release, quick, seeds in (
+            ("current", 2, 6),
+            ("earlier", 1, 6),
+            ("earlier_node_1", 0, 2),
+        )
+        for seed in range(seeds)
+    ],
+)
 def test_request_gets_at_most_one_reply_during_faults(seed, release) -> None:
     """Node 0 asks the others while links break, frames are lost, and owners are killed."""
     rng = Random(seed)
     weather = Weather(loss=rng.choice((0.0, 0.05, 0.2)), duplicate=0.05, shuffle=0.05)
-    world = World(seed=seed, nodes=3, weather=weather, config=QUICK, **release)
+    world = ReleaseWorld(release, seed, 3, weather=weather, config=QUICK)
     for i in (1, 2):
         world.join(i, "work", "ann")
     world.run_until_quiet()
@@ -91,8 +101,9 @@ def invited(world: World, i: int) -> set[str]:
     return {channel for channel in (f"room-{n}" for n in range(40)) if world.members(i, channel)}
 
 
-def test_invitations_through_loss_are_joins() -> None:
-    world = World(seed=5, nodes=3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
+@pytest.mark.parametrize("release", ["current", pytest.param("earlier", marks=pytest.mark.slow)])
+def test_invitations_through_loss_are_joins(release) -> None:
+    world = ReleaseWorld(release, 5, 3, weather=Weather(loss=0.2, duplicate=0.1), config=QUICK)
     world.run_until_quiet()
     here, there = world.slots[0], world.slots[1]
     invitations = there.engine.legacy._arrivals._invitations
