@@ -16,9 +16,10 @@ from crdtpubsub.sim.broker import BrokerWorld
 from crdtpubsub.sim.faults import CutMode, Weather
 from crdtpubsub.sim.process import Link, Process
 from crdtpubsub.sim.programs import Programs
-from crdtpubsub.sim.world import World
+from crdtpubsub.sim.world import World, with_release
 
 _EPISODES: Final = 2
+_PREVIOUS_IN: Final = 7  # one seed in this many has nodes of release 0.3
 _RECONNECT_S: Final = 3.0  # the part of `resume_s` that reconnecting may take
 _SEED_REDIAL_MAX_S: Final = 0.2  # as in the real transport
 
@@ -132,7 +133,9 @@ class _Script:
                 history.cut_off.add(process)
         elif isinstance(world, _Mesh):
             seed = world.slots[world.seed_index]
-            if not seed.running or seed in history.cut_off:
+            # A seed of release 0.3 does not report that it has yet to find its cluster.
+            misleads = seed.is_earlier and seed in history.new and history.since > 0
+            if not seed.running or seed in history.cut_off or misleads:
                 history.cut_off.add(process)
         # `subscribe` does not cover the publishers behind a seed that refuses connections.
         is_covered = isinstance(world, BrokerWorld) or process not in history.cut_off
@@ -206,7 +209,9 @@ def run_edges(seed: int, *, programs: type[Programs] = Programs, trace: bool = F
     drawn, hops = Weather.draw(rng), 1 + seed % 2
     weather = Weather(drawn.delay_s / hops, drawn.jitter_s / hops)
     config = Config(resume_s=rng.choice((5.0, 60.0)))
-    world = (_Mesh, _Brokered)[seed % 2](seed, 0, weather=weather, config=config, trace=trace)
+    world_type = with_release(_Brokered if seed % 2 else _Mesh, "0_3")
+    earlier = 0.4 if seed % _PREVIOUS_IN == 2 else 0.0
+    world = world_type(seed, 0, weather=weather, config=config, trace=trace, earlier_share=earlier)
     script = _Script(world, rng, programs(world, rng))
     script.cold_start()
     for _ in range(_EPISODES):

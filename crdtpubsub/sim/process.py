@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
@@ -65,6 +65,7 @@ from crdtpubsub.wire.messages import (
     Envelope,
     Frame,
     Live,
+    Message,
     ProcessInfo,
     RelayedAck,
     Row,
@@ -168,6 +169,7 @@ class Process(NoClients):
     ) -> None:
         """With fewer `capabilities`, the node speaks the protocol of an earlier release."""
         self.world = world
+        self.is_earlier = capabilities != CAPABILITIES
         self.resumes = bool(capabilities & KNOWS_RESUME)
         self.batches = bool(capabilities & KNOWS_BATCH)
         self.index = index
@@ -300,12 +302,21 @@ class Process(NoClients):
     def _receive_frame(self, arrived: Frame | None, size_bytes: int) -> None:
         if arrived is None:
             return
+        if self.is_earlier:
+            arrived = replace(arrived, messages=tuple(map(self._as_understood, arrived.messages)))
         writes, now = self._inspect_frame(arrived), self.clock()
         for part in slices(arrived, self.config.slice_births):
             self.engine.receive(part, size_bytes, now)
             size_bytes = 0
             self._perform_effects(writes=writes)
         self._end_turn()
+
+    def _as_understood(self, message: Message) -> Message:
+        """Clear the capabilities that a process of an earlier release would ignore."""
+        if not isinstance(message, Welcome):
+            return message
+        ignored = CAPABILITIES & ~self.engine.handshake.own_capabilities
+        return replace(message, capabilities=message.capabilities & ~ignored)
 
     def resume(self, *, frames_first: bool) -> None:
         """Resume the process; read queued input before the timers fire if `frames_first`."""

@@ -18,13 +18,14 @@ from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.shards import Shards
 from crdtpubsub.sim.summary import Summary
-from crdtpubsub.sim.world import World
+from crdtpubsub.sim.world import World, with_release
 
 _OPS_MIN: Final = 200
 _FAULTS_MIN: Final = 5
 _QUIET_MAX_S: Final = 150.0
 _WORK_IN: Final = 6  # one seed in this many adds queue groups, and another adds a sharded scope
-_EARLIER_IN: Final = 5  # one seed in this many has nodes of an earlier release
+_EARLIER_IN: Final = 5  # one seed in this many has nodes of release 0.1 or 0.2
+_PREVIOUS_IN: Final = 7  # and one in this many of the others has nodes of 0.3
 
 
 def _draw_config(rng: Random) -> Config:
@@ -200,6 +201,8 @@ def run_world(  # noqa: PLR0913  (what `crdtpubsub sim` can choose)
     world: World | None = None
     try:
         earlier = 0.4 if seed % _EARLIER_IN == 3 else 0.0
+        if not earlier and seed % _PREVIOUS_IN == 2:
+            earlier, world_type = 0.4, with_release(world_type, "0_3")
         world = world_type(
             seed,
             summary.nodes,

@@ -25,6 +25,9 @@ RARE: Final = (
     "received_in_order",  # `Receiver.receive` delivered a frame
     "refuted",  # a suspicion was refuted
     "relay_admitted",  # a node was admitted by an answer through another
+    "release_0_1",  # a process spoke the protocol of that release
+    "release_0_2",
+    "release_0_3",
     "resent",  # publications were sent again
     "returned",  # a node that was down came back
     "scope_closed_unheard",  # a node closed a scope while it was partitioned

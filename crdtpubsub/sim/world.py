@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.intervals import EMPTY, Ranges, union
@@ -15,12 +15,17 @@ from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.faults import CALM, Weather
 from crdtpubsub.sim.medium import Medium
 from crdtpubsub.sim.process import Process
-from crdtpubsub.wire.messages import CAPABILITIES, KNOWS_AGE, KNOWS_BATCH
+from crdtpubsub.wire.messages import CAPABILITIES, KNOWS_AGE, KNOWS_BATCH, KNOWS_VIEW
 
 _SEEDS: Final = 2  # the first nodes are seeds of every node
 _RUNNING_SEEDS_MAX: Final = 16
 _IDLE_WINDOW_S: Final = 2.0
 _IDLE_MARGIN: Final = 1.3
+
+RELEASES: Final = {"0_1": KNOWS_AGE, "0_2": KNOWS_BATCH - 1, "0_3": KNOWS_VIEW - 1}
+"""The capabilities of the earlier releases."""
+
+W = TypeVar("W", bound="World")
 
 
 class Sent(tuple[int, int, int]):
@@ -37,6 +42,7 @@ class World(Medium):
 
     checked_by: ClassVar[type[Checks]] = Checks
     checks: Checks
+    _release: ClassVar[str | None] = None  # of the `earlier_share`; see `with_release`
 
     def __init__(  # noqa: PLR0913
         self,
@@ -73,7 +79,7 @@ class World(Medium):
         self.intruders: dict[int, Process] = {}
         self._ports: list[int] = []
         self._earlier_share = earlier_share
-        self._earlier = KNOWS_BATCH - 1 if earlier_resumes else KNOWS_AGE
+        self._earlier = self._release or ("0_2" if earlier_resumes else "0_1")
         for _ in range(nodes):
             self.add_node()
         if settle:
@@ -111,8 +117,10 @@ class World(Medium):
         return Process(self, index, node, **options)
 
     def _capabilities(self, node: NodeId) -> int:
-        earlier = int(node[:4], 16) < self._earlier_share * 0x10000
-        return self._earlier if earlier else CAPABILITIES
+        if int(node[:4], 16) >= self._earlier_share * 0x10000:
+            return CAPABILITIES
+        self.rare[f"release_{self._earlier}"] += 1
+        return RELEASES[self._earlier]
 
     def _seeds(self) -> tuple[str, ...]:
         """Return the first nodes, even dead ones, and running nodes, as a name service would.
@@ -387,3 +395,8 @@ class World(Medium):
             total.update(process.engine.counters)
             total["resent"] += process.publications.resent
         return dict(sorted(total.items()))
+
+
+def with_release(world_type: type[W], release: str) -> type[W]:
+    """Return a subclass whose `earlier_share` of the processes speaks that release's protocol."""
+    return type(world_type.__name__, (world_type,), {"_release": release})
