@@ -11,8 +11,10 @@ import pytest
 from crdtpubsub.sim import World, run_world
 from crdtpubsub.sim.checks import Checks
 from tests.chaos.worlds import judge_world, judge_worlds
-from tests.conftest import scaled
+from tests.conftest import NIGHTLY, scaled
 from tests.crdt.planted import PLANTED
+from tests.sim.helpers import slow
+from tests.sim.pinned import pinned  # noqa: F401
 
 CAUGHT: Final = {
     "a LIVE asserts beyond what was seen": "lost",
@@ -30,9 +32,6 @@ CAUGHT: Final = {
 """Planted bugs that show in calls and reads, and as what."""
 
 
-WORLDS: Final = 20
-
-
 def without_the_simulators_checks() -> ExitStack:
     """Nobody but the set-full checker looks."""
     blind = ExitStack()
@@ -47,6 +46,7 @@ def without_the_simulators_checks() -> ExitStack:
     return blind
 
 
+@pytest.mark.slow
 def test_checker_alone_accepts_a_world_without_a_planted_bug() -> None:
     with without_the_simulators_checks():
         assert judge_world(1).valid
@@ -54,25 +54,24 @@ def test_checker_alone_accepts_a_world_without_a_planted_bug() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("story", CAUGHT)
-def test_a_planted_bug_shows_in_calls_and_reads(story: str) -> None:
-    """In one of a few worlds, whatever a change of the engine made of the first."""
-    with without_the_simulators_checks(), PLANTED[story]():
-        for seed in range(1, 1 + WORLDS):
+def test_a_planted_bug_shows_in_calls_and_reads(story: str, pinned) -> None:  # noqa: F811
+    def run(seed: int) -> None:
+        with without_the_simulators_checks():
             verdict = judge_world(seed).verdict
-            if not verdict.valid and getattr(verdict, CAUGHT[story]):
-                return
-    pytest.fail(f"{WORLDS} worlds did not show it")
+        assert verdict.valid or not getattr(verdict, CAUGHT[story]), "the checker objects"
+
+    pinned(lambda _: PLANTED[story](), run, "the checker objects")
 
 
-@pytest.mark.parametrize("first", [1, pytest.param(5, marks=pytest.mark.nightly)])
-def test_worlds_have_no_lost_resurrected_or_phantom_members(first: int) -> None:
-    for seed in range(first, first + 4):
-        judged = judge_world(seed)
-        assert judged.valid, (judged.verdict.why, judged.summary.failure)
-        assert judged.verdict.stable > 10
-        assert judged.verdict.reads > 100
+@pytest.mark.parametrize("seed", [1, *slow(*range(2, 9 if NIGHTLY else 5))])
+def test_worlds_have_no_lost_resurrected_or_phantom_members(seed: int) -> None:
+    judged = judge_world(seed)
+    assert judged.valid, (judged.verdict.why, judged.summary.failure)
+    assert judged.verdict.stable > 10
+    assert judged.verdict.reads > 100
 
 
+@pytest.mark.slow
 def test_recording_a_simulation_does_not_change_it() -> None:
     assert judge_world(5).summary.digest == run_world(5).digest
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -21,6 +21,16 @@ QUICK: Final = Config(suspicion_mult=1.0, suspicion_max_mult=2.0, forget_after_s
 """Dead nodes are detected and forgotten within seconds."""
 
 Changes = list[tuple[str, str, str]]
+
+
+def slow(*values: object) -> list[Any]:
+    """Return these values of one parameter, marked `slow`."""
+    return [pytest.param(value, marks=pytest.mark.slow) for value in values]
+
+
+def first_seeds(count: int, *, quick: int = 1) -> list[Any]:
+    """Return `range(count)` as parameters, of which all but the first few are `slow`."""
+    return [*range(min(quick, count)), *slow(*range(quick, count))]
 
 
 def changes(world: World, i: int, channel: str | None = None) -> Changes:

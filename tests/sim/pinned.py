@@ -14,7 +14,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +29,9 @@ Plant = Callable[[pytest.MonkeyPatch], AbstractContextManager[Any] | None]
 Run = Callable[[int], object]
 """Runs the world of a seed, and raises `AssertionError` if a check fails."""
 
+VIOLATION: Final = r"^seed \d+ at"
+"""Matches a failed check of the simulator, and no assertion of the engine."""
+
 _MODULE: Final = "tests.sim.pinned"
 _TABLE: Final = Path(__file__).with_name("pinned.json")
 _SEEDS: Final = range(300)
@@ -40,6 +43,14 @@ def check_world(seed: int, **options: Any) -> Summary:
     if not summary.converged:
         raise AssertionError(summary.failure)
     return summary
+
+
+def cases(rows: Iterable[tuple[Any, ...]], *, quick: Container[Plant] = ()) -> list[Any]:
+    """Return parameters named after the plant that begins each row; `slow` unless in `quick`."""
+    return [
+        pytest.param(*row, id=row[0].__name__, marks=() if row[0] in quick else pytest.mark.slow)
+        for row in rows
+    ]
 
 
 @pytest.fixture
@@ -64,7 +75,7 @@ def pinned(request: pytest.FixtureRequest) -> Callable[..., None]:
         miss = "no seed is pinned" if seed is None else _miss(plant, run, failure, seed)
         if miss and request.config.pluginmanager.has_plugin(_MODULE):
             seed = next((x for x in seeds if not _miss(plant, run, failure, x)), None)
-            assert seed is not None, f"no world of {seeds} detects this bug"
+            assert seed is not None, "no world detects this bug"
             run(seed)
             request.node.user_properties.append((_MODULE, (key, seed)))
         elif miss:

@@ -6,10 +6,11 @@ import pytest
 
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import Weather
+from tests.sim.helpers import first_seeds
 
 
 @pytest.mark.parametrize("earlier", [False, True])
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", first_seeds(6))
 def test_sent_is_received_and_reported(seed: int, earlier: bool) -> None:
     """Resets with late frames, lost and overtaken ones, a cut each way, a peer that lags."""
     loss = 0.05 * (seed % 3)

@@ -11,11 +11,12 @@ from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.replication import replication
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim.broker import BrokerWorld
-from crdtpubsub.sim.checks import Violation
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.jobs import Work
 from crdtpubsub.sim.listeners import Listeners
 from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import first_seeds, slow
+from tests.sim.pinned import VIOLATION
 
 THRIFTY = Config(probe_interval_s=5.0, gossip_interval_s=10.0)
 
@@ -67,9 +68,9 @@ def test_node_hides_its_peers_after_an_outage_of_resume_s():
     world.run_until_quiet(3.0)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", first_seeds(3))
 @pytest.mark.parametrize("fault", [("evict", 0), ("evict", 0, 10), ("half_open", 0)], ids=str)
-@pytest.mark.parametrize("others", [1, 3])
+@pytest.mark.parametrize("others", [1, *slow(3)])
 def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault, others):
     world = formed(seed, 1 + others)
     world.later(0.2003, getattr(world, fault[0]), *fault[1:])
@@ -77,7 +78,7 @@ def test_flaky_node_loses_nothing_and_causes_no_gap_elsewhere(seed, fault, other
     assert [bool(process.gaps_at) for process in world.slots] == [True] + [False] * others
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", first_seeds(8))
 def test_killed_processes_are_gone_within_a_second(seed):
     world = formed(seed, 12)
     for i in range(1 + seed):
@@ -86,7 +87,7 @@ def test_killed_processes_are_gone_within_a_second(seed):
     assert [*map(len, world.views("room"))] == [11 - seed]
 
 
-@pytest.mark.parametrize("nodes", [2, 3, 12])
+@pytest.mark.parametrize("nodes", [2, *slow(3, 12)])
 @pytest.mark.parametrize(
     ("config", "limit"), [(Config(), 5.0), (THRIFTY, 0.65)], ids=["", "thrifty"]
 )
@@ -100,7 +101,7 @@ def test_idle_node_publishes_little(nodes, config, limit, monkeypatch):
     assert len(published) / nodes / 60.0 < limit
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", first_seeds(6))
 def test_missing_check_starts_the_suspicion_of_a_hung_node(seed):
     world = formed(seed, 12)
     world.run_for(15.0)
@@ -149,7 +150,7 @@ def test_first_message_reaches_a_node_that_is_still_reconnecting():
     assert [len(process.delivered) for process in world.slots] == [1, 1, 1, 1, 0]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", first_seeds(12))
 def test_direct_message_between_starting_nodes_arrives_or_is_reported(seed):
     world = BrokerWorld(seed, 4, weather=Weather.draw(Random(seed)))
     for i in range(4):
@@ -197,16 +198,15 @@ def run_random(seed):
     world.checks.final()
 
 
-@pytest.mark.parametrize("seed", range(scaled(100) if NIGHTLY else 6))
+@pytest.mark.parametrize("seed", first_seeds(scaled(100) if NIGHTLY else 6))
 def test_random_faults_break_no_promise(seed):
     run_random(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("owner", "method"), [(Holds, "missed"), (Brokered, "_end_standstill")])
-def test_random_faults_notice_a_planted_bug(owner, method, monkeypatch):
-    monkeypatch.setattr(owner, method, lambda *_: None)
-    with pytest.raises(Violation):
-        [*map(run_random, range(20))]
+def test_random_faults_notice_a_planted_bug(owner, method, pinned):
+    pinned(lambda patch: patch.setattr(owner, method, lambda *_: None), run_random, VIOLATION)
 
 
 @pytest.fixture
@@ -217,6 +217,7 @@ def large(monkeypatch):
     return formed(nodes=21)
 
 
+@pytest.mark.slow
 def test_large_cluster_waits_longer_for_stragglers_after_a_restart(large):
     large.outage(0.0)
     large.evict(0, 3.1)
@@ -235,6 +236,7 @@ def test_renewed_links_of_a_large_cluster_compare_only_their_ends(large, monkeyp
     large.run_until_quiet(3.0)
 
 
+@pytest.mark.slow
 def test_gossip_of_a_large_cluster_is_rarer(large):
     before = sum(process.sent["Digest"] for process in large.slots)
     large.run_for(10.0)

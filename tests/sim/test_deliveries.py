@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -16,10 +15,12 @@ from crdtpubsub.links.confirmations import Confirmations
 from crdtpubsub.links.held import Held
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.streams import SendCounters, Stream
-from crdtpubsub.sim import CutMode, Violation, World, run_world
+from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.listeners import Listeners
 from crdtpubsub.sim.process import Process
-from tests.conftest import scaled
+from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import first_seeds, slow
+from tests.sim.pinned import cases, check_world
 
 
 def roomy(process: Process) -> None:
@@ -62,7 +63,7 @@ def script(world: World, payload: bytes) -> int:
 # ---------------------------------------------------------------- links that resume
 
 
-@pytest.mark.parametrize("nodes", [2, 5])
+@pytest.mark.parametrize("nodes", [2, *slow(5)])
 @pytest.mark.parametrize("fault", ["drop", "break", "pause", "one way", "bridged"])
 def test_messages_survive_an_outage_of_fifty_seconds(nodes: int, fault: str) -> None:
     world = room(nodes)
@@ -80,6 +81,7 @@ def test_messages_survive_an_outage_of_fifty_seconds(nodes: int, fault: str) -> 
     assert numbers(world.slots[1]) == list(range(count))
 
 
+@pytest.mark.slow
 def test_resets_lose_nothing_and_signal_no_gap() -> None:
     world, count = room(), 0
     for second in range(60):
@@ -306,15 +308,9 @@ def healthy_world(seed: int) -> None:
     assert [process.index for process in world.processes if process.gaps_at] == [], f"seed {seed}"
 
 
-def test_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(6):
-        healthy_world(seed)
-
-
-@pytest.mark.nightly
-def test_more_rolling_restarts_lose_nothing_and_signal_no_gap() -> None:
-    for seed in range(6, 6 + scaled(100)):
-        healthy_world(seed)
+@pytest.mark.parametrize("seed", first_seeds(6 + scaled(100) if NIGHTLY else 6, quick=2))
+def test_rolling_restarts_lose_nothing_and_signal_no_gap(seed: int) -> None:
+    healthy_world(seed)
 
 
 # ---------------------------------------------------------------- planted bugs
@@ -348,29 +344,24 @@ def gap_signalled_late(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Process, "on_missed", lambda self, x: self.world.later(1.0, plain, self, x))
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("plant", "finding"),
-    [
-        (gap_never_flagged, "on_gap was not called"),
-        (dropped_messages_not_counted, "on_gap was not called"),
-        (unanswered_confirmation_forgotten, "on_gap was not called"),
-        (gap_signalled_late, "on_gap was not called"),
-        (repeats_delivered, "delivered twice"),
-        (held_in_reverse, "out of order"),
-    ],
-)
-def test_planted_bug_breaks_a_random_world(
-    plant: Callable[[pytest.MonkeyPatch], None], finding: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    assert any(finding in run_world(seed).failure for seed in range(40))
+PLANTS = [
+    (gap_never_flagged, "on_gap was not called"),
+    (dropped_messages_not_counted, "on_gap was not called"),
+    (unanswered_confirmation_forgotten, "on_gap was not called"),
+    (gap_signalled_late, "on_gap was not called"),
+    (repeats_delivered, "delivered twice"),
+    (held_in_reverse, "out of order"),
+]
+
+
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS))
+def test_planted_bug_breaks_a_random_world(plant, failure, pinned):
+    pinned(plant, check_world, failure)
 
 
 @pytest.mark.parametrize(("cls", "name"), [(Discovery, "replay_since"), (Unsynced, "add")])
-def test_planted_bug_loses_a_first_message(
-    cls: type, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cls, name, lambda *_: float("inf"))
-    with pytest.raises(Violation, match="on_gap was not called"):
-        test_rolling_restarts_lose_nothing_and_signal_no_gap()
+def test_planted_bug_loses_a_first_message(cls, name, pinned):
+    def plant(patch):
+        patch.setattr(cls, name, lambda *_: float("inf"))
+
+    pinned(plant, healthy_world, "on_gap was not called")

@@ -9,6 +9,7 @@ import pytest
 from crdtpubsub.config import Config
 from crdtpubsub.sim import CutMode, Weather, World
 from tests.conftest import NIGHTLY
+from tests.sim.helpers import slow
 from tests.sim.overload import deaths
 
 
@@ -33,7 +34,9 @@ def _silent_owner(seed: int, nodes: int) -> float:
     return took
 
 
-@pytest.mark.parametrize(("nodes", "within_s"), [(2, 8.0), (5, 5.0), (16, 7.0)])
+@pytest.mark.parametrize(
+    ("nodes", "within_s"), [(2, 8.0), (5, 5.0), pytest.param(16, 7.0, marks=pytest.mark.slow)]
+)
 def test_silent_process_is_detected(nodes: int, within_s: float) -> None:
     seeds = range(20, 20 + (60 if NIGHTLY else 20) // nodes)
     assert max(_silent_owner(seed, nodes) for seed in seeds) <= within_s
@@ -71,7 +74,7 @@ def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
     assert deaths(world) == 0
 
 
-@pytest.mark.parametrize("nodes", [3, 6])
+@pytest.mark.parametrize("nodes", [3, *slow(6)])
 def test_firewall_between_two_nodes_causes_no_failure(nodes: int) -> None:
     world = World(nodes, nodes=nodes, settle=True)
     world.join(1, "g", "p")
@@ -91,6 +94,7 @@ def test_a_crash_is_known_before_any_probe_fails() -> None:
     assert _gone_after(world, 4) < 0.1
 
 
+@pytest.mark.slow
 def test_crashes_in_quick_succession_are_each_detected_at_once() -> None:
     world = World(5, nodes=24, settle=True)
     for i in range(4, 24):

@@ -34,5 +34,6 @@ def test_one_seed_gives_one_history_under_three_hash_seeds() -> None:
     assert "True" in told.pop()
 
 
+@pytest.mark.slow
 def test_other_seeds_are_other_histories() -> None:
     assert run_world(1).digest != run_world(2).digest

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from math import inf
 
 import pytest
@@ -23,21 +22,21 @@ from crdtpubsub.links.jobs import Jobs
 from crdtpubsub.links.late_routing import LateRouting
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.links.streams import Stream
-from crdtpubsub.sim import Violation
-from crdtpubsub.sim.edges import run_edges
-from crdtpubsub.sim.programs import Programs
+from crdtpubsub.sim.edges import _PREVIOUS_IN, run_edges
 from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import first_seeds
+from tests.sim.pinned import cases
 
-WORLDS = 300
+WITHOUT_0_3 = [seed for seed in range(300) if seed % _PREVIOUS_IN != 2]
 MISSED = "is lost|has not reached"
 
 
-@pytest.mark.parametrize("block", range(scaled(20) if NIGHTLY else 1))
-def test_random_worlds_keep_the_guarantees(block):
-    for seed in range(20 * block, 20 * block + 20):
-        run_edges(seed)
+@pytest.mark.parametrize("seed", first_seeds(scaled(400) if NIGHTLY else 20, quick=3))
+def test_random_worlds_keep_the_guarantees(seed):
+    run_edges(seed)
 
 
+@pytest.mark.slow
 def test_a_seed_determines_its_world():
     assert run_edges(2).digest == run_edges(2).digest
 
@@ -185,48 +184,28 @@ def token_waits_for_dead_peers(patch):
 
 
 PLANTED = [
-    (first_jobs_overtaken, 0, "out of order"),
-    (jobs_of_a_new_scope_overtaken, 4, "out of order"),
-    (sharded_jobs_overtaken, 0, "out of order"),
-    (restarted_seed_claims_a_complete_view, 4, MISSED),
-    (new_node_claims_a_complete_view, 92, MISSED),
-    (new_node_answers_roll_calls, 1, MISSED),
-    (no_replay_in_a_cold_start, 3, MISSED),
-    (starting_peer_counts_as_late, 1, "on_gap .* without a fault"),
-    (silent_sharded_worker_has_no_groups, 11, "is lost for group"),
-    (scope_closes_at_once, 1, "is lost for group|without a fault"),
-    (closed_scope_drops_jobs_silently, 4, "is lost for group"),
-    (list_complete_before_discovery, 2, "complete list"),
-    (late_publisher_causes_no_gap, 45, "is lost for node"),
-    (responses_dropped_after_resume_s, 24, "still waits"),
-    (flush_ignores_unfound_nodes, 1, "flush succeeded"),
-    (flush_ignores_confirmations_that_timed_out, 45, "flush succeeded"),
-    (flush_ignores_moved_jobs, 0, "flush succeeded"),
-    (frame_parked_during_an_outage, 111, "as fresh"),
-    (token_waits_for_dead_peers, 13, "no token"),
+    (first_jobs_overtaken, "out of order"),
+    (jobs_of_a_new_scope_overtaken, "out of order"),
+    (sharded_jobs_overtaken, "out of order"),
+    (restarted_seed_claims_a_complete_view, MISSED),
+    (new_node_claims_a_complete_view, MISSED),
+    (new_node_answers_roll_calls, MISSED),
+    (no_replay_in_a_cold_start, MISSED),
+    (starting_peer_counts_as_late, "on_gap .* without a fault"),
+    (silent_sharded_worker_has_no_groups, "is lost for group"),
+    (scope_closes_at_once, "is lost for group|without a fault"),
+    (closed_scope_drops_jobs_silently, "is lost for group"),
+    (list_complete_before_discovery, "complete list"),
+    (late_publisher_causes_no_gap, "is lost for node"),
+    (responses_dropped_after_resume_s, "still waits"),
+    (flush_ignores_unfound_nodes, "flush succeeded"),
+    (flush_ignores_confirmations_that_timed_out, "flush succeeded"),
+    (flush_ignores_moved_jobs, "flush succeeded"),
+    (frame_parked_during_an_outage, "as fresh"),
+    (token_waits_for_dead_peers, "no token"),
 ]
 
 
-def fails(seed, pattern, programs):
-    try:
-        run_edges(seed, programs=programs)
-    except Violation as violation:
-        return bool(re.search(pattern, violation.text))
-    return False
-
-
-def find_planted_bug(plant, first, pattern, programs):
-    """The search begins at a seed that has failed, and goes on if the code has changed since."""
-    seeds = range(WORLDS) if NIGHTLY else range(first, first + WORLDS)
-    with pytest.MonkeyPatch.context() as patch:
-        plant(patch)
-        seed = next((seed for seed in seeds if fails(seed, pattern, programs)), None)
-    assert seed is not None
-    run_edges(seed, programs=programs)
-
-
-@pytest.mark.parametrize(
-    ("plant", "first", "pattern"), PLANTED, ids=[x.__name__ for x, *_ in PLANTED]
-)
-def test_random_worlds_detect_a_planted_bug(plant, first, pattern):
-    find_planted_bug(plant, first, pattern, Programs)
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED, quick=[flush_ignores_unfound_nodes]))
+def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
+    pinned(plant, run_edges, failure, seeds=WITHOUT_0_3, control=True)

@@ -19,6 +19,7 @@ from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.messages import Deltas, Header, Hello, Message, NodeInfo, NodeInfos
 from tests.sim.helpers import (
     changes,
+    first_seeds,
     inject,
     sent_messages,
 )
@@ -112,7 +113,7 @@ def test_unknown_capability_bits_are_accepted(monkeypatch: pytest.MonkeyPatch) -
     assert world.members(0, "g") == {"r@1"}
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", first_seeds(5))
 def test_lost_repeated_and_reordered_frames(seed: int) -> None:
     world = World(seed, nodes=4, weather=Weather(loss=0.1, duplicate=0.2, shuffle=0.2))
     world.run_for(5.0)

@@ -15,7 +15,7 @@ from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Violation, Weather, World
 from crdtpubsub.sim.cpu import IDLE_CORES
 from tests.conftest import scaled
-from tests.sim.helpers import QUICK, member_changes
+from tests.sim.helpers import QUICK, member_changes, slow
 from tests.sim.overload import deaths, overloaded_world, storm
 
 CHUNK = 20
@@ -41,6 +41,7 @@ def test_throttled_node_answers_late_and_loses_nothing() -> None:
     assert len(world.slots[1].delivered) == 20
 
 
+@pytest.mark.slow
 def test_pause_under_a_shared_cpu_limit_starts_no_storm() -> None:
     storm(0)
 
@@ -137,7 +138,7 @@ def test_peer_that_died_during_a_pause_disappears_afterwards() -> None:
     assert world.states(0) == {1: "down", 2: "alive", 3: "alive"}
 
 
-@pytest.mark.parametrize("nodes", [2, 4, 16])
+@pytest.mark.parametrize("nodes", [2, 4, *slow(16)])
 def test_answers_that_are_always_late_cause_no_failure(nodes: int) -> None:
     world = _room(4, nodes)
     world.network.weather = Weather(delay_s=0.75)

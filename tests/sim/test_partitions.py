@@ -15,6 +15,7 @@ from tests.sim.helpers import (
     channels,
     local_members,
     member_changes,
+    slow,
     transfers,
 )
 
@@ -276,6 +277,7 @@ def test_one_way_link_is_bypassed() -> None:
 
 
 # N05 of delta_crdt_ex
+@pytest.mark.slow
 def test_thousands_of_members_merge_when_two_nodes_meet() -> None:
     world = World(5, nodes=2, settle=True)
     world.partition(0)
@@ -355,7 +357,7 @@ def test_old_deletion_keeps_a_new_membership() -> None:
     assert world.exits("room") == []
 
 
-@pytest.mark.parametrize("mode", list(CutMode))
+@pytest.mark.parametrize("mode", [CutMode.DROP, *slow(CutMode.BREAK, CutMode.REJECT)])
 def test_members_without_a_direct_link_are_listed_and_refused(mode: CutMode) -> None:
     world = World(6, nodes=3, settle=True)
     world.cut(0, 2, mode=mode)
@@ -391,6 +393,7 @@ def test_full_partition_heals() -> None:
     assert len(world.members(0, "room")) == 4
 
 
+@pytest.mark.slow
 def test_partition_longer_than_nodes_are_remembered() -> None:
     world = World(14, nodes=4, config=QUICK, settle=True)
     for i in range(4):
@@ -404,6 +407,7 @@ def test_partition_longer_than_nodes_are_remembered() -> None:
     assert len(world.members(0, "room")) == 4
 
 
+@pytest.mark.slow
 def test_two_halves_merge_after_all_seeds_died() -> None:
     world = World(14, nodes=6, config=QUICK, settle=True)
     for i in range(6):

@@ -3,6 +3,7 @@
 import pytest
 
 from crdtpubsub.sim import CutMode, World
+from tests.sim.helpers import slow
 
 LOSSES = {
     "crash": lambda world: world.crash(1),
@@ -31,7 +32,7 @@ def hidden_by(fault, nodes=3):
     return world, lambda: cluster.is_paused(node_id), verdicts[0]
 
 
-@pytest.mark.parametrize("nodes", [2, 3, 8])
+@pytest.mark.parametrize("nodes", [2, 3, *slow(8)])
 def test_peer_is_paused_from_being_hidden_until_its_hold_ends(nodes):
     world, is_paused, at_once = hidden_by(lambda world: world.pause(1), nodes)
     assert at_once

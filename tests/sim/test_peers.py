@@ -119,6 +119,7 @@ def test_killed_workers_of_other_machines_keep_no_link() -> None:
     assert median(links) == 1
 
 
+@pytest.mark.slow
 def test_halves_that_forgot_each_other_fetch_each_node_once() -> None:
     """The partition lasts longer than nodes are remembered, and the common seeds are gone."""
     world = World(26, nodes=6, config=QUICK, settle=True)
@@ -164,6 +165,7 @@ def test_new_node_sends_its_members_and_no_digests() -> None:
     assert sum(sent["Deltas"] for sent in said) <= 2 * 12 * 12
 
 
+@pytest.mark.slow
 def test_peers_relay_a_missed_goodbye() -> None:
     """Otherwise the closed node would be listed as down for 20 minutes."""
     world = World(30, nodes=4, settle=True)

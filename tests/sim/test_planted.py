@@ -24,13 +24,10 @@ from crdtpubsub.engine.replication import replication
 from crdtpubsub.engine.replication.antientropy import AntiEntropy
 from crdtpubsub.engine.replication.replication import Replication
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
-from crdtpubsub.sim import CutMode, World, run_world
+from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.wire.messages import Accuse, Deltas, DigestEntry, Live, Message, NodeInfo
-
-Plant = Callable[[pytest.MonkeyPatch], None]
-
-WORLDS: Final = 40
+from tests.sim.pinned import Plant, cases, check_world
 
 
 def context_ignored_on_insert(patch: pytest.MonkeyPatch) -> None:
@@ -289,36 +286,9 @@ PLANTS: Final[tuple[Plant, ...]] = (
 )
 
 
-RARELY_NOTICED: Final = (
-    admitted_without_verification,
-    digest_without_the_sum,
-    foreign_process_is_final,
-    indirect_peers_ignored,
-    live_purged_before_seen,
-    one_refusal_kills,
-    pull_mark_never_cleared,
-    version_ignored,
-)
-"""It takes more than a few worlds."""
-
-
-@pytest.mark.parametrize(
-    "plant",
-    [
-        pytest.param(plant, marks=pytest.mark.nightly if plant in RARELY_NOTICED else ())
-        for plant in PLANTS
-    ],
-    ids=lambda plant: plant.__name__,
-)
-def test_a_planted_bug_is_noticed(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
-    plant(monkeypatch)
-    for seed in range(WORLDS):
-        try:
-            if not run_world(seed).converged:
-                return
-        except AssertionError:
-            return  # an assertion of the engine's own was quicker
-    pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__} in scope {DEFAULT_SCOPE}")
+@pytest.mark.parametrize("plant", cases(zip(PLANTS), quick=PLANTS[:1]))
+def test_a_planted_bug_is_noticed(plant: Plant, pinned) -> None:
+    pinned(plant, check_world)  # an assertion of the engine itself counts too
 
 
 RANGES_MAX: Final = 16

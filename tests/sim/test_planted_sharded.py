@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -13,12 +12,8 @@ from crdtpubsub.engine.sharding.interests import Interests
 from crdtpubsub.engine.sharding.router import ShardedRouter
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.names import NodeId
-from crdtpubsub.sim import run_world
 from crdtpubsub.wire.messages import Marks
-
-Plant = Callable[[pytest.MonkeyPatch], None]
-
-WORLDS: Final = 25
+from tests.sim.pinned import Plant, cases, check_world
 
 
 def unknown_marks_count_as_empty(patch: pytest.MonkeyPatch) -> None:
@@ -92,12 +87,6 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-@pytest.mark.parametrize(("plant", "failure"), PLANTS, ids=[p.__name__ for p, _ in PLANTS])
-def test_planted_bug_is_noticed_by_worlds_with_a_sharded_scope(
-    plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    for seed in range(WORLDS):
-        if re.search(failure, run_world(seed, sharded=True).failure):
-            return
-    pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__} as {failure!r}")
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS, quick=[routes_outlive_marks]))
+def test_planted_bug_is_noticed_by_worlds_with_a_sharded_scope(plant, failure, pinned):
+    pinned(plant, partial(check_world, sharded=True), failure)

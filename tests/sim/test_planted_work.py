@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -26,15 +24,10 @@ from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.links.sender import Sender
 from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
-from crdtpubsub.sim import run_world
 from crdtpubsub.wire.envelope import envelope_of
 from crdtpubsub.wire.messages import MESSAGE, REPLY
-from tests.conftest import NIGHTLY
+from tests.sim.pinned import Plant, cases, check_world
 from tests.sim.test_planted_confirmed import duplicates_not_recognised
-
-Plant = Callable[[pytest.MonkeyPatch], None]
-
-WORLDS: Final = 60
 
 
 def unknown_outcome_retried_elsewhere(patch: pytest.MonkeyPatch) -> None:
@@ -219,33 +212,22 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-@pytest.mark.parametrize(("plant", "failure"), PLANTS if NIGHTLY else PLANTS[1:3])
-def test_planted_bug_is_noticed_by_simulated_work(
-    plant: Plant, failure: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    with_earlier_releases = range(3, 5 * WORLDS, 5)
-    for seed in with_earlier_releases if plant is duplicates_not_recognised else range(WORLDS):
-        summary = run_world(seed, work=True)
-        if not summary.converged:
-            assert re.search(failure, summary.failure), summary.failure
-            return
-    pytest.fail(f"{WORLDS} worlds did not notice {plant.__name__}")
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS))
+def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
+    with_0_1_or_0_2 = range(3, 300, 5)
+    seeds = with_0_1_or_0_2 if plant is duplicates_not_recognised else range(300)
+    pinned(plant, partial(check_world, work=True), failure, seeds=seeds)
 
 
-@pytest.mark.parametrize(
-    ("revert", "nodes", "seed", "failure"),
-    [
-        (draining_node_routes_by_channel_alone, 4, 1, "the draining"),
-        (held_message_called_unsent, 4, 2, "nothing was sent"),
-        (addressed_loss_called_harmless, 5, 1, "lost without a report"),
-        (rerouted_job_dropped, 4, 112, "lost without a report"),
-    ],
+REVERTS: Final = (
+    (draining_node_routes_by_channel_alone, 4, "the draining"),
+    (held_message_called_unsent, 4, "nothing was sent"),
+    (addressed_loss_called_harmless, 5, "lost without a report"),
+    (rerouted_job_dropped, 4, "lost without a report"),
 )
-def test_reverted_fix_breaks_a_random_world(revert, nodes, seed, failure, monkeypatch):
-    """A change of the code may shift the failure to one of the following seeds."""
-    run = partial(run_world, work=True, partition=True, nodes=nodes)
-    with monkeypatch.context() as patch:
-        revert(patch)
-        seed = next(x for x in range(seed, seed + WORLDS) if failure in run(x).failure)
-    assert run(seed).converged
+
+
+@pytest.mark.parametrize(("revert", "nodes", "failure"), cases(REVERTS))
+def test_reverted_fix_breaks_a_random_world(revert, nodes, failure, pinned):
+    run = partial(check_world, work=True, partition=True, nodes=nodes)
+    pinned(revert, run, failure, control=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from operator import methodcaller
 
 import pytest
@@ -18,7 +19,9 @@ from crdtpubsub.sim import World
 from crdtpubsub.sim.edges import run_edges
 from crdtpubsub.sim.moderation import Moderation
 from tests.conftest import NIGHTLY, scaled
-from tests.sim.test_edges import find_planted_bug
+from tests.sim.helpers import first_seeds
+from tests.sim.pinned import cases
+from tests.sim.test_edges import WITHOUT_0_3
 
 REMOVER, OWNER, THIRD = range(3)
 LONG = bytes(20_000)
@@ -278,10 +281,9 @@ def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
 # ---------------------------------------------------------------- random worlds
 
 
-@pytest.mark.parametrize("block", range(scaled(20) if NIGHTLY else 1))
-def test_random_worlds_keep_removals_and_tokens_in_place(block):
-    for seed in range(10 * block, 10 * block + 10):
-        run_edges(seed, programs=Moderation)
+@pytest.mark.parametrize("seed", first_seeds(scaled(200) if NIGHTLY else 10, quick=2))
+def test_random_worlds_keep_removals_and_tokens_in_place(seed):
+    run_edges(seed, programs=Moderation)
 
 
 def removal_enters_the_set_at_once(patch):
@@ -332,22 +334,21 @@ def sharded_token_names_no_leave(patch):
 
 TOO_EARLY = "before the changes of its token"
 PLANTED = [
-    (removal_enters_the_set_at_once, 9, "overtook a message"),
-    (removal_travels_only_by_gossip, 3, "from after its removal"),
-    (removal_overtakes_in_silence, 9, "overtook a message"),
-    (new_node_does_not_learn_the_members, 0, "has not found|overtook a message"),
-    (no_barrier, 0, TOO_EARLY),
-    (no_barrier_in_the_replay_log, 12, TOO_EARLY),
-    (every_token_fits_into_its_message, 0, TOO_EARLY),
-    (sharded_token_names_no_leave, 90, TOO_EARLY),
+    (removal_enters_the_set_at_once, "overtook a message"),
+    (removal_travels_only_by_gossip, "from after its removal"),
+    (removal_overtakes_in_silence, "overtook a message"),
+    (new_node_does_not_learn_the_members, "has not found|overtook a message"),
+    (no_barrier, TOO_EARLY),
+    (no_barrier_in_the_replay_log, TOO_EARLY),
+    (every_token_fits_into_its_message, TOO_EARLY),
+    (sharded_token_names_no_leave, TOO_EARLY),
 ]
 
 
-@pytest.mark.parametrize(
-    ("plant", "first", "pattern"), PLANTED, ids=[x.__name__ for x, *_ in PLANTED]
-)
-def test_random_worlds_detect_a_planted_bug(plant, first, pattern):
-    find_planted_bug(plant, first, pattern, Moderation)
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED))
+def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
+    run = partial(run_edges, programs=Moderation)
+    pinned(plant, run, failure, seeds=WITHOUT_0_3, control=True)
 
 
 def test_confirmations_from_before_a_pause_do_not_release_a_message():

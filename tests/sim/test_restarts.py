@@ -10,8 +10,10 @@ from tests.sim.helpers import (
     SHORT,
     assert_no_more_transfers,
     channels,
+    first_seeds,
     knows,
     member_changes,
+    slow,
     transfers,
 )
 
@@ -43,6 +45,7 @@ def test_members_of_crashed_nodes_disappear() -> None:
 
 
 # T02 of Phoenix.Tracker
+@pytest.mark.slow
 def test_paused_node_learns_of_a_new_node_and_its_members() -> None:
     world = World(2, nodes=2, settle=True)
     world.pause(0)
@@ -177,7 +180,7 @@ def test_members_of_a_dead_node_disappear_in_time(how: str) -> None:
     assert how == "vanish" or took <= 1.0  # a refused connection is seen at once
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", first_seeds(4))
 def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
     world = World(seed, nodes=4, config=QUICK, settle=True)
     for i in range(4):
@@ -197,7 +200,7 @@ def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
     assert len(world.members(0, "room")) == 3
 
 
-@pytest.mark.parametrize("clock_stands", [True, False])
+@pytest.mark.parametrize("clock_stands", [True, *slow(False)])
 def test_node_paused_for_minutes(clock_stands: bool) -> None:
     world = World(15, nodes=4, config=QUICK, settle=True)
     for i in range(4):

@@ -70,6 +70,7 @@ class Rush:
         return self.rooms - sum(len(process.delivered) for process in self.world.slots)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "rooms_per_s", "sharded"),
     [
@@ -93,6 +94,7 @@ def test_frames_of_a_node_have_a_bound_whatever_the_rate(nodes, rooms_per_s, sha
     assert frames_per_s < 2.5 * rounds_per_s  # a question, an answer, and the idle traffic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sharded", [False, True])
 def test_overloaded_cluster_misses_no_message_and_recovers(sharded):
     world = site(12, sharded=sharded)
@@ -112,12 +114,14 @@ def test_overloaded_cluster_misses_no_message_and_recovers(sharded):
     assert max(subscribe(world, 1, f"calm.{n}") for n in range(5)) < 0.01
 
 
+@pytest.mark.slow
 def test_single_node_that_subscribes_in_a_loop_is_not_paced():
     world = World(1, 8, settle=True)
     world.run_for(3.0)
     assert max(subscribe(world, 0, f"job.{n}") for n in range(200)) < 0.01
 
 
+@pytest.mark.slow
 def test_nodes_that_all_subscribe_in_loops_are_not_paced():
     world, done = site(4), []
 
@@ -135,6 +139,7 @@ def test_nodes_that_all_subscribe_in_loops_are_not_paced():
     assert len(done) == 4
 
 
+@pytest.mark.slow
 def test_pacing_delays_no_removal_and_no_leave_of_a_queue_group():
     world = site(8)
     remover, observer = world.slots[0], world.slots[1].engine
@@ -192,6 +197,7 @@ def test_job_that_may_be_rerouted_pushes_earlier_changes_to_all_peers():
     assert other.engine.count(SCOPE, "answers")
 
 
+@pytest.mark.slow
 def test_message_of_a_sharded_scope_follows_the_marks_of_earlier_joins():
     world = site(6, sharded=True)
     caller, worker = world.slots[:2]
@@ -208,6 +214,7 @@ def test_message_of_a_sharded_scope_follows_the_marks_of_earlier_joins():
     assert len(caller.delivered) == 6
 
 
+@pytest.mark.slow
 def test_peer_may_exit_while_a_round_waits_for_its_turn():
     world = site(8)
     Rush(world, 300, 0.9, publishes=False)
@@ -294,6 +301,7 @@ def test_killed_peer_behind_a_broker_causes_no_gap_when_it_is_forgotten(gone_s, 
     assert not received(world, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["converged", "open_scope"])
 def test_digest_rows_grow_with_the_nodes_and_not_with_their_square(call, monkeypatch):
     world = site(12)

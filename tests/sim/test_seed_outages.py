@@ -23,6 +23,7 @@ from crdtpubsub.wire.messages import (
     ProcessInfo,
     Welcome,
 )
+from tests.sim.helpers import first_seeds
 from tests.sim.test_subscribing import received, subscribe
 
 
@@ -38,7 +39,7 @@ class OneSeed(World):
         return (self._endpoint(0),)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", first_seeds(3))
 @pytest.mark.parametrize("outage_s", [0.3, 1, 7, 23, 50, 70])
 def test_first_message_arrives_or_is_reported(outage_s, seed):
     world = OneSeed(seed, nodes=2, settle=True)

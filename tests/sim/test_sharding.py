@@ -79,6 +79,7 @@ def marks_are_right(world: World) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_exactly_the_members_get_a_message_over_one_frame_to_each_owner() -> None:
     world = sharded_world(1, nodes=8)
     channels = [f"channel {number}" for number in range(1000 if NIGHTLY else 200)]
@@ -169,6 +170,7 @@ def test_rejoin_of_the_only_member_within_a_second_costs_no_frame() -> None:
     assert marks_are_right(world)
 
 
+@pytest.mark.slow
 def test_marks_are_right_soon_after_links_were_reset_under_churn() -> None:
     world = sharded_world(5, nodes=5)
     for _ in range(20):  # 2 s each
@@ -210,6 +212,7 @@ def truth(world: World, channel: str = "room") -> set[str]:
     }
 
 
+@pytest.mark.slow
 def test_follower_holds_a_channel_while_it_has_readers() -> None:
     world = sharded_world(7, nodes=4, full=1)
     for i in range(4):
@@ -263,6 +266,7 @@ class Watcher:
         assert self.view == self.world.members(self.i, "room", scope=CHAT)
 
 
+@pytest.mark.slow
 def test_followers_converge_under_churn_crashes_and_a_partition() -> None:
     world = sharded_world(8, nodes=5)
     for i in range(5):
@@ -407,6 +411,7 @@ def test_updates_do_not_postpone_the_renewal_of_a_follow() -> None:
         assert world.members(0, "room", scope=CHAT) == truth(world)
 
 
+@pytest.mark.slow
 def test_expired_follow_of_a_quiet_channel_leaves_nothing_behind() -> None:
     world = sharded_world(1, nodes=2)
     world.slots[1].feed(
@@ -436,6 +441,7 @@ def test_full_scope_that_became_too_large_is_reported_once(
     assert "sharded=True" in notes[1][0].text
 
 
+@pytest.mark.slow
 def test_receipts_are_true_while_nodes_are_killed_restarted_and_cut() -> None:
     world = sharded_world(10, nodes=6)
     keeper = state(world.slots[0])

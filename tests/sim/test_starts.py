@@ -349,6 +349,7 @@ def test_node_that_was_found_before_the_first_message_gets_no_replay_after_a_pur
     assert log.replay(world.slots[0].node, ["default"], since=0.0) == ([], [])
 
 
+@pytest.mark.slow
 def test_nodes_that_are_all_seeds_ask_each_other_about_their_views_sparingly(monkeypatch):
     views, plain = [], Cluster.send
 

@@ -11,7 +11,7 @@ from crdtpubsub.engine.membership.discovery import RETURN_S
 from crdtpubsub.engine.replication.join_acks import CHURN_S, HUNG_S, JoinAcks
 from crdtpubsub.sim import World
 from crdtpubsub.wire.messages import Ask, Deltas, Seen
-from tests.sim.helpers import sent_messages
+from tests.sim.helpers import first_seeds, sent_messages, slow
 
 
 def begin(world, i, channel, client="reader", *, scope="default", group="", meta=None):
@@ -75,14 +75,16 @@ def subscribe_and_publish_at_random(seed):
     ]
 
 
-@pytest.mark.parametrize("seed", [*range(24), 55, 57])  # the last two lose a node info
+@pytest.mark.parametrize("seed", [*first_seeds(24), *slow(55, 57)])  # these two lose a node info
 def test_later_messages_arrive_or_leave_a_gap(seed):
     assert subscribe_and_publish_at_random(seed) == []
 
 
-def test_random_worlds_notice_a_subscriber_that_does_not_wait(monkeypatch):
-    monkeypatch.setattr(JoinAcks, "request", lambda *_: None)
-    assert subscribe_and_publish_at_random(0)
+def test_random_worlds_notice_a_subscriber_that_does_not_wait(pinned):
+    def run(seed):
+        assert not subscribe_and_publish_at_random(seed), "lost without a gap"
+
+    pinned(lambda patch: patch.setattr(JoinAcks, "request", lambda *_: None), run, "without a gap")
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ other nodes, and never a token.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -26,6 +25,8 @@ from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process
 from crdtpubsub.wire.messages import Ask
 from tests.conftest import NIGHTLY
+from tests.sim.helpers import slow
+from tests.sim.pinned import cases
 from tests.support.internals import cluster_of
 
 WAIT_S: Final = 60.0
@@ -288,8 +289,8 @@ def token_after_digests(world: World) -> Token:
     return Token.parse(str(token))
 
 
-@pytest.mark.parametrize("nodes", [2, 3])
-@pytest.mark.parametrize("fault", ["crash", "pause", "partition"])
+@pytest.mark.parametrize("nodes", [*slow(2), 3])
+@pytest.mark.parametrize("fault", ["pause", *slow("crash", "partition")])
 def test_hidden_peer_does_not_prevent_tokens(fault: str, nodes: int) -> None:
     world = hide_last_node(fault, nodes)
     for meta in (b"\x01", b"\x02"):
@@ -300,6 +301,7 @@ def test_hidden_peer_does_not_prevent_tokens(fault: str, nodes: int) -> None:
         assert not world.slots[nodes - 1].engine.seen_tokens.seen(token)
 
 
+@pytest.mark.slow
 def test_removals_of_the_members_of_a_dead_node_do_not_prevent_tokens() -> None:
     world = hide_last_node("crash")
     for user in USERS[::2]:
@@ -381,6 +383,7 @@ def third_parties(seed: int, patch: pytest.MonkeyPatch) -> int:
     return delivered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4 if NIGHTLY else 2))
 def test_message_after_a_token_arrives_after_its_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -388,8 +391,8 @@ def test_message_after_a_token_arrives_after_its_changes(
     assert third_parties(seed, monkeypatch) > 5
 
 
-@pytest.mark.parametrize("publisher", [0, 1])
-@pytest.mark.parametrize("fault", ["pause", "partition"])
+@pytest.mark.parametrize("publisher", [0, *slow(1)])
+@pytest.mark.parametrize("fault", ["pause", *slow("partition")])
 def test_held_message_arrives_after_the_changes_that_its_token_summarises(
     fault: str, publisher: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -419,6 +422,7 @@ def test_held_message_arrives_after_the_changes_that_its_token_summarises(
     assert versions_at_delivery == [[1] * 400]
 
 
+@pytest.mark.slow
 def test_returned_peer_has_seen_a_summarising_token_only_with_all_its_changes() -> None:
     world = hide_last_node("partition")
     update_users(world, b"\x01")
@@ -432,11 +436,6 @@ def test_returned_peer_has_seen_a_summarising_token_only_with_all_its_changes() 
 
 
 # ---------------------------------------------------------------- planted bugs
-
-
-def many(world: Callable[[int], object], seeds: int) -> None:
-    for seed in range(seeds):
-        world(seed)
 
 
 def tokens_with(patch: pytest.MonkeyPatch, **fields: Any) -> None:
@@ -478,18 +477,15 @@ def hidden_peers_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ledger, "advance", advance)
 
 
-@pytest.mark.parametrize(
-    "plant",
-    [removals_not_asked, versions_not_asked, always_yes, joins_not_asked],
-)
-def test_a_planted_bug_is_noticed(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    with pytest.raises(AssertionError):
-        many(in_bad_weather, 48)
+PLANTS: Final = (removals_not_asked, versions_not_asked, always_yes, joins_not_asked)
 
 
+@pytest.mark.parametrize("plant", cases(zip(PLANTS), quick=[removals_not_asked]))
+def test_a_planted_bug_is_noticed(plant, pinned):
+    pinned(plant, in_bad_weather)
+
+
+@pytest.mark.slow
 def test_planted_bug_in_the_ledger_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -498,7 +494,10 @@ def test_planted_bug_in_the_ledger_is_noticed(
         test_token_keeps_changes_that_a_dead_peer_has_not_confirmed(0)
 
 
-def test_planted_bug_in_publish_after_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SeenTokens, "deltas", lambda self, token: ())
-    with pytest.raises(AssertionError):
-        many(partial(third_parties, patch=monkeypatch), 4)
+@pytest.mark.slow
+def test_planted_bug_in_publish_after_is_noticed(pinned):
+    def run(seed):
+        with pytest.MonkeyPatch.context() as patch:
+            third_parties(seed, patch=patch)
+
+    pinned(lambda patch: patch.setattr(SeenTokens, "deltas", lambda *_: ()), run)

@@ -6,6 +6,7 @@ import pytest
 
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Link
+from tests.sim.helpers import slow
 
 PACKET_BYTES = 1400
 
@@ -39,7 +40,7 @@ def test_path_that_drops_large_packets_is_reported(
     assert "MTU" in note.text
 
 
-@pytest.mark.parametrize("fault", ["pause", "partition"])
+@pytest.mark.parametrize("fault", ["pause", *slow("partition")])
 def test_repeated_outages_are_not_blamed_on_large_packets(fault: str) -> None:
     world = World(1, 3, settle=True)
     for _ in range(3):

@@ -12,6 +12,8 @@ import pytest
 from crdtpubsub.sim import Fault, run_world
 from crdtpubsub.sim.summary import RARE, RareWalks, Summary
 from tests.conftest import NIGHTLY, scaled
+from tests.sim.helpers import slow
+from tests.sim.pinned import check_world
 
 CHUNK: Final = 5
 WORLDS: Final = 130
@@ -30,8 +32,7 @@ def _hold(seeds: range) -> list[Summary]:
 
 
 def _holds(seed: int) -> Summary:
-    summary = run_world(seed, work=seed in COUNTED and seed % 2 == 0)  # its paths are the rarest
-    assert summary.converged, summary.failure
+    summary = check_world(seed, work=seed in COUNTED and seed % 2 == 0)  # its paths are the rarest
     assert summary.ops >= 200
     assert summary.nodes >= 4
     assert sum(summary.faults.values()) >= 5
@@ -55,9 +56,17 @@ def test_worlds_cover_every_rare_path_and_fault() -> None:
     assert topologies == {"mesh", "bridge", "tree"}
 
 
-@pytest.mark.parametrize("first", range(0, COUNTED.start if NIGHTLY else CHUNK, CHUNK))
-def test_worlds_hold(first: int) -> None:
-    _hold(range(first, first + CHUNK))
+@pytest.mark.parametrize("seed", [*slow(0), 1, *slow(*range(2, COUNTED.start if NIGHTLY else 5))])
+def test_worlds_hold(seed: int) -> None:
+    _holds(seed)
+
+
+@pytest.mark.parametrize(
+    ("release", "seed", "work"), [("0_1", 8, True), ("0_2", 13, False), ("0_3", 16, False)]
+)
+def test_worlds_with_an_earlier_release_hold(release: str, seed: int, work: bool) -> None:
+    """Seed 16 also has a sharded scope. Nightly, `RARE` demands each release."""
+    assert check_world(seed, work=work).counters[f"release_{release}"]
 
 
 @pytest.mark.nightly
@@ -70,47 +79,46 @@ def test_more_worlds_hold(first: int) -> None:
 @pytest.mark.parametrize("first", range(0, max(1, NIGHTLY_WORLDS // 2), CHUNK))
 def test_worlds_with_sharded_and_mixed_scopes_hold(first: int) -> None:
     for seed in range(first, first + CHUNK):
-        summary = run_world(seed, sharded=True)
-        assert summary.converged, summary.failure
+        check_world(seed, sharded=True)
 
 
-@pytest.mark.parametrize("seed", [3, 7, 13])  # 3 and 13 have the two kinds of earlier releases
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [3, 7, 13])  # 13 has nodes of release 0.2
 def test_worlds_with_every_kind_of_message_hold(seed):
-    summary = run_world(seed, work=True)
-    assert summary.converged, summary.failure
+    check_world(seed, work=True)
 
 
+@pytest.mark.slow
 def test_job_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
     """It was sent under an answer table that no longer exists (seed 847)."""
-    summary = run_world(847, work=True)
-    assert summary.converged, summary.failure
+    check_world(847, work=True)
 
 
 @pytest.mark.nightly
 def test_holes_in_both_directions_cause_no_storm():
-    summary = run_world(112, work=True)
-    assert summary.converged, summary.failure
+    check_world(112, work=True)
 
 
+@pytest.mark.slow
 def test_messages_for_a_purged_sharded_peer_do_not_wait_for_anti_entropy():
-    summary = run_world(124, work=True)
-    assert summary.converged, summary.failure
+    check_world(124, work=True)
 
 
+@pytest.mark.slow
 def test_messages_that_overtake_a_welcome_are_resent():
-    summary = run_world(36, work=True)
-    assert summary.converged, summary.failure
+    check_world(36, work=True)
 
 
+@pytest.mark.slow
 def test_late_frame_after_a_purge_repeats_no_message() -> None:
-    summary = run_world(3144)
-    assert summary.converged, summary.failure
+    check_world(3144)
 
 
+@pytest.mark.slow
 def test_partition_option_forces_a_partition() -> None:
     assert run_world(0, partition=True).faults[Fault.PARTITION] >= 1
 
 
+@pytest.mark.slow
 def test_sharded_publication_for_an_owner_that_forgot_the_publisher_is_unknown() -> None:
-    summary = run_world(1030, sharded=True)
-    assert summary.converged, summary.failure
+    check_world(1030, sharded=True)
