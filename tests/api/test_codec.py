@@ -43,6 +43,7 @@ ORDER = Order(ID, Decimal("1.10"), AT, [Color.RED, Color.MIX], [Order(ID, Decima
 STANDARD = Codec.standard(Order, Color, Right)
 
 
+@pytest.mark.slow
 @async_test
 async def test_nodes_with_and_without_a_codec_exchange_messages() -> None:
     async with (

@@ -79,6 +79,7 @@ async def test_invalid_confirm_arguments_are_refused_before_sending() -> None:
         assert Address.parse(str(tricky)) == tricky
 
 
+@pytest.mark.slow
 @async_test
 async def test_message_read_before_close_is_reported_as_delivered() -> None:
     """The acknowledgement leaves before the goodbye of the closing reader."""

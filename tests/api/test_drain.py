@@ -295,6 +295,7 @@ async def test_drain_waits_for_a_loop_that_starts_it_and_continues():
         assert received(results) == 3
 
 
+@pytest.mark.slow
 @async_test
 async def test_loop_that_publishes_until_closed_leaves_time_for_the_flush(caplog):
     async def work():

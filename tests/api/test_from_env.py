@@ -94,6 +94,7 @@ def test_warning_names_the_line_that_reads_the_environment(
         assert caught[0].filename == __file__
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("bind", ["tcp://*:{first}-{last}", "tcp://0.0.0.0:*"])

@@ -245,6 +245,7 @@ async def test_repeated_starts_leak_no_thread_and_no_file() -> None:
     await until(lambda: not held()[0] and held()[2] <= before[2])
 
 
+@pytest.mark.slow
 @async_test
 async def test_two_clusters_on_one_host_never_see_each_other() -> None:
     async with (

@@ -103,6 +103,7 @@ def test_doctor_finds_a_wildcard_subscriber(world):
         diagnose(world, {"broker", "broker_silent"}, "--broker", broker.url)
 
 
+@pytest.mark.slow
 @daily("nats")
 def test_doctor_finds_a_peer_without_the_broker(broker, world):
     with SyncNode(LOOPBACK, broker=broker.url) as both, SyncNode(seeds=[both.endpoint]) as mesh:

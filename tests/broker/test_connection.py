@@ -196,6 +196,7 @@ async def test_wildcard_subscriber_is_noticed(broker, caplog):
             await until(lambda: "miscounts the receivers" in caplog.text)
 
 
+@pytest.mark.slow
 @async_test
 async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
     async def answer(reader, writer):

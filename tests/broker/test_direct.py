@@ -71,6 +71,7 @@ async def test_message_passes_no_io_thread_with_tls(kind, tmp_path, monkeypatch)
         await check_no_hand_over(monkeypatch, broker.url)
 
 
+@pytest.mark.slow
 @async_test
 async def test_blocked_loop_and_a_restart_of_the_broker_lose_nothing(broker):
     async with loop_receiving(broker.url) as (here, messages, lend):
@@ -121,6 +122,7 @@ async def test_interrupt_in_a_write_is_raised_and_loses_nothing_else(broker):
         assert place > 5
 
 
+@pytest.mark.slow
 @daily("nats")
 @async_test
 async def test_interrupt_in_a_read_loses_nothing_in_silence(broker):
@@ -225,6 +227,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @needs_unix("fork")
 def test_child_does_not_keep_the_lent_connection_open(broker, monkeypatch):
     monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)

@@ -74,6 +74,7 @@ async def until_all_use(server, count=3):
     await asyncio.to_thread(eventually, lambda: subscribers() == count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "fault"),
     [
@@ -169,6 +170,7 @@ PERMISSIONS = "user app on >pw resetchannels &crdtpubsub.* +publish +subscribe +
 """Those of the guide, but without INFO."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", [WithSentinels, pytest.param(RedisCluster, marks=NIGHTLY)])
 @async_test
 async def test_failover_with_tls(setup, tmp_path):
@@ -192,6 +194,7 @@ async def test_sentinels_need_only_the_permissions_of_the_guide():
         await exchange(f"{url}?sentinel_username=finder&sentinel_password=pw")
 
 
+@pytest.mark.slow
 @async_test
 async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
     with RedisCluster(f"{PERMISSIONS} +spublish +ssubscribe +cluster|slots") as cluster:
@@ -217,6 +220,7 @@ async def until_given_up(nodes):
     await until(lambda: not any(node.connected for node in nodes), timeout=6 * WAIT_S)
 
 
+@pytest.mark.slow
 @async_test
 async def test_pause_of_writes_hides_no_peer():
     with Broker("redis") as broker:
@@ -232,6 +236,7 @@ async def test_pause_of_writes_hides_no_peer():
             command(broker, "CLIENT", "UNPAUSE")
 
 
+@pytest.mark.slow
 @suspends
 @daily("nats")
 @async_test

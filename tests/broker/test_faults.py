@@ -77,6 +77,7 @@ async def test_outage_shows_in_events_and_readiness_but_not_in_health(broker):
         await changes.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "limit", "logged"),
     [
@@ -111,6 +112,7 @@ async def test_eviction_of_a_slow_consumer_loses_nothing(kind, limit, logged):
             await until(lambda: connects(reader) > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stalled"])
 @async_test
 async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog):
@@ -133,6 +135,7 @@ async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog)
     assert "miscounts" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @async_test
 async def test_killed_process_is_gone_without_a_suspicion(kind):
@@ -143,6 +146,7 @@ async def test_killed_process_is_gone_without_a_suspicion(kind):
         await victim.stop()
 
 
+@pytest.mark.slow
 @async_test
 async def test_node_without_its_broker_does_not_lead(broker):
     """Beyond `resume_s` it has hidden the other candidate, and sees only itself."""
@@ -162,6 +166,7 @@ async def test_node_without_its_broker_does_not_lead(broker):
         await until(lambda: first.is_leader, timeout=3 * WAIT_S)
 
 
+@pytest.mark.slow
 @async_test
 async def test_mesh_moves_to_a_broker_and_back_by_rolling_restarts(broker):
     seeds = [f"tcp://127.0.0.1:{free_port()}" for _ in range(3)]
@@ -192,6 +197,7 @@ async def test_mesh_moves_to_a_broker_and_back_by_rolling_restarts(broker):
                     await client.close()
 
 
+@pytest.mark.slow
 @async_test
 async def test_nodes_that_list_each_other_without_a_path_warn(broker, caplog, monkeypatch):
     monkeypatch.setattr(isolation, "PATIENCE_S", 0.0)

@@ -59,6 +59,7 @@ def feed(framer, data, offsets):
     return [unit for part in parts for unit in framer.feed(part)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cut", "units"), [(cut_nats, nats_units), (cut_redis, redis_units)])
 @given(data=st.data(), offsets=splits)
 def test_units_do_not_depend_on_the_reads(cut, units, data, offsets):
@@ -68,6 +69,7 @@ def test_units_do_not_depend_on_the_reads(cut, units, data, offsets):
     assert feed(Framer(cut), stream, range(len(stream))) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cut", "units"), [(cut_nats, nats_units), (cut_redis, redis_units)])
 @given(data=st.data(), offsets=splits)
 def test_any_input_is_cut_or_rejected_in_bounded_memory(cut, units, data, offsets):

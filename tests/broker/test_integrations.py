@@ -71,6 +71,7 @@ async def test_django_names_a_broker_that_is_down(broker, caplog):
     assert not [word for word in ("s3cr", "seed") if word in caplog.text]
 
 
+@pytest.mark.slow
 @daily("nats")
 @pytest.mark.parametrize(
     "kind",

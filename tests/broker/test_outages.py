@@ -45,6 +45,7 @@ async def behind_a_line(broker):
         yield node, line
 
 
+@pytest.mark.slow
 @ENDS
 @async_test
 async def test_wait_for_delivery_fails_until_the_broker_is_reached(broker, end):
@@ -93,6 +94,7 @@ async def test_drain_keeps_its_timeout_if_only_its_leaves_are_unsent(broker):
             await node.drain(timeout=0.3)
 
 
+@pytest.mark.slow
 @async_test
 async def test_jobs_expire_during_an_outage(broker):
     async with (
@@ -139,6 +141,7 @@ async def test_node_that_started_without_its_broker_loses_nothing_after_its_last
     assert received[0] <= gaps[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["drain", "request", "request_all", "del_channel"])
 @async_test
 async def test_node_that_starts_in_an_outage_waits_for_those_that_reconnect_later(
@@ -224,6 +227,7 @@ async def test_draining_worker_waits_for_the_jobs_of_a_publisher_that_reconnects
         assert await working == [*range(20)]
 
 
+@pytest.mark.slow
 @async_test
 async def test_publisher_that_reconnects_after_the_drain_learns_of_its_lost_jobs(broker, caplog):
     async with (

@@ -14,7 +14,7 @@ from tests.support.internals import engine_of
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import needs_unix
 
-pytestmark = [pytest.mark.net, needs_unix("fork")]
+pytestmark = [pytest.mark.net, needs_unix("fork"), pytest.mark.slow]
 
 PATCHES = {"never": "", "first": PATCHED_FIRST, "late": PATCHED_LATE}
 FORKS = """

@@ -81,6 +81,7 @@ async def test_foreign_messages_are_counted_and_dropped(tapped, secret):
             assert not node.stats().counters["internal_errors"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ours", "theirs", "warning"),
     [(OLD, None, "no secret"), (OLD, NEW, "another secret"), (None, OLD, "a secret, and this")],
@@ -95,6 +96,7 @@ async def test_node_with_another_secret_gets_no_answer(broker, ours, theirs, war
         await until(lambda: f"a node on {broker.url} uses {warning}" in caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secrets", [(OLD, [OLD, NEW]), ([OLD, NEW], [NEW, OLD])])
 @async_test
 async def test_steps_of_a_key_rotation_share_a_cluster(broker, secrets):

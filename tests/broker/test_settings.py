@@ -99,6 +99,7 @@ def test_bad_url_is_rejected_without_its_password(text, rule):
     assert "s3cr" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "module"), [("redis", "redis"), ("nats", "nats"), ("nats", "nacl")]
 )
@@ -197,6 +198,7 @@ async def test_valkey(tmp_path):
         await exchange(broker.url.replace("redis", "valkey"))
 
 
+@pytest.mark.slow
 @async_test
 async def test_first_message_waits_for_a_broker_that_is_not_up_yet(broker, caplog):
     broker.kill()

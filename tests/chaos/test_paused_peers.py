@@ -18,6 +18,7 @@ pytestmark = [
     pytest.mark.net,
     pytest.mark.timeout(120),
     pytest.mark.skipif(bool(missing()), reason=str(missing())),
+    pytest.mark.slow,
 ]
 
 

@@ -21,7 +21,7 @@ from tests.chaos.streaming import MODULE
 from tests.cluster.cluster import Process, equals, suspend, until, until_down
 from tests.support.coroutines import async_test
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(240), pytest.mark.slow]
 
 RATE_HZ: Final = 500
 QUICK: Final = {"suspicion_mult": 1.0, "suspicion_max_mult": 1.0}

@@ -17,7 +17,7 @@ from tests.chaos.test_resume import QUICK, assert_read_all, heard, streaming_are
 from tests.cluster.cluster import Cluster, Process, equals, rss_bytes, suspend, until, until_down
 from tests.support.coroutines import async_test
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.slow]
 
 MIB: Final = 1024 * 1024
 SLACK_BYTES: Final = 2 * Config().link_credit_bytes + (26 if FREE_THREADED else 10) * MIB

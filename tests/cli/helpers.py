@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from io import StringIO
@@ -17,10 +16,11 @@ from unittest.mock import patch
 
 from crdtpubsub import system
 from crdtpubsub.cli.__main__ import main
+from tests.support.forking import python
 from tests.support.systems import WINDOWS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-COMMAND: Final = (sys.executable, "-W", "error", "-m", "crdtpubsub.cli")
+COMMAND: Final = (*python("-W", "error"), "-m", "crdtpubsub.cli")
 WITHIN_S: Final = 60.0
 ALONE: Final = re.compile(r"crdtpubsub: no other node has answered .*\n")
 """A command prints this whenever the test is slow to start the second node."""

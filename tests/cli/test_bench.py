@@ -18,6 +18,7 @@ from tests.support.systems import needs_linux, short_directory
 net = pytest.mark.net
 
 
+@pytest.mark.slow
 @net
 def test_every_message_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--messages", "2000", "--size", "64", "--json"]) == 0
@@ -29,6 +30,7 @@ def test_every_message_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @net
 def test_cli_bench_prints_one_line() -> None:
     with short_directory() as world:

@@ -76,6 +76,7 @@ def wait_gone(pids: list[int]) -> None:
 # -------------------------------------------------------------------- the whole of it
 
 
+@pytest.mark.slow
 @net
 def test_demo_passes_every_step() -> None:
     code, records, stderr = run_demo(STRICT)
@@ -163,6 +164,7 @@ def test_ctrl_c_exits_quickly_and_silently(step: str) -> None:
     assert_fast(interrupt, 2.0, tries=5)
 
 
+@pytest.mark.slow
 @net
 def test_no_node_outlives_a_demo_that_was_killed() -> None:
     with demo_after("join") as (demo, pids):

@@ -132,6 +132,7 @@ def test_doctor_probes_the_addresses_of_a_name(world: str, findings_of: Any) -> 
     assert set(said) - {"unused"} == {"met"}  # localhost may also have an IPv6 address
 
 
+@pytest.mark.slow
 @needs_linux("the addresses 127.0.0.2 and above")
 def test_doctor_reports_each_address_of_a_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -171,6 +172,7 @@ def test_doctor_reports_each_address_of_a_name(
     assert len(said) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
 def test_own_node_of_the_container_is_no_success(
@@ -186,12 +188,14 @@ def test_own_node_of_the_container_is_no_success(
     assert said["met"].endswith("in this container or host")
 
 
+@pytest.mark.slow
 def test_doctor_recognises_a_listener_that_is_no_node(findings_of: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         said = findings_of(f"tcp://127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.2")
     assert set(said) == {"no_node"}
 
 
+@pytest.mark.slow
 def test_another_cluster(world: str, wait_for_finding: Any) -> None:
     with node(world, bind=BIND) as seed:
         said = wait_for_finding("cluster", seed, "--cluster", "blue")
@@ -221,6 +225,7 @@ def test_doctor_recognises_a_proxy_without_a_node(findings_of: Any) -> None:
     assert "proxy" in said["no_node"]
 
 
+@pytest.mark.slow
 def test_doctor_reports_a_path_that_drops_large_packets(world: str, wait_for_finding: Any) -> None:
     target = free_port()
 
@@ -255,6 +260,7 @@ def test_another_version(wait_for_finding: Any) -> None:
             other.kill()
 
 
+@pytest.mark.slow
 def test_secrets(
     world: str, findings_of: Any, wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +280,7 @@ def test_doctor_reports_a_node_that_dials_it_with_a_wrong_secret(
         assert wait_for_finding("secret_of_others", "--bind", doctor)
 
 
+@pytest.mark.slow
 def test_doctor_reports_an_unreachable_advertised_address(
     world: str, wait_for_finding: Any
 ) -> None:

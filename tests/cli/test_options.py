@@ -151,6 +151,7 @@ def test_cli_reads_the_environment_like_a_node_and_options_win(world: str) -> No
         assert up.name == "by an option"
 
 
+@pytest.mark.slow
 @net
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("options", [(), ("--bind", "tcp://0.0.0.0:*"), ("--bind", TCP)])
@@ -287,6 +288,7 @@ def test_no_progress_bar_without_a_terminal_or_with_quiet(
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_successful_simulations_print_nothing_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "--worlds", "2", "--nodes", "4"]) == 0
     said = capsys.readouterr()

@@ -43,6 +43,7 @@ def test_cli_is_quiet_when_its_reader_closes_the_pipe(verb: str) -> None:
     assert shell(f"(crdtpubsub {verb}; echo $? >&2) | true") == (0, "", "1\n")
 
 
+@pytest.mark.slow
 @net
 @needs_linux("/dev/full")
 def test_cli_reports_a_full_disk() -> None:
@@ -50,6 +51,7 @@ def test_cli_reports_a_full_disk() -> None:
     assert (code, err) == (1, "crdtpubsub: the output is incomplete: No space left on device\n")
 
 
+@pytest.mark.slow
 @net
 @pytest.mark.usefixtures("member")
 def test_cli_works_with_closed_stdin_or_stdout() -> None:
@@ -57,6 +59,7 @@ def test_cli_works_with_closed_stdin_or_stdout() -> None:
     assert shell("crdtpubsub pub room <&-") == (0, "room: delivered to 1 client\n", "")
 
 
+@pytest.mark.slow
 @net
 @pytest.mark.usefixtures("member")
 def test_a_name_that_the_locale_cannot_show_is_escaped() -> None:

@@ -105,6 +105,7 @@ def publishing(node: SyncNode, channel: str) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.slow
 @net
 @needs_unix("pseudo-terminals")
 def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path: Path) -> None:

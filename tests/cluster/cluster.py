@@ -18,7 +18,6 @@ import json
 import os
 import re
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -28,6 +27,7 @@ from types import TracebackType
 from typing import IO, Any, Final, Self
 
 from crdtpubsub.cli.demo.proxy import Network, Proxy
+from tests.support.forking import python
 from tests.support.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -163,8 +163,7 @@ class Process:
         given = {**await self.address(), "name": self.name, "seeds": list(seeds), **options}
         self._process = await asyncio.create_subprocess_exec(
             *self.wrapper,
-            sys.executable,
-            *self.flags,
+            *python(*self.flags),
             "-m",
             self.module,
             json.dumps(given),

@@ -86,6 +86,7 @@ async def numbers(reader, count=COUNT):
     return [(await message(reader)).data[0] for _ in range(count)]
 
 
+@pytest.mark.slow
 @async_test
 async def test_gathered_calls_of_all_kinds_wait_while_the_peer_makes_progress():
     async with pair(2_000_000, publish_stall_s=1, publish_wait_max_s=0.1) as (_, here, _, reader):
@@ -356,6 +357,7 @@ async def starting_beside(worker):
             silent.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("confirmed", [False, True])
 @async_test
 async def test_first_calls_keep_their_order_while_a_seed_is_silent(confirmed):
@@ -373,6 +375,7 @@ async def test_first_calls_keep_their_order_while_a_seed_is_silent(confirmed):
         await asyncio.wait(calls)
 
 
+@pytest.mark.slow
 @async_test
 async def test_closing_a_scope_sends_its_first_jobs():
     async with (

@@ -13,7 +13,7 @@ from tests.support.nodes import WAIT_S
 from tests.support.releases import ROOT
 from tests.support.systems import needs_linux
 
-pytestmark = [pytest.mark.net, needs_linux("memory that a fork wipes")]
+pytestmark = [pytest.mark.net, needs_linux("memory that a fork wipes"), pytest.mark.slow]
 
 PROGRAM: Final = """
 import ctypes, os, signal, sys, threading

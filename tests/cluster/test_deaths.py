@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,9 +17,10 @@ from crdtpubsub import SyncNode
 from tests.cluster.cluster import ROOT, WAIT_S, Cluster, equals
 from tests.cluster.test_open_files import start_with_few_files
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.internals import core_of
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
 WORKERS: Final = """
 import os, signal, sys
@@ -48,7 +48,7 @@ for worker in workers:
 def workers(**options: object) -> Iterator[Callable[[], int]]:
     """Provide a function that starts a worker in "room" within milliseconds and returns its pid."""
     process = subprocess.Popen(
-        [sys.executable, "-c", WORKERS, repr(options)],
+        [*python(), "-c", WORKERS, repr(options)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=ROOT,

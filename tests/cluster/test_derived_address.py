@@ -93,6 +93,7 @@ def test_address_is_that_of_the_route_to_the_first_seed_on_another_host() -> Non
     assert ran.stdout.split() == [f"tcp://{host}:7400" for host in hosts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_default_route", [True, False])
 def test_address_is_corrected_when_the_name_of_a_seed_resolves(has_default_route: bool) -> None:
     """The name of a headless Service has no address until a pod is listed."""
@@ -140,6 +141,7 @@ def test_loopback_seeds_give_a_loopback_address_and_a_warning() -> None:
     assert "all seeds are on this host, so this node advertises tcp://127.0.0.1:7401" in ran.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_earlier_release_dials_the_derived_address(
     release: str, tmp_path_factory: pytest.TempPathFactory

@@ -127,6 +127,7 @@ def stage(count: int, timeout: float, wait: str = "") -> Iterator[tuple[Script, 
         yield reads, floods
 
 
+@pytest.mark.slow
 def test_drain_after_a_flood_to_a_slow_reader_loses_nothing() -> None:
     """Bare ZeroMQ lost 27,000 of 40,000 when its socket was closed, whatever its linger."""
     with stage(PUBLISHED, 60) as (reads, floods):
@@ -143,6 +144,7 @@ def test_drain_after_a_flood_to_a_slow_reader_loses_nothing() -> None:
         assert seen["peers"] == []  # it said goodbye
 
 
+@pytest.mark.slow
 def test_drain_names_a_reader_that_died_and_what_it_lacks() -> None:
     with stage(1000, 60, wait="await asyncio.to_thread(sys.stdin.readline)") as (reads, floods):
         suspend(reads.pid)
@@ -182,6 +184,7 @@ with SyncNode(seeds=["{seed}"]) as node, node.subscribe("jobs", queue="workers")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [0, 5])
 @pytest.mark.parametrize(
     "prelude", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"]

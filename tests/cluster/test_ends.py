@@ -64,6 +64,7 @@ async def end(
         return process.wait(), complaints
 
 
+@pytest.mark.slow
 @async_test
 async def test_handled_sigterm_sends_a_goodbye() -> None:
     async with Cluster() as cluster:
@@ -72,6 +73,7 @@ async def test_handled_sigterm_sends_a_goodbye() -> None:
         assert await witness.ask("peers") == []  # a goodbye, not a death
 
 
+@pytest.mark.slow
 @async_test
 async def test_unhandled_sigterm_is_detected_as_a_failure() -> None:
     async with Cluster() as cluster:
@@ -81,6 +83,7 @@ async def test_unhandled_sigterm_is_detected_as_a_failure() -> None:
         assert (name, state) == ("leaver", "down")
 
 
+@pytest.mark.slow
 @async_test
 async def test_os_exit_is_detected_as_a_failure() -> None:
     async with Cluster() as cluster:
@@ -89,6 +92,7 @@ async def test_os_exit_is_detected_as_a_failure() -> None:
         assert await end(witness, number=signal.SIGTERM, handler=handler) == (3, "")
 
 
+@pytest.mark.slow
 @async_test
 async def test_exit_with_the_loop_in_a_daemon_thread_sends_a_goodbye() -> None:
     async with Cluster() as cluster:
@@ -148,6 +152,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_multiprocessing_by_every_method() -> None:
     """A forked child gets an error, and a spawned one has its own node."""
     with tempfile.TemporaryDirectory() as directory:

@@ -16,6 +16,7 @@ import pytest
 from crdtpubsub import SyncNode
 from tests.cluster.cluster import ROOT, WAIT_S, suspend
 from tests.cluster.test_lifecycle import script
+from tests.support.forking import python
 from tests.support.nodes import wait_until
 from tests.support.ports import free_port
 
@@ -50,6 +51,7 @@ SMALL: Final = [500] * 2000
 LONG: Final = [40_000, 3_000_000, 1, 200_000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["close", "exit", "fork", "forkserver"])
 @pytest.mark.parametrize("payloads", [SMALL, LONG], ids=["small", "long"])
 def test_messages_arrive_although_their_process_exits(how: str, payloads: list[int]) -> None:
@@ -60,7 +62,7 @@ def test_messages_arrive_although_their_process_exits(how: str, payloads: list[i
         with node.subscribe("room", max_pending=10_000, max_pending_bytes=2**30) as reader:
             done = subprocess.run(
                 [
-                    sys.executable,
+                    *python(),
                     "-W",
                     "ignore",
                     str(path),
@@ -118,6 +120,7 @@ with SyncNode("{bind}", name="hangs") as node, node.subscribe("room"):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_down", [False, True])
 def test_stopped_peer_delays_close_for_a_bounded_time(
     caplog: pytest.LogCaptureFixture, is_down: bool
@@ -191,7 +194,7 @@ def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> N
     path = tmp_path / "publisher.py"
     path.write_text(LATE_PUBLISHER)
     with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
-        command = [sys.executable, "-W", "ignore", str(path), node.endpoint, how]
+        command = [*python("-W", "ignore"), str(path), node.endpoint, how]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True)
         assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
 

@@ -135,6 +135,7 @@ def _address(node: Node) -> tuple[str, int]:
     return "127.0.0.1", int(node.endpoint.rpartition(":")[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRANGE)
 @async_test
 async def test_other_protocols_do_not_disturb_peers(name: str) -> None:
@@ -150,6 +151,7 @@ async def test_other_protocols_do_not_disturb_peers(name: str) -> None:
     await _under(attack)
 
 
+@pytest.mark.slow
 @async_test
 async def test_half_open_connections_do_not_disturb_peers() -> None:
     def attack(node: Node) -> None:
@@ -175,6 +177,7 @@ def _dealer(node: Node) -> Iterator[zmq.Socket[bytes]]:
         yield dealer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FLOODS)
 @async_test
 async def test_malformed_frames_are_counted_and_do_not_disturb_peers(name: str) -> None:
@@ -200,6 +203,7 @@ async def test_records_of_a_newer_version_are_skipped_and_counted() -> None:
             await until(lambda: node.stats().counters["records_unknown"] == 2)
 
 
+@pytest.mark.slow
 @async_test
 async def test_oversized_and_multipart_messages_do_not_disturb_peers() -> None:
     def attack(node: Node) -> None:
@@ -236,6 +240,7 @@ async def _corrupting(
     writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @async_test
 async def test_nodes_recover_from_flipped_bits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ from tests.cluster.cluster import (
 )
 from tests.support.coroutines import async_test
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
 IDLE_S: Final = 5.0
 

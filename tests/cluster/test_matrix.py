@@ -171,6 +171,7 @@ async def test_paused_receiver(network, hidden_s, config):
         await check(await recover(arena, sender, receiver), receiver, may_fail=NEED_A_VISIBLE_NODE)
 
 
+@pytest.mark.slow
 @OUTAGES
 @TRANSPORTS
 @async_test
@@ -186,6 +187,7 @@ async def test_paused_sender(network, hidden_s, config):
         await check(await recover(arena, sender, receiver), receiver)
 
 
+@pytest.mark.slow
 @NETWORKS
 @async_test
 async def test_resets(network):
@@ -202,6 +204,7 @@ async def test_resets(network):
         assert (await sender.ask("stats"))["publications_resent"]
 
 
+@pytest.mark.slow
 @NETWORKS
 @OUTAGES
 @async_test
@@ -217,6 +220,7 @@ async def test_partition(network, hidden_s, config):
             assert ["request", "unknown"] in calls["full stream"]
 
 
+@pytest.mark.slow
 @NETWORKS
 @async_test
 async def test_partition_beyond_resume_s(network):
@@ -238,6 +242,7 @@ async def test_partition_beyond_resume_s(network):
             assert not [(lane, call) for number, call in last if [lane, number] not in log]
 
 
+@pytest.mark.slow
 @TRANSPORTS
 @async_test
 async def test_fresh_process(network):
@@ -252,6 +257,7 @@ async def test_fresh_process(network):
         await check(calls, receiver, gaps=False)
 
 
+@pytest.mark.slow
 @TRANSPORTS
 @async_test
 async def test_concurrent_senders(network):
@@ -269,6 +275,7 @@ async def test_concurrent_senders(network):
         await check(await finish(sender), receiver, gaps=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["sender", "receiver"])
 @TRANSPORTS
 @async_test
@@ -295,6 +302,7 @@ async def test_drain(network, who):
             assert absent <= ({"refused"} if who == "receiver" else set())
 
 
+@pytest.mark.slow
 @EACH_BROKER
 @pytest.mark.parametrize("outage_s", [0, pytest.param(20, marks=pytest.mark.nightly)])
 @async_test

@@ -15,6 +15,7 @@ from tests.support.coroutines import async_test
 pytestmark = [
     pytest.mark.net,
     pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc and RLIMIT_AS"),
+    pytest.mark.slow,
 ]
 
 HOARD_S = 3.0

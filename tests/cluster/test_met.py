@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
 
 from crdtpubsub import ConfigError, SyncNode
 from tests.cluster.cluster import ROOT, WAIT_S, suspend
+from tests.support.forking import python
 
 pytestmark = pytest.mark.net
 
@@ -31,7 +31,7 @@ def subscribers() -> Iterator[dict[str, tuple[str, subprocess.Popen[str]]]]:
     for name in ("ann", "bob", "cat"):
         seeds = [endpoint for endpoint, _ in running.values()]
         process = subprocess.Popen(
-            [sys.executable, "-c", SUBSCRIBER, name, *seeds],
+            [*python(), "-c", SUBSCRIBER, name, *seeds],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -58,6 +58,7 @@ def test_met_returns_when_every_seed_has_refused() -> None:
             node.met(-1)
 
 
+@pytest.mark.slow
 def test_met_discovers_all_peers_through_one_seed(
     subscribers: dict[str, tuple[str, subprocess.Popen[str]]],
 ) -> None:
@@ -81,7 +82,7 @@ def test_met_timeout_names_a_hung_process(
     suspend(subscribers["cat"][1].pid)
     seed = subscribers["ann"][0]
     ran = subprocess.run(
-        [sys.executable, "-m", "crdtpubsub.cli", *command.split(), "--seed", seed],
+        [*python(), "-m", "crdtpubsub.cli", *command.split(), "--seed", seed],
         cwd=ROOT,
         check=False,
         capture_output=True,

@@ -148,6 +148,7 @@ with SyncNode(*sys.argv[1:], name="poor") as node:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bind", [(), ("tcp://127.0.0.1:*",)])
 def test_new_node_waits_until_the_other_process_has_free_files(
     bind: tuple[str, ...],
@@ -270,6 +271,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", [3, 6, 10])
 def test_start_without_free_files_raises_an_error(left: int) -> None:
     """libzmq would abort the process, or leave its context behind."""

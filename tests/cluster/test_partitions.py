@@ -26,6 +26,7 @@ FORGETFUL: Final[dict[str, Any]] = {
 
 
 # P13 of Erlang's pg
+@pytest.mark.slow
 @async_test
 async def test_changes_on_both_sides_merge_after_a_partition() -> None:
     async with Cluster() as cluster:
@@ -128,6 +129,7 @@ async def test_channel_deleted_on_one_side_and_joined_on_the_other() -> None:
         assert await a.ask("channels") == await b.ask("channels") == ["room"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_member_without_a_direct_link_is_listed_and_its_messages_are_held() -> None:
     async with Cluster() as cluster:

@@ -17,7 +17,7 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import message, until
 from tests.support.workers import worker
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
 SHARDED = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
 

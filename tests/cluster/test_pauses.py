@@ -14,7 +14,7 @@ from tests.cluster.cluster import Cluster, Refused, equals, until
 from tests.conftest import NIGHTLY, scaled
 from tests.support.coroutines import async_test
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
 
 @async_test

@@ -89,6 +89,7 @@ def test_imports():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["pass", "import crdtpubsub"])
 def test_pytest_neither_rewrites_the_package_nor_warns(before: str, tmp_path: Path) -> None:
     """pytest rewrites the packages that an installed wheel lists beside its plugin."""

@@ -96,6 +96,7 @@ async def test_cancelled_removal_still_takes_effect(then, caplog):
     assert warnings_in(caplog) == []
 
 
+@pytest.mark.slow
 @async_test
 async def test_removal_goes_ahead_with_a_warning_once_its_owner_is_hidden(caplog):
     async with cluster(config=QUICK) as (chat, owner, _):
@@ -127,6 +128,7 @@ async def test_removal_that_cannot_wait_goes_ahead():
         assert isinstance(await ann.get(timeout=WAIT_S), Exit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_witness", [False, True])
 @async_test
 async def test_node_that_ends_with_a_removal_warns_unless_another_has_it(has_witness, caplog):
@@ -141,6 +143,7 @@ async def test_node_that_ends_with_a_removal_warns_unless_another_has_it(has_wit
             assert owner.ask(STORY.format(1)) == ["exit"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(caplog):
     async with cluster(config={"suspicion_mult": 0.5, "suspicion_max_mult": 20}) as (
@@ -200,6 +203,7 @@ async def test_refusing_seed_or_broker_delays_no_removal_but_causes_a_warning(vi
     assert warnings_in(caplog) == ["removal_incomplete"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog):
     async with cluster(config=QUICK) as (chat, owner, _):
@@ -214,6 +218,7 @@ async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog)
     assert warnings_in(caplog) == ["removal_incomplete"]
 
 
+@pytest.mark.slow
 @networks("seeds", "redis")
 @async_test
 async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind, caplog):
@@ -230,6 +235,7 @@ async def test_new_node_warns_of_an_owner_that_was_hidden_before_it_started(kind
     assert "owner" in next(x for x in caplog.messages if "removal_incomplete" in x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_followed", [False, True])
 @async_test
 async def test_sharded_removal_names_a_hidden_owner_but_not_one_that_ended(
@@ -252,6 +258,7 @@ async def test_sharded_removal_names_a_hidden_owner_but_not_one_that_ended(
 USERS = "[x.id for x in chat.members('users')] if ann.get(timeout=20) else None"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sharded", [False, True])
 @async_test
 async def test_token_precedes_its_message_for_a_reader_that_was_hidden(sharded):
@@ -267,6 +274,7 @@ async def test_token_precedes_its_message_for_a_reader_that_was_hidden(sharded):
         assert reader.answer() == ["after"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sharded", [False, True])
 @async_test
 async def test_token_precedes_its_message_from_a_new_node(sharded):
@@ -280,6 +288,7 @@ async def test_token_precedes_its_message_from_a_new_node(sharded):
             assert await asyncio.to_thread(reader.answer) == ["after"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_publisher_holds_its_message_for_a_silent_reader_instead_of_waiting():
     async with cluster(sharded=True) as (chat, reader, _):

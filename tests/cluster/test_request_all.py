@@ -16,7 +16,7 @@ from tests.cluster.test_upgrade import Worker
 from tests.support.ports import free_port
 from tests.support.releases import RELEASES_0_1, unpack_release
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]
 
 MEMBERS: Final = """
 import json, os, signal, sys, threading

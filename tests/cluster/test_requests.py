@@ -46,6 +46,7 @@ async def test_request_ends_when_its_process_is_killed() -> None:
             await asking
 
 
+@pytest.mark.slow
 @async_test
 async def test_an_address_in_a_payload_is_answered() -> None:
     """Another process sends to an address that it got in a message."""
@@ -62,6 +63,7 @@ async def test_an_address_in_a_payload_is_answered() -> None:
         await equals(inbox, ["called back by bob", "called back by cid"])
 
 
+@pytest.mark.slow
 @async_test
 async def test_client_of_another_process_can_be_invited() -> None:
     async with Cluster() as cluster:

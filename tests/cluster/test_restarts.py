@@ -13,6 +13,7 @@ from tests.support.coroutines import async_test
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
 
 
+@pytest.mark.slow
 @async_test
 async def test_restart_at_the_same_address() -> None:
     async with Cluster() as cluster:
@@ -44,6 +45,7 @@ async def test_restart_at_the_same_address() -> None:
 
 
 # T05 of Phoenix.Tracker
+@pytest.mark.slow
 @async_test
 async def test_pause_resume_kill_and_restart() -> None:
     async with Cluster() as cluster:

@@ -13,7 +13,7 @@ from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, until
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 
 @networks("seeds", "nats")

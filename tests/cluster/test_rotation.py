@@ -13,7 +13,7 @@ from tests.cluster.cluster import WAIT_S, Cluster, Process, until
 from tests.conftest import NIGHTLY
 from tests.support.coroutines import async_test
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]
 
 OLD: Final = "the old secret of this cluster"
 NEW: Final = "the new secret of this cluster"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import json
 import subprocess
-import sys
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,8 +13,9 @@ from typing import Any, Final
 import pytest
 
 from crdtpubsub import Change, Snapshot, SyncNode
+from tests.support.forking import python
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(120), pytest.mark.slow]
 
 CHANNELS: Final = 10
 CLIENTS: Final = 10_000
@@ -40,7 +40,7 @@ with SyncNode(seeds=[endpoint], name="many") as node:
 def crowd(endpoint: str, channels: int, clients: int) -> Iterator[subprocess.Popen[str]]:
     """Start a process with `clients` clients in each of `channels` channels."""
     process = subprocess.Popen(
-        [sys.executable, "-c", MANY, json.dumps([endpoint, channels, clients])],
+        [*python(), "-c", MANY, json.dumps([endpoint, channels, clients])],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

@@ -12,7 +12,7 @@ from tests.cluster.cluster import Cluster, Process, until
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 MBIT_BYTES_PER_S = 125_000
 KIB = 1024

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,6 +15,7 @@ import pytest
 from crdtpubsub.runtime.io.isolation import SPARE_SEED_PATIENCE_S
 from tests.cluster.cluster import ROOT
 from tests.conftest import NIGHTLY
+from tests.support.forking import python
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.systems import needs_unix
@@ -46,7 +46,7 @@ def start(stderr: Path) -> Iterator[Start]:
     def run(*arguments: str, **settings: str) -> subprocess.Popen[str]:
         variables = {f"CRDTPUBSUB_{name.upper()}": text for name, text in settings.items()}
         process = subprocess.Popen(
-            [sys.executable, *arguments], cwd=ROOT, env=os.environ | variables, text=True,
+            [*python(), *arguments], cwd=ROOT, env=os.environ | variables, text=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file,
         )  # fmt: skip
         stack.enter_context(process)
@@ -73,6 +73,7 @@ def stop(*services: subprocess.Popen[str]) -> None:
     assert [service.wait(6 * WAIT_S) for service in services] == [0] * len(services)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "ending"),
     [
@@ -116,6 +117,7 @@ def test_healthy_cluster_is_silent(layout: str, ending: str, start: Start, stder
     assert stderr.read_text() == ""
 
 
+@pytest.mark.slow
 def test_rotation_of_the_secret_is_silent(start: Start, stderr: Path, tmp_path: Path) -> None:
     binds = [f"tcp://127.0.0.1:{free_port()}" for _ in range(2)]
 
@@ -168,6 +170,7 @@ async def app(scope, receive, send):
 """
 
 
+@pytest.mark.slow
 @needs_unix("gunicorn")
 @pytest.mark.parametrize(
     "server",
@@ -192,6 +195,7 @@ def test_warning_shows_once_under_django_in_a_server(
     assert stderr.read_text().count("lost 2 message(s)") == 1
 
 
+@pytest.mark.slow
 def test_command_reports_in_its_own_words(start: Start, stderr: Path) -> None:
     seed = f"tcp://127.0.0.1:{free_port()}"
     started(start("-m", "tests.cluster.service", "close", bind=seed, secret=OLD, name="web"))

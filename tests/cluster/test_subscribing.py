@@ -76,6 +76,7 @@ async def test_first_message_arrives_on_a_new_node_in_a_new_scope(kind, sharded)
         await asyncio.gather(*map(user, range(4)))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("commit", [*RELEASES, None])
 def test_first_message_of_any_release_reaches_a_blocking_subscriber(commit, tmp_path_factory):

@@ -81,6 +81,7 @@ async def test_sharded_node_waits_until_a_full_node_knows_its_removal(wait: str)
         assert third.channels() == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["converged", "synced"])
 @pytest.mark.parametrize("full", ["caller", "none"])
 @async_test
@@ -101,6 +102,7 @@ async def test_caller_waits_until_a_follower_knows_its_removal(full: str, wait: 
         assert third.count("room") == 0
 
 
+@pytest.mark.slow
 @async_test
 async def test_join_of_a_remote_client_waits_for_a_full_node() -> None:
     network = OneBrokenLink()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 
 import pytest
 
 from crdtpubsub import Address, Message, Node
 from tests.cluster.cluster import ROOT
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.nodes import WAIT_S
 
 pytestmark = pytest.mark.net
@@ -43,7 +43,7 @@ async def test_traceparent_crosses_processes_with_every_call() -> None:
         await ann.join("room")
         assert Address.parse(str(ann.address)) == ann.address
         child = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", PUBLISHER, node.endpoint, str(ann.address),
+            *python(), "-c", PUBLISHER, node.endpoint, str(ann.address),
             cwd=ROOT, stdin=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:

@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from crdtpubsub import ClosedError, Member, Message, NoMembersError, UnreachableError
 from tests.cluster.child import Child, main
-from tests.support.nodes import until
 
 TIMEOUT_S = 40
 GAP = "gap"
@@ -113,7 +112,8 @@ class Traffic(Child):
             *[asyncio.to_thread(asyncio.run, lane(f"thread {n}")) for n in range(threads)],
         )
         self.streams.append(senders)
-        await until(lambda: self.node.stats().counters["waited_in_line"])
+        while not self.node.stats().counters["waited_in_line"]:  # noqa: ASYNC110 (no event for it)
+            await asyncio.sleep(0.002)
 
     async def stream(self, to):
         """Start calls of all kinds without awaiting the earlier ones, until `finish`."""

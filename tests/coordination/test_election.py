@@ -143,6 +143,7 @@ async def await_cancelled_task() -> None:
     await task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "error"), [(time_out, TimeoutError), (await_cancelled_task, asyncio.CancelledError)]
 )
@@ -323,6 +324,7 @@ async def test_end_of_the_node_or_scope_ends_the_election(how: str) -> None:
             await Election(scope, "cron").__aenter__()
 
 
+@pytest.mark.slow
 @async_test
 async def test_removed_leader_steps_down_and_joins_again(caplog: pytest.LogCaptureFixture) -> None:
     async with leading() as (node, election):
@@ -336,6 +338,7 @@ async def test_removed_leader_steps_down_and_joins_again(caplog: pytest.LogCaptu
     await running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("woken_by", ["result", "timeout"])
 @async_test
 async def test_job_does_not_resume_after_a_pause(

@@ -25,7 +25,7 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 WAIT_S: Final = 60.0
 QUICK: Final = Config(suspicion_max_mult=1.0)

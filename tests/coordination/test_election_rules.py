@@ -302,6 +302,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
     return load((package / "crdtpubsub/coordination/election_rules.py").read_text("utf-8"))
 
 
+@pytest.mark.slow
 def test_random_clusters_have_one_leader(released: ModuleType) -> None:
     terms = 0
     for seed in range(worlds := scaled(300) if NIGHTLY else 18):
@@ -475,6 +476,7 @@ FIRST_SEED: Final = {
 """Where to start looking for the rare ones. This only saves time."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
 def test_planted_bug_is_found(bug: str, released: ModuleType) -> None:
     right, wrong = PLANTED[bug]

@@ -220,6 +220,7 @@ async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them() -> No
         assert summary(await asking) == {"ann": "ann", "bob": "bob", "cid": "ClosedError"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("legacy", [False, True])
 @async_test
 async def test_members_beyond_the_limits_wait_for_their_turn(

@@ -94,6 +94,7 @@ def tmpfs(path: str, options: str) -> str:
     return f"mount -t tmpfs -o {options} tmpfs {path}"
 
 
+@pytest.mark.slow
 def test_containers_that_share_a_volume_need_no_other_setting(
     start: Callable[..., Container], tmp_path: Path
 ) -> None:
@@ -123,6 +124,7 @@ def test_containers_that_share_a_volume_need_no_other_setting(
     assert len([*volume.glob("*/*/*.sock")]) == 3, "the socket of the killed one is removed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tmp",
     ["mode=0777", "mode=2777", "mode=1777,ro", "mode=0755"],
@@ -145,6 +147,7 @@ def test_no_unsafe_directory_is_used(start: Callable[..., Container]) -> None:
     assert "/tmp, which cannot be used: other users may rename" in start("a", mounts).first_line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_earlier_release_is_met_in_tmp(
     start: Callable[..., Container], tmp_path_factory: pytest.TempPathFactory, release: str

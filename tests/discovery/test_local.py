@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import stat
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -27,6 +26,7 @@ from crdtpubsub.transport import ZmqTransport, is_endpoint
 from crdtpubsub.transport.ipc import PathLock
 from tests.cluster.cluster import ROOT, STRICT, WAIT_S, equals, until
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.internals import core_of
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90)]
@@ -90,8 +90,7 @@ async def workers() -> AsyncIterator[Start]:
 
     async def start(name: str, *, uid: int = 0, cluster: str = "default") -> Worker:
         process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *STRICT,
+            *python(*STRICT),
             *("-c", WORKER, name, str(uid), cluster),
             cwd="/",
             env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -151,6 +150,7 @@ async def test_concurrently_started_nodes_discover_each_other() -> None:
         print(f"eight processes were ready after {ready_s:.2f} s and had met after {met_s:.2f} s")
 
 
+@pytest.mark.slow
 @async_test
 async def test_nodes_of_another_cluster_are_not_discovered() -> None:
     async with workers() as start:
@@ -163,6 +163,7 @@ async def test_nodes_of_another_cluster_are_not_discovered() -> None:
         assert path_of(ours[2]).parent != path_of(ours[0]).parent
 
 
+@pytest.mark.slow
 @async_test
 async def test_nodes_of_another_user_are_not_discovered() -> None:
     if os.geteuid() != 0:

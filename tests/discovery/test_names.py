@@ -78,6 +78,7 @@ def test_node_is_found_at_the_new_address_of_its_name(scheme: str, table: Table)
     found()
 
 
+@pytest.mark.slow
 @async_test
 async def test_late_seed_is_discovered() -> None:
     seed = f"tcp://127.0.0.1:{free_port()}"
@@ -89,6 +90,7 @@ async def test_late_seed_is_discovered() -> None:
             await until(lambda: linked(early) == {"late"}, timeout=15)
 
 
+@pytest.mark.slow
 def test_a_resolver_that_hangs_stalls_no_link(monkeypatch: pytest.MonkeyPatch) -> None:
     hangs = threading.Event()
     asked = threading.Event()

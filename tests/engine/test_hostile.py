@@ -610,6 +610,7 @@ def test_repeated_acknowledgements_are_limited_by_a_budget() -> None:
     assert len(sent_of_kind(node, msg.Answers)) == 1, "who asks again later is answered"
 
 
+@pytest.mark.slow
 def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     """An answer of fifteen bytes would otherwise trigger a whole digest each time."""
     node = engine()

@@ -60,6 +60,7 @@ def test_owner_has_the_highest_documented_score(members: set[Pair], key: object,
     assert Rendezvous(sorted(members)).owner(key_bytes(key), members) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(12) if NIGHTLY else 1))
 def test_shares_are_even_and_a_new_worker_moves_only_its_own(seed: int) -> None:
     *ten, new = workers(seed, 11)

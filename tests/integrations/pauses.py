@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from subprocess import PIPE
 from typing import Final
 
 from tests.cluster.cluster import ROOT, suspend
+from tests.support.forking import python
 
 PAUSE_S: Final = 1.5
 """Too short for the other nodes to declare the process down."""
@@ -34,7 +34,7 @@ async def run_during_pause(pid: int, setup: str, story: str) -> None:
     """
     program = f"{setup}\ninput('ready\\n')\n{story}\nprint('done', flush=True)"
     script = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", program), cwd=ROOT, stdin=PIPE, stdout=PIPE
+        *python(), "-c", program, cwd=ROOT, stdin=PIPE, stdout=PIPE
     )
     assert script.stdin is not None
     assert script.stdout is not None

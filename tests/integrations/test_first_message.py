@@ -15,7 +15,7 @@ from benchmarks.first_message import SCRIPTS  # noqa: E402
 from tests.cluster.cluster import ROOT  # noqa: E402
 from tests.conftest import scaled  # noqa: E402
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

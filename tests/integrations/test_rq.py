@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from crdtpubsub.api.node import other_shared_nodes, shared_nodes
 from crdtpubsub.runtime import lifecycle
 from tests.integrations.receivers import RECEIVERS, SENDERS
 from tests.support.brokers import Broker
+from tests.support.forking import python
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
@@ -67,7 +67,7 @@ def del_channel(_):
 def worker(broker: Broker, directory: Path, jobs: str):
     """Start a worker that has imported `jobs`; yield a function that runs one of them."""
     (directory / "jobs.py").write_text(jobs)
-    command = [sys.executable, "-c", f"import jobs{WORKER}", broker.url]
+    command = [*python(imports="redis"), "-c", f"import jobs{WORKER}", broker.url]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     log = directory / "log"
     with (
@@ -86,6 +86,7 @@ def worker(broker: Broker, directory: Path, jobs: str):
             process.kill()  # its own shutdown can wait a minute for its connection to Redis
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["mesh", "broker"])
 @pytest.mark.parametrize("kind", RECEIVERS)
 def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch) -> None:
@@ -124,6 +125,7 @@ def test_removals_of_short_jobs_take_effect(tmp_path) -> None:
             assert client.get(timeout=WAIT_S) == Exit("room", "removed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["django", "socketio"])
 def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog) -> None:
     with RECEIVERS[kind]() as receive, other_shared_nodes():
@@ -160,6 +162,7 @@ def job_warnings(caplog) -> list[str]:
     return [record.getMessage() for record in caplog.records if "RQ job" in record.getMessage()]
 
 
+@pytest.mark.slow
 def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, caplog) -> None:
     with (
         SyncNode(name="stalled") as stalled,
@@ -185,6 +188,7 @@ def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, capl
         assert late.client.pending == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["broker", "seeds"])
 def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog) -> None:
     port = free_port()

@@ -117,6 +117,7 @@ def uwsgi(directory: Path, setup: str, *options: str):
         process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RECEIVERS)
 def test_workers_send_after_the_master_did(kind: str, tmp_path: Path) -> None:
     setup = f"{SENDERS[kind]}\nsend(0)"
@@ -157,6 +158,7 @@ uwsgi.post_fork_hook = started
         assert events.get(timeout=WAIT_S).data == "worker"
 
 
+@pytest.mark.slow
 def test_busy_node_of_the_master_does_not_hang_new_workers(tmp_path: Path) -> None:
     setup = """
 from functools import partial
@@ -200,6 +202,7 @@ threading.Thread(target=finish, args=[time.monotonic() + 0.1]).start()
         assert server.call("None") == "done"
 
 
+@pytest.mark.slow
 def test_master_can_fork_after_its_interpreter_has_ended(tmp_path: Path) -> None:
     options = "--master", "-T", "--exec-as-user-atexit=touch ended"
     with uwsgi(tmp_path, "SyncNode.shared()", *options) as server:

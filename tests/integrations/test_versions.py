@@ -27,6 +27,7 @@ TOOLS: Final = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "package", "older"),
     [

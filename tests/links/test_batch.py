@@ -16,6 +16,7 @@ from tests.links.pair import MIB, Publisher
 from tests.support.strategies import rows
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sets(st.integers(0, 2)), rows), max_size=10))
 def test_splitting_by_link_keeps_the_order_of_each_node(items):
     publisher = Publisher(Config())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,6 +30,7 @@ def fill(box: Outbox, size: int = 100_000) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_slow_peers_share_a_budget_and_a_healthy_one_finds_room() -> None:
     """With 16 MiB each, a hundred peers that stopped reading would hold 1.6 GB."""
     budget = Budget(64 * MIB)

@@ -34,6 +34,7 @@ def wait_for_room(publisher: Publisher, reader: Peer) -> None:
                 reader.acknowledge()
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(100) if NIGHTLY else 5)
 @given(
     st.lists(SIZES, min_size=2, max_size=3), st.sampled_from(["linked", "unlinked", "small budget"])

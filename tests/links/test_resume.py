@@ -80,6 +80,7 @@ def run_history(seed: int, *, lossy: bool) -> None:
     assert sender.links[peer.endpoint].outbox.in_flight_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lossy", [False, True])
 def test_publications_arrive_once_and_in_order_or_a_gap_is_signalled(lossy: bool) -> None:
     for seed in range(scaled(2500) if NIGHTLY else 100):

@@ -10,7 +10,6 @@ import ast
 import os
 import re
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from functools import cache
@@ -19,6 +18,7 @@ from typing import Final
 
 import pytest
 
+from tests.support.forking import python
 from tests.support.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -163,7 +163,7 @@ def test_python_blocks_run_and_print_what_the_page_shows(place: str) -> None:
         program = Path(directory, "block.py")
         program.write_text(block, "utf-8")
         ran = subprocess.run(
-            [sys.executable, "-W", "error", "-X", "dev", str(program)],
+            [*python("-X", "dev", "-W", "error"), str(program)],
             check=False,
             cwd=directory,
             env={**os.environ, "TMPDIR": directory, "XDG_RUNTIME_DIR": directory},

@@ -1,16 +1,22 @@
-"""The machinery of a test run: missing tools, parts and time limits."""
+"""The machinery of a test run: missing tools, seeds, selection and time limits."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from tests import __main__ as runner
+from tests.conftest import NIGHTLY
+from tests.support import tools
 from tests.support.systems import needs_unix
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -23,18 +29,52 @@ def test_program(): ...
 def test_package():
     pytest.importorskip("no_such_package")
 
-def test_right():
+@pytest.mark.parametrize("number", range(2))
+def test_right(number):
     pytest.skip("needs root")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "summary"),
-    [((), "3 skipped"), (("--require-tools",), "1 failed, 1 skipped, 1 error")],
+    [((), "4 skipped"), (("--require-tools",), "1 failed, 2 skipped, 1 error")],
     ids=["a contributor", "a machine that has all tools"],
 )
 def test_missing_tools(tmp_path: Path, options: tuple[str, ...], summary: str) -> None:
-    assert summary in run_pytest(tmp_path, TESTS, *options)
+    output = run_pytest(tmp_path, TESTS, *options)
+    assert summary in output
+    assert [line for line in output.splitlines() if "root" in line] == ["skipped 2: needs root"]
+
+
+@needs_unix("/usr/sbin")
+def test_programs_for_root_are_found_with_the_path_of_a_user(monkeypatch) -> None:
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")
+    tools.search_system_directories()
+    assert os.get_exec_path()[:2] == ["/usr/bin", "/bin"]
+    assert "/usr/sbin" in os.get_exec_path()
+
+
+@pytest.mark.skipif(NIGHTLY, reason="the nightly run draws new examples")
+def test_examples_do_not_depend_on_earlier_imports(monkeypatch) -> None:
+    def draw():
+        drawn = []
+
+        @settings(max_examples=200)
+        @given(st.integers())
+        def collect(number):
+            drawn.append(number)
+
+        collect()
+        return drawn
+
+    before = draw()
+    module = ModuleType("constants")
+    with tempfile.TemporaryDirectory() as directory:  # Hypothesis ignores paths with "test"
+        module.__file__ = str(Path(directory, "constants.py"))
+        Path(module.__file__).write_text(f"NUMBERS = {tuple(range(10**9, 10**9 + 1000))}")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        assert draw() == before
 
 
 def run_pytest(tmp_path: Path, source: str, *options: str) -> str:
@@ -66,6 +106,7 @@ def waiting(waited_s):
 """
 
 
+@pytest.mark.slow
 @needs_unix("SIGALRM")
 def test_time_limit_excludes_only_the_wait_for_a_cpu(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, STARVED)
@@ -83,7 +124,25 @@ def test_time_limit_excludes_only_the_wait_for_a_cpu(tmp_path: Path) -> None:
 def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch, capsys) -> None:
     monkeypatch.setenv("HYPOTHESIS_PROFILE", "ci")  # restores what `main` sets
     monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *given: int("--part=processes" in given))
+    monkeypatch.setattr(runner, "_pytest", lambda *words: int("--part=processes" in words))
     assert runner.main(["--nightly", *options]) == code
     printed = [line.partition(",")[0] for line in capsys.readouterr().out.splitlines()]
     assert printed == [f"part {line}" for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("options", "lints", "selection", "last_words"),
+    [
+        ([], True, ("-m", "not slow"), "-m tests --slow"),
+        (["--slow"], False, ("-m", "slow"), " s"),
+    ],
+)
+def test_quick_and_slow_runs_complement_each_other(
+    options, lints, selection, last_words, monkeypatch, capsys
+) -> None:
+    calls = []
+    monkeypatch.setattr(runner, "_run_linters", lambda **_: calls.append("linters") or [0])
+    monkeypatch.setattr(runner, "_pytest", lambda *words: calls.append(words) or 1)
+    assert runner.main(options) == 1
+    assert calls == (["linters", selection] if lints else [selection])
+    assert capsys.readouterr().out.splitlines()[-1].endswith(last_words)

@@ -31,6 +31,7 @@ def invalid_values(called: Called, name: str) -> list[str]:
     return [label for label in some if (name, label) not in SPARED]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", CLASSES)
 @async_test
 async def test_calls_with_one_invalid_argument_raise_proper_errors(cls: str) -> None:

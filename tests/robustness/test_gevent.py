@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.cluster import ROOT
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 PATCHED_FIRST = "from gevent import monkey; monkey.patch_all()\n"
 PATCHED_LATE = "import crdtpubsub\nfrom gevent import monkey; monkey.patch_all()\n"

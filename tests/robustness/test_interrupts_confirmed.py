@@ -153,6 +153,7 @@ def remote_stage(*, legacy: bool = False) -> Iterator[RemoteStage]:
         yield RemoteStage(here, there)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "what",
     [

@@ -94,6 +94,7 @@ def unsafe_lines(node: ast.AST, name: str = "", *, guarded: bool = False) -> Ite
             yield from unsafe_lines(child, name, guarded=guarded or child in inside)
 
 
+@pytest.mark.slow
 def test_no_loop_can_skip_a_handler() -> None:
     unsafe = [
         f"{path.relative_to(PACKAGE)}:{line}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import pytest
 from crdtpubsub import SyncNode, WouldBlockError
 from crdtpubsub.runtime.reports import logs
 from tests.cluster.cluster import ROOT
+from tests.support.forking import python
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import WAIT_S, wait_until
 
@@ -159,7 +159,7 @@ def test_close_returns_if_the_io_thread_waits_for_the_caller(
 
 def output_of(program: str, *arguments: str) -> list[str]:
     done = subprocess.run(
-        [sys.executable, "-c", program, *arguments],
+        [*python(), "-c", program, *arguments],
         cwd=ROOT, capture_output=True, text=True, timeout=3 * WAIT_S, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")
@@ -192,6 +192,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("process", ["main", "worker"])
 def test_exit_waits_for_the_last_records(process: str) -> None:
     assert output_of(SLOW_AT_THE_EXIT, process) == ["handled"]
@@ -230,6 +231,7 @@ with SyncNode(BIND) as node:
 """
 
 
+@pytest.mark.slow
 def test_fork_waits_for_a_handler_and_the_child_can_log() -> None:
     assert output_of(FORK_BESIDE_A_HANDLER) == ["free", "True"]
 
@@ -254,5 +256,6 @@ with SyncNode(BIND) as node:
 """
 
 
+@pytest.mark.slow
 def test_logger_class_of_the_application_makes_the_records() -> None:
     assert output_of(OWN_LOGGER_CLASS) == ["shop"]

@@ -134,6 +134,7 @@ async def stop_at_random(seed: int, times: int) -> None:
     await until(lambda: held()[1] <= threads)
 
 
+@pytest.mark.slow
 @async_test
 async def test_node_that_is_stopped_at_random_moments_leaves_nothing() -> None:
     await stop_at_random(1, STOPS)

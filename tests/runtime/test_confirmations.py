@@ -31,6 +31,7 @@ from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 pytestmark = pytest.mark.net
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("legacy", [False, True])
 @async_test
 async def test_only_an_earlier_release_limits_the_unanswered_messages(legacy: bool) -> None:

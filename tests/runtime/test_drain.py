@@ -134,6 +134,7 @@ async def test_drain_of_a_single_node_and_of_one_that_does_not_run(
         await drained.drain()  # in its own block: closing it once more is nothing
 
 
+@pytest.mark.slow
 @async_test
 async def test_close_ends_two_drains_with_an_error() -> None:
     async with nodes(2) as (node, other):

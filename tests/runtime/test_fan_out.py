@@ -153,6 +153,7 @@ async def test_interrupt_anywhere_loses_and_doubles_nothing() -> None:
         assert node.stats().counters["delivered"] == 4 * number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
 @async_test
 async def test_interrupt_with_full_queues_loses_only_counted_messages(

@@ -136,6 +136,7 @@ _prefixes: Final = count()
 ANN, ANN_THERE, LATER = membership(0), membership(1), ("read", 40)
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(40) if NIGHTLY else 10)
 @given(st.lists(STEPS, min_size=10, max_size=40), st.sampled_from([0, 20]))
 @example([ANN, LATER, ANN, LATER, ANN, ANN, LATER, LATER], 20)  # a return within an interval

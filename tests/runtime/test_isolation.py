@@ -49,6 +49,7 @@ def warnings_after(node: Node, caplog: pytest.LogCaptureFixture, *times_s: float
     return [x for x in lines if x.startswith(node.name) and "handshake_failed" not in x]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -141,6 +142,7 @@ async def test_peer_that_is_listed_but_cannot_be_reached(caplog) -> None:
         assert f"n1 at {far.endpoint}" in warning
 
 
+@pytest.mark.slow
 @async_test
 async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog) -> None:
     async with nodes(3) as (node, hangs, closes):

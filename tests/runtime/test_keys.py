@@ -27,6 +27,7 @@ pytestmark = pytest.mark.net
 BIND = "tcp://127.0.0.1:*"
 
 
+@pytest.mark.slow
 @async_test
 async def test_owner_without_a_link_keeps_its_keys_until_it_is_down() -> None:
     network = Network()

@@ -69,6 +69,7 @@ async def test_close_sends_goodbyes_and_then_waits_for_a_slow_peer() -> None:
             assert got == list(range(100))
 
 
+@pytest.mark.slow
 @async_test
 async def test_changes_made_before_close_reach_a_slow_peer() -> None:
     async with nodes(2, config=PATIENT) as (node, slow):
@@ -87,6 +88,7 @@ async def test_changes_made_before_close_reach_a_slow_peer() -> None:
         assert slow.count("stays") == len(clients)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["alive", "suspect", "down"])
 def test_messages_that_a_hung_peer_did_not_take_are_reported(
     caplog: pytest.LogCaptureFixture, state: str

@@ -140,6 +140,7 @@ async def test_publisher_warns_of_refused_messages(caplog) -> None:
     assert "for n1 at tcp://127.0.0.1:" in caplog.text
 
 
+@pytest.mark.slow
 @async_test
 async def test_both_sides_warn_of_messages_that_an_outage_has_cost(caplog) -> None:
     async with nodes(2, config=PATIENT) as (a, b):

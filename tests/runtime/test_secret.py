@@ -72,6 +72,7 @@ def strings_of(root: object) -> set[str | bytes]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_nothing_of_a_secret_is_shown_or_kept(caplog: pytest.LogCaptureFixture) -> None:
     """In a repr, a log of any level, an error, a statistic; nor held once the keys are made."""

@@ -148,6 +148,7 @@ async def test_unlinked_owner_is_named_and_the_others_are_served(monkeypatch) ->
         assert (ann.channels, cid.channels) == ((), ("room",))
 
 
+@pytest.mark.slow
 @async_test
 async def test_peer_with_too_many_marks_syncs_and_recovers() -> None:
     async with nodes(2, config=Config(owner_members_max=3)) as (a, b):

@@ -16,7 +16,7 @@ from crdtpubsub.engine.replication.replication import Replication
 from tests.conftest import scaled
 from tests.stateful.machine import KINDS, RULES, Machine
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 
 def explore(kind: str, examples: int, steps: int, fixed_seed: int | None = None) -> Counter[str]:

@@ -6,6 +6,7 @@ pass by skipping. `.ci/run` installs them, and asks for it.
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -19,6 +20,7 @@ MISSING: Final = ("is not installed", "could not import")  # ours, and that of `
 """How the reason of a skip names a tool that is missing."""
 
 PACKAGES: Final = {
+    "curl": "apt-get install curl",
     "faketime": "apt-get install faketime",
     "ip": "apt-get install iproute2",
     "nats-server": "apt-get install nats-server",
@@ -32,6 +34,13 @@ PACKAGES: Final = {
     "uwsgi_python3": "apt-get install uwsgi-plugin-python3",
     "wine": "apt-get install wine wine64",
 }
+
+
+def search_system_directories() -> None:
+    """Append to PATH where Debian installs `nats-server` and `nft`. Only root's PATH has these."""
+    searched = os.get_exec_path()
+    more = [x for x in ("/usr/local/sbin", "/usr/sbin") if x not in searched and Path(x).is_dir()]
+    os.environ["PATH"] = os.pathsep.join([*searched, *more])
 
 
 def missing(*tools: str) -> str | None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from tests.support.forking import python
 from tests.support.releases import ROOT
 
 STUCK: Final = """
@@ -33,7 +33,7 @@ def worker(
     """Save and start a program, wait until it prints `ready`, and kill it at the end."""
     script.write_text(program)
     with subprocess.Popen(
-        [sys.executable, str(script), *arguments],
+        [*python(), str(script), *arguments],
         env={**os.environ, "PYTHONPATH": str(package)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -145,6 +145,7 @@ def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected(
     """) == ["True", "False"]
 
 
+@pytest.mark.slow
 def test_forked_child_closes_the_selector_before_its_descriptor_is_reused() -> None:
     assert on_macos("""
         with SyncNode() as node:
@@ -153,6 +154,7 @@ def test_forked_child_closes_the_selector_before_its_descriptor_is_reused() -> N
     """) == ["True"]
 
 
+@pytest.mark.slow
 def test_paths_and_abstract_names_that_macos_lacks_are_explained() -> None:
     long, abstract, directory = on_macos("""
         Node("ipc:///" + "x" * 102)

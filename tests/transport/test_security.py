@@ -216,6 +216,7 @@ def test_tampered_frame_is_rejected(make: Make) -> None:
     forger.close()
 
 
+@pytest.mark.slow
 def test_nodes_recover_from_a_changed_frame() -> None:
     there = f"tcp://127.0.0.1:{free_port()}"
     forger = Forger(there)
@@ -385,6 +386,7 @@ def test_removed_secret_is_rejected(make: Make) -> None:
     assert b.stats["frames_in"] == 0
 
 
+@pytest.mark.slow
 def test_failed_handshake_is_retried_with_back_off(make: Make) -> None:
     a, b = make(OLD, OTHER), make(NEW)
     there = b.bind(ANY)
@@ -487,6 +489,7 @@ STRANGERS = [
 Stranger = Callable[[str, Callable[[zmq.Socket[bytes]], None]], bool]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", STRANGERS, ids=lambda prepare: prepare.__name__)
 def test_stranger_without_the_secret_is_refused(
     prepare: Callable[[zmq.Socket[bytes]], None], make: Make, stranger: Stranger
@@ -583,6 +586,7 @@ class Mistaken:
         return self._inner.admit(request)
 
 
+@pytest.mark.slow
 def test_handshake_handler_fails_closed_on_an_error(make: Make) -> None:
     inner = security_of([NEW])
     assert inner is not None
@@ -597,6 +601,7 @@ def test_handshake_handler_fails_closed_on_an_error(make: Make) -> None:
     until(a, Connected(there))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_dead_handshake_handler_fails_closed(make: Make) -> None:
     inner = security_of([NEW])

@@ -329,6 +329,7 @@ def test_peer_that_restarts_at_its_port_is_connected_again(make: Make) -> None:
         assert b.stats["frames_in"] == 1
 
 
+@pytest.mark.slow
 def test_sigkill_is_noticed_and_refused_at_once(make: Make) -> None:
     def kill() -> float:
         a = make()
@@ -663,6 +664,7 @@ transport.close()
 """
 
 
+@pytest.mark.slow
 def test_peer_that_disconnects_in_the_handshake_harms_no_process() -> None:
     """libzmq aborts if an answer for the broken handshake arrives while it begins the next one."""
     with socket.create_server(("127.0.0.1", 0)) as dying:

@@ -225,6 +225,7 @@ def refused(data: bytes) -> bool:
 # ---------------------------------------------------------------- what is said is heard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", get_args(Message))
 def test_every_message_comes_back(kind: type[Message]) -> None:
     @given(messages_by_kind[kind])
@@ -235,6 +236,7 @@ def test_every_message_comes_back(kind: type[Message]) -> None:
     check()
 
 
+@pytest.mark.slow
 @given(frames)
 def test_every_frame_comes_back(frame_: Frame) -> None:
     data = encode(frame_)
@@ -267,6 +269,7 @@ def test_frame_with_too_many_records_is_refused() -> None:
     assert refused(encode(Frame(HEADER, (Goodbye(),) * (RECORDS_MAX + 1))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK])
 def test_lists_longer_than_a_chunk(n: int) -> None:
     entries = {"c": {str(i): i + 1 for i in range(n)}}
@@ -284,6 +287,7 @@ def test_lists_longer_than_a_chunk(n: int) -> None:
         assert decode(encode(Frame(HEADER, (message,))), CLUSTER).messages == (message,)
 
 
+@pytest.mark.slow
 def test_small_names_in_a_large_delta_stay_within_the_budget() -> None:
     """Channels of one client each, by the thousand, in a frame that is guarded."""
     entries = {chr(0x4E00 + i): {"": i + 1} for i in range(20_000)}
@@ -463,6 +467,7 @@ def test_no_cut_frame_passes(message: Message) -> None:
     assert all(refused(data[:size]) for size in range(len(data)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda m: type(m).__name__)
 def test_every_flipped_bit(message: Message) -> None:
     """Some flips say something else, well formed; those must be sayable by an encoder."""

@@ -207,6 +207,7 @@ def test_hostile_payloads(data: bytes) -> None:
     assert peak < 160 * 2**20
 
 
+@pytest.mark.slow
 @given(st.lists(plain_data, min_size=1, max_size=40))
 def test_many_are_unpacked_as_each_is(data: list[object]) -> None:
     assert unpack_many([pack(each) for each in data]) == data

@@ -40,6 +40,7 @@ pytestmark = [
         not PHOENIX.exists(),
         reason="phoenix is not installed: npm install --no-save --prefix examples/chat phoenix",
     ),
+    pytest.mark.slow,
 ]
 
 WAIT_S: Final = 60.0

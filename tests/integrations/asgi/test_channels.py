@@ -484,6 +484,7 @@ async def test_each_limit_harms_only_its_browser() -> None:
         assert await ann.push("phoenix", "heartbeat") == ("ok", {})
 
 
+@pytest.mark.slow
 @async_test
 async def test_a_silent_connection_is_closed() -> None:
     async with workers(1, idle_s=4.0) as (here,), here.browser("Ann") as ann:
@@ -508,6 +509,7 @@ async def test_a_sender_that_waits_for_each_reply_is_slowed_and_loses_nothing() 
         assert asyncio.get_running_loop().time() - began_at > 0.4
 
 
+@pytest.mark.slow
 @async_test
 async def test_a_burst_reaches_every_browser_that_reads() -> None:
     async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:

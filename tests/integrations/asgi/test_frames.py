@@ -28,6 +28,7 @@ def text_of(frame: frames.Outgoing) -> Any:
     return frame.event["text"]
 
 
+@pytest.mark.slow
 @given(st.dictionaries(text, plain), text, text)
 def test_what_a_browser_sends_arrives_unchanged(payload: Any, topic: str, event: str) -> None:
     for ascii_only in (True, False):

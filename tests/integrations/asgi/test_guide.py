@@ -225,6 +225,7 @@ async def test_messages_published_just_before_sigterm_arrive(here: Path, app: st
         assert numbers == [*range(80)]
 
 
+@pytest.mark.slow
 def test_the_test_of_the_fastapi_page_passes(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
     monkeypatch.setenv("DATABASE", ":memory:")
@@ -235,6 +236,7 @@ def test_the_test_of_the_fastapi_page_passes(here: Path, monkeypatch: pytest.Mon
     assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
+@pytest.mark.slow
 @async_test
 async def test_the_application_for_django(here: Path) -> None:
     pytest.importorskip("django", reason="django is not installed: pip install -e '.[dev]'")
@@ -255,6 +257,7 @@ async def test_the_application_for_django(here: Path) -> None:
             assert await ann.event("message") == {"text": "Your order has left."}
 
 
+@pytest.mark.slow
 @async_test
 async def test_the_application_for_quart(here: Path) -> None:
     quart = pytest.importorskip("quart", reason="quart is not installed: pip install -e '.[dev]'")

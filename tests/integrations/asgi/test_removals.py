@@ -267,6 +267,7 @@ async def story():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @suspends
 @async_test

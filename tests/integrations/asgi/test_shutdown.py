@@ -36,6 +36,7 @@ SERVERS: Final = {
 DAILY: Final = {("uvicorn", "wrapped"), ("daphne", "mounted")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "app"),
     [

@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import socket
-import sys
 import tempfile
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -16,6 +15,7 @@ from typing import Final
 
 from crdtpubsub.testing import private_cluster
 from tests.cluster.cluster import ROOT
+from tests.support.forking import python
 from tests.support.nodes import serving, until
 from tests.support.ports import free_port
 
@@ -67,7 +67,8 @@ async def workers(
             for _ in range(count):
                 port = free_port()
                 process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-m"),
+                    *python(imports="uvicorn.main websockets.server"),
+                    "-m",
                     *(part.replace("{port}", str(port)) for part in command),
                     cwd=cwd,
                     env={**os.environ, "PYTHONPATH": str(ROOT)},

@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -19,9 +18,12 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidMessage
 
 from tests.cluster.cluster import ROOT, STRICT, without_losses, without_slowness
+from tests.support.forking import python
 from tests.support.systems import WINDOWS
 
 WAIT_S: Final = 60.0
+DJANGO: Final = "django.core.asgi django.core.management uvicorn.main websockets.server"
+"""What most of these processes import. The fork server does that for them."""
 
 
 @asynccontextmanager
@@ -36,7 +38,8 @@ async def running(
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process of the project; a `quiet` one has nothing to complain about."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, *(STRICT if strict else ()), *command),
+        *python(*(STRICT if strict else ()), imports=DJANGO),
+        *command,
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT), **environ},
         stdin=subprocess.DEVNULL,

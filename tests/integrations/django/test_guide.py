@@ -35,6 +35,7 @@ def without_settings(**variables: str) -> dict[str, str]:
     return {**environ, **variables}
 
 
+@pytest.mark.slow
 def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
     name = "test_chat.py"
     (tmp_path / name).write_text(programs(PAGE)[name], "utf-8")
@@ -42,6 +43,7 @@ def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
     subprocess.run(command, cwd=tmp_path, env=without_settings(), check=True, timeout=60)
 
 
+@pytest.mark.slow
 @async_test
 async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> None:
     for name, text in programs(PAGE).items():

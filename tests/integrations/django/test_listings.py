@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -19,11 +18,12 @@ from crdtpubsub import Node
 from crdtpubsub.django import ChannelLayer, channel_layer, forwarder, local
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
 from tests.integrations.django.helpers import HELLO, assert_queue_empty, got, server
-from tests.integrations.django.running import WAIT_S
+from tests.integrations.django.running import DJANGO, WAIT_S
 from tests.integrations.django.test_consumers import DAY_S, swept
 from tests.integrations.django.test_processes import SETUP
 from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.nodes import until
 from tests.support.releases import RELEASES, ROOT, unpack_release
 from tests.support.systems import suspends
@@ -64,7 +64,8 @@ async def remote(code: Path = ROOT) -> AsyncIterator[Any]:
     """Yield the layer of a process that imports crdtpubsub from that directory."""
     check = f"import crdtpubsub; assert crdtpubsub.__file__.startswith({str(code)!r})"
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", check + SETUP + CALLS),
+        *python(imports=DJANGO),
+        *("-c", check + SETUP + CALLS),
         cwd=code,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdin=PIPE,
@@ -185,6 +186,7 @@ async def test_channel_that_two_processes_added_gets_a_message_once() -> None:
     assert await assert_queue_empty(one, "page")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize(
     ("story", "expected"),
@@ -208,6 +210,7 @@ async def test_sender_reaches_the_pages_of_a_paused_server(story, expected, is_n
         assert await assert_queue_empty(worker, "page")
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_direct_member_stays_until_a_paused_sender_knows_that_it_has_retired() -> None:
@@ -228,6 +231,7 @@ async def test_direct_member_stays_until_a_paused_sender_knows_that_it_has_retir
         reading.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[1:])
 @async_test
 async def test_earlier_release_shares_a_group_in_both_directions(release, tmp_path_factory) -> None:

@@ -46,6 +46,7 @@ async def test_group_add_of_a_self_named_channel_waits_for_its_round():
         assert await other.group_channels(f"room{number}") == [f"page{number}"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypatch, caplog):
     owner, caller = server(0), server(1)

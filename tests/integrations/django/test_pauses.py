@@ -49,6 +49,7 @@ async def connect_s(layer: ChannelLayer) -> float:
     return time.monotonic() - began_at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @suspends
 @async_test
@@ -98,6 +99,7 @@ async_to_sync(layer.send)(consumer, {"type": "said", "text": ["end"]})
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @suspends
 @async_test
@@ -112,6 +114,7 @@ async def test_group_discard_keeps_its_place_among_the_messages(is_new: bool) ->
         assert await wait_until_empty(third, "room")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("send", ["none", "finished", "under way"])
 @suspends
 @async_test
@@ -146,6 +149,7 @@ async def begin(call: Coroutine[None, None, None]) -> asyncio.Task[None]:
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adder", [0, 1], ids=["same process", "other process"])
 @suspends
 @async_test
@@ -169,6 +173,7 @@ async def test_group_add_after_an_unfinished_group_discard_holds(adder: int) -> 
         assert len(await receive_until_text(ann, ["end"])) == 31
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_group_add_waits_for_the_paused_worker_of_its_consumer() -> None:
@@ -226,6 +231,7 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
     assert f"{consumer} may not have joined group other" in caplog.text
 
 
+@pytest.mark.slow
 @async_test
 async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_arrives(
     caplog, monkeypatch
@@ -257,6 +263,7 @@ async def test_group_add_warns_once_the_worker_of_its_consumer_is_hidden(caplog)
     assert f"{consumer} may not have joined group other" in caplog.text
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_group_discard_after_an_unfinished_group_add_holds() -> None:
@@ -276,6 +283,7 @@ async def test_group_discard_after_an_unfinished_group_add_holds() -> None:
         assert await wait_until_empty(third, "secret")
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
@@ -287,6 +295,7 @@ async def test_group_add_in_a_new_process_waits_for_a_paused_worker() -> None:
         assert await third.group_channels("other") == [consumer]
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_group_add_warns_if_the_pause_outlasts_its_wait(caplog, monkeypatch) -> None:
@@ -305,6 +314,7 @@ async_to_sync(layer.receive)("jobs")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["job", "consumer", "group"])
 @suspends
 @async_test

@@ -134,6 +134,7 @@ async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> Non
             assert numbers == [*range(len(numbers))]
 
 
+@pytest.mark.slow
 @needs_unix("fork")
 @async_test
 async def test_forked_workers_can_send() -> None:
@@ -214,6 +215,7 @@ async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) ->
                     await asyncio.wait([closed], timeout=1)
 
 
+@pytest.mark.slow
 @suspends
 @async_test
 async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() -> None:

@@ -53,6 +53,7 @@ def test_session_of_a_view_identifies_the_user(ann: Any) -> None:
     assert user_of(session) == nobody
 
 
+@pytest.mark.slow
 def test_channels_is_not_needed() -> None:
     program = "import sys, crdtpubsub.django; print('channels' in sys.modules)"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 import pytest
 
 from tests.cluster.cluster import ROOT
+from tests.support.forking import python
 
 for needed in ("socketio", "aiohttp", "uvicorn", "werkzeug", "gevent"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
@@ -34,8 +35,10 @@ class Worker:
 
     def __init__(self, kind: str, environ: dict[str, str]) -> None:
         self.kind = kind
+        # gevent has to patch the standard library before anything imports it.
+        start = [sys.executable] if kind == "gevent" else python(imports="socketio uvicorn")
         self.process = subprocess.Popen(
-            [sys.executable, "-m", *PROGRAMS[kind]],
+            [*start, "-m", *PROGRAMS[kind]],
             cwd=ROOT,
             env=environ,
             stdin=subprocess.DEVNULL,

@@ -143,6 +143,7 @@ sio.emit("end")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("method", ["close_room", "disconnect"])
 @suspends

@@ -101,6 +101,7 @@ async def test_paused_worker_drops_its_stale_price(tmp_path: Path) -> None:
         await shop.until_served("apple", "2")
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.parametrize(
     "others",
@@ -121,6 +122,7 @@ async def test_worker_that_was_cut_off_drops_its_stale_price(
         await shop.until_served("apple", "2")
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @async_test
 async def test_the_script_of_the_page_reaches_a_worker(

@@ -25,7 +25,7 @@ from tests.project.examples.browser import HIDE, browser  # noqa: E402
 from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromium, shows, worker_of  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 CLIENT: Final = ROOT / "examples/chat/node_modules/phoenix"

@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.cluster import ROOT, STRICT, without_losses
+from tests.support.forking import python
 from tests.support.nodes import wait_until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 CUSTOMERS = 20
 
@@ -25,7 +25,7 @@ class Fleet:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, *arguments: str) -> None:
-        name, command = arguments[-1], [sys.executable, *STRICT, "examples/fleet.py", *arguments]
+        name, command = arguments[-1], [*python(*STRICT), "examples/fleet.py", *arguments]
         path = self.directory / name
         with path.open("w") as out, path.with_suffix(".err").open("w") as err:
             self.processes[name] = subprocess.Popen(command, cwd=ROOT, stdout=out, stderr=err)

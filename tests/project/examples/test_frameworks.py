@@ -32,7 +32,7 @@ from websockets.exceptions import ConnectionClosed, ConnectionClosedOK  # noqa: 
 
 from tests.integrations.asgi.test_guide import ask, shared_by  # noqa: E402
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 PAGE: Final = "docs/guide/frameworks.md"
 WAIT_S: Final = 60.0

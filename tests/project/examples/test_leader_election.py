@@ -71,6 +71,7 @@ def status(port: int, path: str, data: bytes | None = None) -> int:
             return error.code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "retry_s"), [(1, 0.01), pytest.param(2, 3600, marks=pytest.mark.nightly)]
 )
@@ -146,6 +147,7 @@ async def test_successor_waits_for_the_thread(
     await assert_clean_hand_over(runpy.run_path(str(recipes / "reindex.py"))["reindex"], work, how)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", ["write_report", "send_digest"])
 @async_test
 async def test_successor_waits_for_the_jobs_of_the_scheduler(

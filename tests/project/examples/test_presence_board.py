@@ -8,7 +8,6 @@ import re
 import select
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,8 +16,9 @@ from typing import Final
 import pytest
 
 from tests.cluster.cluster import ROOT
+from tests.support.forking import python
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 WAIT_S: Final = 60.0
 STEERING: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -64,7 +64,7 @@ class Terminal:
 @contextmanager
 def board(name: str, *options: str, drawn: bool = False) -> Iterator[Terminal]:
     out, inner = pty.openpty() if drawn else os.pipe()
-    program = [sys.executable, "-W", "error", "examples/presence_board.py", "--name", name]
+    program = [*python("-W", "error"), "examples/presence_board.py", "--name", name]
     process = subprocess.Popen(
         [*program, *options],
         cwd=ROOT,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
-import sys
 from hashlib import sha256
 from pathlib import Path
 
@@ -14,11 +13,13 @@ import pytest
 from crdtpubsub import Node, NoMembersError, SyncNode
 from tests.project.test_docs import save_programs, several_hosts
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.nodes import until
 
 WAIT_S = 60.0
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @async_test
 async def test_service_finishes_open_requests_after_sigterm(
@@ -30,7 +31,8 @@ async def test_service_finishes_open_requests_after_sigterm(
     os.mkfifo(slow)  # the first job lasts until the test writes to it
     quick.write_bytes(b"quick")
     service = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-W", "error", "service.py"),
+        *python("-W", "error"),
+        "service.py",
         cwd=tmp_path,
         stdout=subprocess.PIPE,
     )
@@ -58,11 +60,12 @@ async def test_service_finishes_open_requests_after_sigterm(
             await service.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_blocking_service_publishes_every_result_after_sigterm(tmp_path, monkeypatch):
     save_programs("docs/deployment.md", tmp_path)
     several_hosts(monkeypatch)
-    command = [sys.executable, "-W", "error", "blocking_service.py"]
+    command = [*python("-W", "error"), "blocking_service.py"]
     with subprocess.Popen(command, cwd=tmp_path) as service, SyncNode.from_env() as node:
         try:
             with node.subscribe("results") as results:

@@ -23,7 +23,7 @@ from tests.project.examples.page import MARKUP, check_page, log_in, needs_chromi
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 COMMAND = ("examples.socketio_chat", "--workers", "3", "--port", "{port}")
 SERVER = (

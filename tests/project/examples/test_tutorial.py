@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 from threading import Event, Thread
@@ -12,8 +11,9 @@ from typing import Final
 import pytest
 
 from tests.project.test_docs import save_programs, several_hosts
+from tests.support.forking import python
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 PAGE: Final = "docs/tutorial.md"
 CLI: Final = ("-m", "crdtpubsub.cli")
@@ -22,7 +22,7 @@ CLI: Final = ("-m", "crdtpubsub.cli")
 def start(stack: ExitStack, directory: Path, *command: str) -> subprocess.Popen[str]:
     process = stack.enter_context(
         subprocess.Popen(
-            [sys.executable, "-u", *command],
+            [*python("-u"), *command],
             cwd=directory,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,10 +11,11 @@ from contextlib import contextmanager
 import pytest
 
 from tests.cluster.cluster import ROOT, STRICT, without_losses, without_slowness
+from tests.support.forking import python
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.slow]
 
-COMMAND = [sys.executable, *STRICT, "examples/work_queue.py"]
+COMMAND = [*python(*STRICT), "examples/work_queue.py"]
 JOBS = [f"worker: job {n}" for n in range(20)]
 
 
