@@ -1,0 +1,145 @@
+"""The last release's own tests of the public API pass with today's code.
+
+The test files, docs and examples come from the release. The helpers of the tests are today's,
+because they adapt to the internals. `public_tests.py` removes the tests that use internals.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from tests.project.public_tests import keep_public_tests
+from tests.support.releases import RELEASES, ROOT, extract, unpack_release
+
+PASSED_MIN: Final = {
+    "tests/api": 520,
+    "tests/coordination": 33,
+    "tests/integrations": 15,
+    "tests/integrations/asgi": 60,
+    "tests/integrations/django": 45,
+    "tests/integrations/socketio": 10,
+    "tests/streams": 25,
+}
+"""About three quarters of the tests that pass in each directory, without its subdirectories."""
+
+CORRECTED: Final[dict[str, str]] = {}
+"""The tests that must fail, because a result was changed on purpose, and the reason for each.
+
+For example: `"tests/api/test_age.py::test_name[parameter]": "the age includes the send queue"`.
+"""
+
+PACKAGE_CHECK: Final = f"""
+import pathlib, crdtpubsub
+
+def test_package_is_the_current_one():
+    assert pathlib.Path(crdtpubsub.__file__).samefile({str(ROOT / "crdtpubsub/__init__.py")!r})
+"""
+
+
+def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Fill `place` with the release, but with today's package and helpers."""
+    extract(RELEASES[-1], place)
+    released = {path: path.read_bytes() for path in (place / directory).glob("test_*.py")}
+    for name in ("crdtpubsub", "tests"):
+        shutil.rmtree(place / name)
+    (place / "crdtpubsub").symlink_to(ROOT / "crdtpubsub")  # child processes import it from here
+    shutil.copy(ROOT / "pyproject.toml", place)
+    shutil.copytree(ROOT / "tests", place / "tests", ignore=shutil.ignore_patterns("__pycache__"))
+    (place / directory).mkdir(parents=True, exist_ok=True)
+    for path in [*(place / directory).glob("test_*.py")]:
+        path.unlink()
+    for path, source in released.items():
+        path.write_bytes(source)
+    keep_public_tests(place, directory, unpack_release(RELEASES[-1], tmp_path_factory))
+    (place / directory / "test_package.py").write_text(PACKAGE_CHECK, "utf-8")
+
+
+def run_tests(directory: str, place: Path) -> tuple[set[str], set[str]]:
+    """Run the files of a directory, without the nightly tests. Return those that pass and fail."""
+    outer = ("PYTEST_", "HYPOTHESIS_PROFILE", "CRDTPUBSUB_TEST_PERCENT")
+    env = {name: value for name, value in os.environ.items() if not name.startswith(outer)}
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--junitxml=results.xml"]
+    files = sorted((place / directory).glob("test_*.py"))
+    code = subprocess.run([*command, *files], cwd=place, env=env, check=False).returncode
+    assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
+    passed, failed = set(), set()
+    for case in ET.parse(place / "results.xml").iter("testcase"):
+        name = f"{case.get('classname').replace('.', '/')}.py::{case.get('name')}"
+        outcomes = {child.tag for child in case}
+        if outcomes & {"failure", "error"}:
+            failed.add(name)
+        elif "skipped" not in outcomes:
+            passed.add(name)
+    return passed, failed
+
+
+@pytest.mark.nightly
+@pytest.mark.net
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("directory", PASSED_MIN)
+def test_public_tests_of_the_last_release_pass(
+    directory: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    assemble(directory, tmp_path, tmp_path_factory)
+    passed, failed = run_tests(directory, tmp_path)
+    corrected = {x for x in CORRECTED if x.partition("::")[0].rpartition("/")[0] == directory}
+    assert not failed - corrected, "these tests of the last release fail"
+    assert not corrected - failed, "these entries of CORRECTED are stale"
+    assert f"{directory}/test_package.py::test_package_is_the_current_one" in passed
+    assert len(passed) >= PASSED_MIN[directory]
+
+
+EXAMPLE: Final = """
+from crdtpubsub import Node, RemovedSince, engine
+from crdtpubsub.streams import Streams, store
+from crdtpubsub.streams.store import Log
+from tests.helpers import gone, present
+from tests.support.internals import core_of
+from tests.test_other import private_helper, public_helper
+
+LIMIT = store.LIMIT
+def fixture(node): node._runtime
+def test_kept_public(): Node, Streams, present, public_helper, "crdtpubsub.streams"
+def test_kept_removed_public_name(): RemovedSince
+def test_kept_node(streams): streams._node.close()
+def test_package(): engine
+def test_class(): Log
+def test_constant(): LIMIT
+def test_fixture(fixture): pass
+@pytest.mark.usefixtures("fixture")
+def test_mark(): pass
+def test_adapter(): core_of
+def test_missing_helper(): gone
+def test_other_file(): private_helper
+def test_patch_by_path(): setattr("crdtpubsub.streams.store.LIMIT", 1)
+def test_patch_by_name(): setattr(Node, "_start", None)
+def test_program(): "import crdtpubsub.engine.core"
+"""
+
+
+def test_only_tests_of_the_public_api_are_kept(tmp_path: Path) -> None:
+    files = {
+        "crdtpubsub/engine/__init__.py": "",
+        "crdtpubsub/streams/__init__.py": "",
+        "crdtpubsub/streams/store.py": "",
+        "tests/helpers.py": "present = 1",
+        "tests/support/internals.py": "core_of = 1",
+        "tests/test_example.py": EXAMPLE,
+        "tests/test_other.py": "public_helper = 1\ndef private_helper(node): node._runtime",
+    }
+    for name, source in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    keep_public_tests(tmp_path, "tests", tmp_path)
+    lines = (tmp_path / "tests/test_example.py").read_text().splitlines()
+    kept = [line for line in lines if line.startswith("def ")]
+    assert [line.startswith("def test_kept") for line in kept] == [True] * 3, kept
+    assert "    public_node_of(streams).close()" in lines
