@@ -45,6 +45,7 @@ async def assert_understood_everything(process: Process) -> None:
     assert not counters.get("records_unknown"), process
 
 
+@pytest.mark.slow
 @async_test
 async def test_first_message_reaches_subscribers_on_all_releases(packages: dict[str, Path]) -> None:
     """Each node is the only seed once, so that the script finds the others through it."""

@@ -81,12 +81,14 @@ def slow_if(is_slow: bool) -> list[pytest.MarkDecorator]:
     return [pytest.mark.slow] if is_slow else []
 
 
-def both_directions(releases: tuple[str, ...]) -> pytest.MarkDecorator:
+def both_directions(
+    releases: tuple[str, ...], quick: tuple[str, ...] = (LATEST,)
+) -> pytest.MarkDecorator:
     pairs = [
         pytest.param(
             (kind, sender, receiver),
             id=f"{kind}-{sender}-to-{receiver}",
-            marks=slow_if(kind != "seeds"),
+            marks=slow_if(old not in quick or kind != "seeds"),
         )
         for kind, supported in SUPPORTED.items()
         for old in releases
@@ -108,7 +110,7 @@ def join(pair: Pair, *members: Remote, queue: str | None = None) -> None:
         assert process.ask(f"len(node.wait_for(channel, {count}, timeout=30))") == count
 
 
-@all_releases
+@both_directions(RELEASES, quick=RELEASES)
 def test_confirmed_and_plain_messages_keep_their_order(pair: Pair) -> None:
     sender, receiver = pair
     join(pair, receiver)
@@ -243,7 +245,7 @@ def seeds_among(*names: str) -> list[tuple[str, str | None]]:
 @pytest.mark.parametrize(
     ("kind", "seed", "sender", "receiver"),
     [
-        pytest.param(kind, seed, *names, marks=slow_if(old != LATEST or kind != "seeds"))
+        pytest.param(kind, seed, *names, marks=slow_if(old != LATEST or seed != LATEST))
         for old in RELEASES_WITH_BROKERS
         for kind, seed in seeds_among(old, "current")
         for names in ((old, "current"), ("current", old))

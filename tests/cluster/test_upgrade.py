@@ -130,6 +130,7 @@ def seeds(released: Path, workers: list[Worker]) -> list[str]:
     return [f"tcp://127.0.0.1:{port}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "back", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["upgrade", "downgrade"]
 )
@@ -360,6 +361,7 @@ def test_nodes_with_a_running_chat_become_sharded_one_by_one(
             assert worker.ask("unknown") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("upgraded", "commit"),
     [

@@ -41,7 +41,7 @@ def describe(name, value):
             if x.default is not x.empty:
                 yield f"{name} has a default for {x.name}"
 
-CREATED_BY_NODES = "Client", "Events", "Scope", "Subscription", "Watch"
+CREATED_BY_NODES = "Client", "Events", "Scope", "Subscription", "Watch", "Writer"
 PARTS = ".asgi .broadcaster .coordination .django .metrics .sim .socketio .streams .testing"
 facts = []
 for part in "", *PARTS.split():

@@ -25,20 +25,24 @@ NAMES: Final = sorted(crdtpubsub.__all__)
 
 
 @cache
-def documented_assignments() -> set[str]:
-    """Constants and type aliases with a string below them, which is how one documents those."""
-    documented: set[str] = set()
-    for path in PACKAGE.rglob("*.py"):
-        body = ast.parse(path.read_text("utf-8")).body
-        for statement, below in pairwise(body):
+def sources() -> list[str]:
+    return [path.read_text("utf-8") for path in PACKAGE.rglob("*.py")]
+
+
+def is_documented_assignment(name: str) -> bool:
+    """Constants and type aliases are documented by a string below them."""
+    for source in sources():
+        if f"\n{name}" not in source:  # parsing all files takes seconds
+            continue
+        for statement, below in pairwise(ast.parse(source).body):
             match statement, below:
                 case (
-                    ast.Assign(targets=[ast.Name(id=name)])
-                    | ast.AnnAssign(target=ast.Name(id=name)),
+                    ast.Assign(targets=[ast.Name(id=assigned)])
+                    | ast.AnnAssign(target=ast.Name(id=assigned)),
                     ast.Expr(value=ast.Constant(value=str())),
-                ):
-                    documented.add(name)
-    return documented
+                ) if assigned == name:
+                    return True
+    return False
 
 
 def undescribed(cls: type) -> set[str]:
@@ -65,7 +69,7 @@ def undocumented(name: str, value: object) -> Iterator[str]:
     """Which of `value` and its public attributes say nothing about themselves."""
     if not inspect.isclass(value):
         if not inspect.isroutine(value):
-            if name not in documented_assignments():
+            if not is_documented_assignment(name):
                 yield name
         elif not inspect.getdoc(value):
             yield name

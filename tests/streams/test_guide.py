@@ -75,6 +75,7 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         assert values(await get(two.port, "/jobs/8"), "data") == ["undecodable"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_worker_finishes_running_and_queued_jobs_at_sigterm(tmp_path: Path) -> None:
     save_programs("docs/guide/streams/fastapi.md", tmp_path)

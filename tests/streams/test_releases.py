@@ -81,6 +81,7 @@ async def test_streams_move_to_the_release_and_back(release):
     await successor.__aexit__(None, None, None)
 
 
+@pytest.mark.slow
 @ignores_hosts
 @async_test
 async def test_keepers_keep_what_a_writer_that_ignores_hosts_has_chosen(release, monkeypatch):

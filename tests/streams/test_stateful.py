@@ -240,6 +240,7 @@ class Machine:
             assert total == len(stream.ids) or stream.end == "lost"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(8) if NIGHTLY else 1))
 def test_streams_keep_their_promise(seed: int) -> None:
     with ExitStack() as stack:
