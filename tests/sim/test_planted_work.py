@@ -192,9 +192,9 @@ def held_message_called_unsent(patch):
 
 
 PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
-    (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
     (batch_sorted_by_kind, "out of order"),
     (withdrawn_message_still_sent, "and delivered|twice|was handled"),
+    (unknown_outcome_retried_elsewhere, "a group got it twice|refused: .*, and delivered"),
     (logged_message_called_unsent, "nothing was sent|delivered twice"),
     (questions_never_time_out, "never settled"),
     (round_robin_position_not_stored, "each got"),
@@ -212,7 +212,12 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS))
+NIGHTLY_CASES: Final = [
+    pytest.param(*row, id=row[0].__name__, marks=pytest.mark.nightly) for row in PLANTS[2:]
+]
+
+
+@pytest.mark.parametrize(("plant", "failure"), [*cases(PLANTS[:2]), *NIGHTLY_CASES])
 def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
     with_0_1_or_0_2 = range(3, 300, 5)
     seeds = with_0_1_or_0_2 if plant is duplicates_not_recognised else range(300)
