@@ -186,18 +186,22 @@ class Store:
 
     async def trim_leftovers(self) -> list[Log]:
         """Drop the oldest leftovers beyond their budget, the sole copies last. Return those."""
-        leftovers, excess = self.leftovers, []
         with self.lock:
-            excess_bytes = leftovers.used_bytes - leftovers.max_bytes
-            copied = (log for log in leftovers.logs if log.has_copy)
-            sole = (log for log in leftovers.logs if not log.has_copy)
-            candidates = chain(copied, sole)
-            while excess_bytes > 0:
-                excess.append(log := next(candidates))
-                excess_bytes -= log.size_bytes
+            excess = self._excess_leftovers()
         for log in excess:
             await self.drop(log)
         return [log for log in excess if not log.has_copy]
+
+    def _excess_leftovers(self) -> list[Log]:
+        leftovers, excess = self.leftovers, []
+        copied = (log for log in leftovers.logs if log.has_copy)
+        sole = (log for log in leftovers.logs if not log.has_copy)
+        candidates = chain(copied, sole)
+        excess_bytes = leftovers.used_bytes - leftovers.max_bytes
+        while excess_bytes > 0:
+            excess.append(log := next(candidates))
+            excess_bytes -= log.size_bytes
+        return excess
 
     def check_room(self, block: Block, size_bytes: int) -> None:
         if block.used_bytes + size_bytes > block.max_bytes:
