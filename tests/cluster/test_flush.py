@@ -61,15 +61,7 @@ def test_messages_arrive_although_their_process_exits(how: str, payloads: list[i
         path.write_text(PUBLISHER)
         with node.subscribe("room", max_pending=10_000, max_pending_bytes=2**30) as reader:
             done = subprocess.run(
-                [
-                    *python(),
-                    "-W",
-                    "ignore",
-                    str(path),
-                    node.endpoint,
-                    how,
-                    *map(str, payloads),
-                ],
+                [*python("-W", "ignore"), str(path), node.endpoint, how, *map(str, payloads)],
                 env={**os.environ, "PYTHONPATH": str(ROOT)},
                 timeout=60,
                 check=False,
@@ -194,7 +186,7 @@ def test_node_serves_the_last_code_of_its_process(how: str, tmp_path: Path) -> N
     path = tmp_path / "publisher.py"
     path.write_text(LATE_PUBLISHER)
     with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
-        command = [*python("-W", "ignore"), str(path), node.endpoint, how]
+        command = [sys.executable, "-W", "ignore", str(path), node.endpoint, how]
         subprocess.run(command, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True)
         assert len(reader.get(timeout=WAIT_S).data) == 3_000_000
 

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -20,6 +19,7 @@ import pytest
 from crdtpubsub import Codec, SyncNode
 from crdtpubsub.wire.messages import KNOWS_AGE
 from tests.cluster.cluster import ROOT
+from tests.support.forking import python
 from tests.support.internals import engine_of
 from tests.support.ports import free_port
 from tests.support.releases import RELEASES, RELEASES_0_1, unpack_release
@@ -77,7 +77,7 @@ class Worker:
     ) -> None:
         self.name = name
         self._process = subprocess.Popen(
-            [sys.executable, "-c", program, json.dumps([port, name, seeds])],
+            [*python(), "-c", program, json.dumps([port, name, seeds])],
             cwd=package,
             env={**os.environ, "PYTHONPATH": str(package)},
             stdin=subprocess.PIPE,

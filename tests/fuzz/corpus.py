@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Final, get_args
-from unittest.mock import patch
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
-from hypothesis.internal.conjecture import providers
 
 from crdtpubsub.wire.encode import Encoder, frame
 from crdtpubsub.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub.wire.messages import Frame, Message
 from tests.support.frames import header_bytes
+from tests.support.seeding import without_imported_constants
 from tests.support.strategies import frames, messages_by_kind
 
 CLUSTER: Final = cluster_tag("test")
@@ -46,13 +44,7 @@ def examples(strategy: st.SearchStrategy[object], many: int, number: int) -> lis
     def gather(value: object) -> None:
         found.append(value)
 
-    # Hypothesis also draws the literals of whichever modules this process has imported so far.
-    with ExitStack() as stack:
-        if hasattr(providers, "_get_local_constants"):
-            stack.enter_context(
-                patch.object(providers, "_get_local_constants", providers.Constants)
-            )
-            stack.enter_context(patch.object(providers, "CONSTANTS_CACHE", {}))
+    with without_imported_constants():
         gather()
     return found
 

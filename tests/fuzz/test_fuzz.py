@@ -11,18 +11,18 @@ from tests.conftest import NIGHTLY, scaled
 from tests.fuzz import decoder, handler
 from tests.fuzz.__main__ import main
 
+pytestmark = pytest.mark.slow
+
 DECODER_INPUTS = 20_000 + NIGHTLY * scaled(230_000)
 HANDLER_INPUTS = 3_000 + NIGHTLY * scaled(40_000)
 CORPUS = ("--seed", "1") if NIGHTLY else ("--seed", "1", "--examples", "10")
 
 
-@pytest.mark.slow
 def test_decoder_accepts_or_refuses_random_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--decoder", str(DECODER_INPUTS), *CORPUS]) == 0
     assert "accepted" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_node_survives_hostile_messages(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

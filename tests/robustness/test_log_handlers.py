@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,7 +15,6 @@ import pytest
 from crdtpubsub import SyncNode, WouldBlockError
 from crdtpubsub.runtime.reports import logs
 from tests.cluster.cluster import ROOT
-from tests.support.forking import python
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import WAIT_S, wait_until
 
@@ -159,7 +159,7 @@ def test_close_returns_if_the_io_thread_waits_for_the_caller(
 
 def output_of(program: str, *arguments: str) -> list[str]:
     done = subprocess.run(
-        [*python(), "-c", program, *arguments],
+        [sys.executable, "-c", program, *arguments],
         cwd=ROOT, capture_output=True, text=True, timeout=3 * WAIT_S, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")

@@ -17,6 +17,7 @@ from crdtpubsub.streams import StreamError, Streams, Writer, directory, handover
 from crdtpubsub.streams.service import Service
 from tests.streams.helpers import WAIT_S, held, new_node
 from tests.streams.planted import plant
+from tests.support.forking import python
 
 
 class Child:
@@ -24,7 +25,7 @@ class Child:
         """Its node, which has these `options`, starts at the first command."""
         self.keeps = keeps
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "tests.streams.child", json.dumps([seed, keeps, bug, options])],
+            [*python(), "-m", "tests.streams.child", json.dumps([seed, keeps, bug, options])],
             cwd=Path(__file__).parents[2],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

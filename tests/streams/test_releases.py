@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from contextlib import asynccontextmanager
 from itertools import cycle
 from subprocess import PIPE
@@ -17,6 +16,7 @@ from crdtpubsub.streams.store import Store
 from tests.streams.helpers import cluster, held, meet, outcome, write
 from tests.streams.test_api import until
 from tests.support.coroutines import async_test
+from tests.support.forking import python
 from tests.support.releases import EACH_RELEASE, RELEASES_WITH_BROKERS, unpack_release
 
 pytestmark = pytest.mark.net
@@ -51,7 +51,7 @@ ignores_hosts = pytest.mark.parametrize("release", ["9c7f0c5"], indirect=True)
 async def old_process(release, *, keeps):
     """Yield a function that writes a stream if it gets items, and returns what it then reads."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", PROGRAM.format(keeps=keeps), cwd=release, stdin=PIPE, stdout=PIPE
+        *python(), "-c", PROGRAM.format(keeps=keeps), cwd=release, stdin=PIPE, stdout=PIPE
     )
 
     async def ask(name, items=()):
