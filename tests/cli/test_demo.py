@@ -76,7 +76,6 @@ def wait_gone(pids: list[int]) -> None:
 # -------------------------------------------------------------------- the whole of it
 
 
-@pytest.mark.slow
 @net
 def test_demo_passes_every_step() -> None:
     code, records, stderr = run_demo(STRICT)

@@ -90,6 +90,8 @@ class Remote(Worker):
         return self
 
     def __exit__(self, *_: object) -> None:
+        if (code := self._process.poll()) is not None:
+            print(f"{self.name} had ended with exit code {code}")  # shown if the test fails
         self.kill()
 
     def run(self, expression: str) -> None:

@@ -98,7 +98,6 @@ async def staged():
         assert core_of(here).counters["internal_errors"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", CALLS)
 @async_test
 async def test_interrupt_anywhere_on_the_way_into_the_line(kind):

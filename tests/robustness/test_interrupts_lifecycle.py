@@ -16,7 +16,7 @@ from tests.support.internals import node_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import WAIT_S, held, wait_until
 
-pytestmark = [pytest.mark.net, pytest.mark.slow]
+pytestmark = pytest.mark.net
 
 EVERY: Final = {"start": 1, "close": 1, "drain": 5}  # a drain has some hundred places
 

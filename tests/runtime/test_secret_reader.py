@@ -258,7 +258,6 @@ def test_readings_of_a_secret_are_keys_of_one_node() -> None:
     assert CurveSecurity(KEY).meant == 0
 
 
-@pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.parametrize("running", [KEY, f'"{KEY}"'], ids=["as it is meant", "as it was read"])
 @pytest.mark.parametrize("seeded", [True, False], ids=["by a seed", "on this host"])
