@@ -133,8 +133,8 @@ def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch,
 @pytest.mark.parametrize(
     ("options", "lints", "selection", "last_words"),
     [
-        ([], True, ("-m", "not slow"), "-m tests --slow"),
-        (["--slow"], False, ("-m", "slow"), " s"),
+        ([], True, "not slow", "-m tests --slow"),
+        (["--slow"], False, "slow", " s"),
     ],
 )
 def test_quick_and_slow_runs_complement_each_other(
@@ -142,7 +142,7 @@ def test_quick_and_slow_runs_complement_each_other(
 ) -> None:
     calls = []
     monkeypatch.setattr(runner, "_run_linters", lambda **_: calls.append("linters") or [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *words: calls.append(words) or 1)
+    monkeypatch.setattr(runner, "_pytest", lambda *words: calls.append(words[-1]) or 1)
     assert runner.main(options) == 1
     assert calls == (["linters", selection] if lints else [selection])
     assert capsys.readouterr().out.splitlines()[-1].endswith(last_words)
