@@ -19,6 +19,7 @@ class Handover:
         self._store = store
         self._throttle = Throttle()
         self._dropped_count = 0
+        self._unreported: str | None = None  # a stream that was dropped since the last warning
 
     async def wait(self, logs: Sequence[Log], blocks: Sequence[Block] = ()) -> None:
         """Wait `PATIENCE_S` for the copies, and longer while those of `blocks` make progress."""
@@ -57,17 +58,25 @@ class Handover:
                 sole[0].channel,
             )
 
-    def warn_of_dropped_leftovers(self, logs: Sequence[Log]) -> None:
-        self._dropped_count += len(logs)
-        if self._throttle.allows("dropped"):
+    def count_dropped(self, logs: Sequence[Log]) -> None:
+        """Count the sole copies that were dropped from the leftovers."""
+        if logs:
+            self._dropped_count += len(logs)
+            self._unreported = logs[0].channel
+            self.warn_of_dropped()
+
+    def warn_of_dropped(self, *, is_last: bool = False) -> None:
+        """Log the total if it has grown since the last warning."""
+        if self._unreported is not None and (is_last or self._throttle.allows("dropped")):
             logger.warning(
                 "%s: dropped %d stream(s) without a copy so far, such as %r: the streams of ended "
                 "blocks exceed max_bytes=%d. Raise it, or run another node with Streams",
                 self._store.scope.node.name,
                 self._dropped_count,
-                logs[0].channel,
+                self._unreported,
                 self._store.leftovers.max_bytes,
             )
+            self._unreported = None
 
     def _warn(self, log: Log, cause: str) -> None:
         if self._throttle.allows(cause):

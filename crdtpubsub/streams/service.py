@@ -232,6 +232,7 @@ class Service:
                 await self._hand_over(blocks, are_keepers=True)
                 raise ClosedError  # ends the other tasks
         finally:
+            self.handover.warn_of_dropped(is_last=True)
             if not store.closing and self._copies.had_other_keepers:
                 self.handover.warn_of_sole_leftovers()
             store.closing = True
@@ -247,8 +248,7 @@ class Service:
     async def _retire(self, block: Block) -> None:
         await self._hand_over([block], are_keepers=block.keeps_copies)
         await self.store.retire(block)
-        if lost := await self.store.trim_leftovers():
-            self.handover.warn_of_dropped_leftovers(lost)
+        self.handover.count_dropped(await self.store.trim_leftovers())
         block.handed_over = True
         self._bell.ring()
 
@@ -311,6 +311,7 @@ class Service:
     async def _sweep(self) -> None:
         for number in count(1):
             await asyncio.sleep(SWEEP_S)
+            self.handover.warn_of_dropped()
             now = monotonic()
             for log in self.store.snapshot():
                 if log.end is None and self._is_idle(log, now) and self._has_writer(log):

@@ -8,7 +8,9 @@ from contextlib import AsyncExitStack
 import pytest
 
 from crdtpubsub import QueueFullError, SyncNode
+from crdtpubsub.runtime.reports import throttle
 from crdtpubsub.streams import Streams, SyncStreams
+from crdtpubsub.system import monotonic
 from tests.streams.helpers import cluster, held, meet, new_node, outcome, write
 from tests.streams.test_api import _patient, until  # noqa: F401  (an automatic fixture)
 from tests.streams.test_blocks import task
@@ -90,9 +92,19 @@ async def test_oldest_sole_copies_are_dropped_beyond_the_largest_max_bytes(caplo
             assert await outcome(streams.read("s26", timeout=0)) == ([], "not_found")
             assert await outcome(streams.read("s27")) == (ENTRY, "finished")
         await until(lambda: last._service.scope.stats().clients == 1 + 3)
+    await until(lambda: f"27 stream(s) {DROPPED}" in caplog.text)  # the rest, when the node closes
     first, *_ = [text for text in caplog.messages if DROPPED in text]
     assert f"1 stream(s) {DROPPED}, such as 'stream:s1'" in first
     assert f"max_bytes={3 * STREAM_BYTES}" in first
+
+
+@async_test
+async def test_drops_within_the_rate_limit_are_reported_after_it(caplog, monkeypatch):
+    async with new_node() as node:
+        for number in range(5):
+            await task(node, f"s{number}", ENTRY, **room_for(1))
+        monkeypatch.setattr(throttle, "monotonic", lambda: monotonic() + throttle.REPEAT_S)
+        await until(lambda: f"4 stream(s) {DROPPED}" in caplog.text)
 
 
 @async_test
