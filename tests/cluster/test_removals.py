@@ -176,8 +176,9 @@ async def test_new_node_removes_members_after_its_first_messages(kind, sharded, 
                 await reader.join("room")
                 await worker.join("room", queue="workers")
                 async with Node(**others) as script:
-                    there = script.scope("chat", sharded=sharded)
-                    there.publish_nowait("room", "first")
+                    with core_of(server).lock:  # a node that has heard of the group would refuse
+                        there = script.scope("chat", sharded=sharded)
+                        there.publish_nowait("room", "first")
                     pairs = [("room", client.address) for client in (reader, worker)]
                     if call == "leave":
                         assert [await there.leave(*pair) for pair in pairs] == [True, True]

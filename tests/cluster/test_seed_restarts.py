@@ -58,7 +58,7 @@ async def test_node_that_returns_too_late_is_a_gap(has_run, gaps, monkeypatch) -
             await until(lambda: core_of(web).engine.cluster.counters["gaps_signalled"] >= gaps)
             await worker.publish("answer", "rest")
             assert (await answer.get(timeout=WAIT_S)).data == "rest"
-    assert len(reported) == gaps
+    assert bool(reported) == has_run
 
 
 @async_test

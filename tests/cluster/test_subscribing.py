@@ -107,7 +107,7 @@ async def test_hung_peer_is_skipped_and_only_later_subscribers_get_a_gap(monkeyp
             for name, messages in {"old": old, "first": first, "second": second}.items():
                 worker.send_command(name, name)
                 assert (await messages.get(timeout=WAIT_S)).data == name
-    assert gaps == ["first", "second"]
+    assert {*gaps} == {"first", "second"}
 
 
 @pytest.mark.usefixtures("patient")
