@@ -1,1 +1,1 @@
-"""The tests. `python -m tests` runs every check."""
+"""The tests. `python -m tests` runs the quick ones, and `--slow` the others."""

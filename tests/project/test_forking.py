@@ -46,3 +46,8 @@ def test_forked_process_has_the_package_and_gets_signals():
         assert process.stdout.readline() == f"{not NIGHTLY}\n"
         process.terminate()
         assert process.wait() == -signal.SIGTERM
+
+
+def test_option_that_the_server_cannot_apply_starts_a_new_interpreter():
+    command = [*python(), "-c", "import os; print(oct(os.umask(0)))"]
+    assert subprocess.check_output(command, umask=0o57) == b"0o57\n"

@@ -51,7 +51,8 @@ def assemble(directory: str, place: Path, tmp_path_factory: pytest.TempPathFacto
     for name in ("crdtpubsub", "tests"):
         shutil.rmtree(place / name)
     (place / "crdtpubsub").symlink_to(ROOT / "crdtpubsub")  # child processes import it from here
-    shutil.copy(ROOT / "pyproject.toml", place)
+    for name in ("pyproject.toml", "pytest_crdtpubsub.py"):
+        shutil.copy(ROOT / name, place)
     shutil.copytree(ROOT / "tests", place / "tests", ignore=shutil.ignore_patterns("__pycache__"))
     (place / directory).mkdir(parents=True, exist_ok=True)
     for path in [*(place / directory).glob("test_*.py")]:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 from typing import Final
@@ -135,6 +136,8 @@ def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch,
     [
         ([], True, "not slow", "-m tests --slow"),
         (["--slow"], False, "slow", " s"),
+        (["--ignore", "tests/sim"], True, "not slow", "-m tests --slow"),
+        (["tests/cluster/test_deaths.py"], True, None, " s"),
     ],
 )
 def test_quick_and_slow_runs_complement_each_other(
@@ -142,7 +145,16 @@ def test_quick_and_slow_runs_complement_each_other(
 ) -> None:
     calls = []
     monkeypatch.setattr(runner, "_run_linters", lambda **_: calls.append("linters") or [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *words: calls.append(words[-1]) or 1)
+    monkeypatch.setattr(
+        runner, "_pytest", lambda *words: calls.append(dict(pairwise(words)).get("-m")) or 1
+    )
     assert runner.main(options) == 1
     assert calls == (["linters", selection] if lints else [selection])
     assert capsys.readouterr().out.splitlines()[-1].endswith(last_words)
+
+
+@pytest.mark.parametrize(("options", "code"), [(["--part", "outside"], 0), (["-k", "typo"], 5)])
+def test_only_a_part_may_have_no_quick_tests(options, code, monkeypatch) -> None:
+    monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
+    monkeypatch.setattr(runner, "_pytest", lambda *_: pytest.ExitCode.NO_TESTS_COLLECTED)
+    assert runner.main(options) == code

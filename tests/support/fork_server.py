@@ -96,6 +96,7 @@ def run(request):
 
 
 if __name__ == "__main__":
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # as `subprocess` does
     sys.path[0] = sys.argv[1]
     for name in sys._xoptions.pop("forked").split():
         importlib.import_module(name)

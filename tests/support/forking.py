@@ -6,8 +6,8 @@ hundreds. To fork, put `*python(...)` in place of `sys.executable` in a command 
 environment, signals, exit handlers and exit code.
 
 Keep `sys.executable` to test imports, or anything else that happens before the first node. The
-nightly run, other systems than Linux, and commands behind a prefix such as `ip netns exec` start
-a new interpreter anyway.
+nightly run, other systems than Linux, commands with the argument `gevent`, and those behind a
+prefix such as `ip netns exec` start a new interpreter anyway.
 """
 
 from __future__ import annotations
@@ -53,10 +53,13 @@ def install() -> None:
     def start(command: list[Any], *options: Any) -> int:
         words = [os.fsdecode(word) for word in command]
         marks = [n for n, word in enumerate(words) if word.startswith("-Xforked=")]
-        if not marks or words[0] != sys.executable or os.getpid() != owner:
+        patches_first = "gevent" in words  # gevent must precede the imports
+        if not marks or words[0] != sys.executable or patches_first or os.getpid() != owner:
             return start_program(command, *options)
         _, _, kept, directory, variables, stdin, _, _, stdout, _, stderr, *_ = options
-        assert len(kept) == 1 and options[20] is None, "pass_fds and preexec_fn are unsupported"  # noqa: PT018
+        group_and_user, (umask, preexec_fn) = options[15:19], options[19:21]
+        if len(kept) > 1 or umask != -1 or preexec_fn or group_and_user != (-1, None, None, None):
+            return start_program(command, *options)  # the server does not apply these options
         pairs = (os.fsdecode(variable).split("=", 1) for variable in variables or ())
         request = Request(
             arguments=words[marks[0] + 1 :],
@@ -76,7 +79,7 @@ def _fork(interpreter: list[str], request: Request, streams: list[int]) -> int:
     searched = [Path(request.directory, entry) for entry in request.search_path()]
     release = next((str(x) for x in searched if (x / "crdtpubsub/__init__.py").exists()), str(ROOT))
     settings = sorted((name, x) for name, x in variables.items() if name.startswith("PYTHON"))
-    key = (*interpreter, release, *settings)
+    key = (*interpreter, release, *settings, Path("/proc/thread-self/ns/net").readlink())
     with _lock:
         # If this call is interrupted, the next one must not read its answer.
         server = _servers.pop(key, None) or _start_server(interpreter, release, variables)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
@@ -35,10 +34,8 @@ class Worker:
 
     def __init__(self, kind: str, environ: dict[str, str]) -> None:
         self.kind = kind
-        # gevent has to patch the standard library before anything imports it.
-        start = [sys.executable] if kind == "gevent" else python(imports="socketio uvicorn")
         self.process = subprocess.Popen(
-            [*start, "-m", *PROGRAMS[kind]],
+            [*python(imports="socketio uvicorn"), "-m", *PROGRAMS[kind]],
             cwd=ROOT,
             env=environ,
             stdin=subprocess.DEVNULL,
