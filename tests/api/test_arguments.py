@@ -47,6 +47,7 @@ def fine(text: str) -> bool:
     return 1 <= size <= 255 and not any(unicodedata.category(c) == "Cc" for c in text)
 
 
+@pytest.mark.slow
 @given(strategies.names)
 def test_valid_names_are_accepted_everywhere(name: str) -> None:
     assert all(check(name) == name for check in CHECKS)

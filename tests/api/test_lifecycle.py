@@ -224,6 +224,7 @@ async def test_subscription_that_could_not_join_leaves_its_name_free() -> None:
             assert [m.id for m in node.members("room")] == ["s"]
 
 
+@pytest.mark.slow
 @async_test
 async def test_repeated_starts_leak_no_thread_and_no_file() -> None:
     async def live() -> None:

@@ -112,6 +112,7 @@ async def test_invalid_payloads_are_rejected() -> None:
         assert (await message(client)).data == "still usable"
 
 
+@pytest.mark.slow
 @async_test
 async def test_longest_payloads_in_a_row_arrive_whole() -> None:
     """With its header each is longer than an outbox may be, so the publisher must wait between."""

@@ -111,6 +111,7 @@ async def test_token_as_text_can_be_awaited_on_another_node() -> None:
         assert isinstance(refused.value, TimeoutError)
 
 
+@pytest.mark.slow
 @async_test
 async def test_publish_after_a_token_waits_and_brings_the_changes() -> None:
     async with nodes(3) as [here, there, third]:

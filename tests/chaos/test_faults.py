@@ -256,6 +256,7 @@ async def test_wall_clock_jump_has_no_effect(tmp_path: Path) -> None:
             assert await stable_for(2.0, processes)
 
 
+@pytest.mark.slow
 def test_a_long_loop_of_publications_runs_under_faketime() -> None:
     """Such a loop pauses now and then, and libfaketime makes `time.sleep` raise EINVAL."""
     if why_not := tools.missing("faketime"):

@@ -40,6 +40,7 @@ def world() -> Iterator[str]:
 # -------------------------------------------------------------------- help
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", VERBS)
 def test_help_describes_every_option_and_its_examples_parse(verb: str) -> None:
     parser = VERBS[verb]

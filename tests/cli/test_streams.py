@@ -37,6 +37,7 @@ def shell(line: str, **env: str) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.slow
 @net
 @pytest.mark.parametrize("verb", ["keygen", "--help"])
 def test_cli_is_quiet_when_its_reader_closes_the_pipe(verb: str) -> None:

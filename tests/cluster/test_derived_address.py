@@ -119,6 +119,7 @@ def test_address_is_corrected_when_the_name_of_a_seed_resolves(has_default_route
     assert "all seeds are on this host" not in ran.stderr
 
 
+@pytest.mark.slow
 def test_seed_host_whose_name_resolves_to_loopback_is_reachable() -> None:
     """Debian maps the name of a host to 127.0.1.1."""
     ran = on_two_hosts("""

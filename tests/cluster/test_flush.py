@@ -174,6 +174,7 @@ elif __name__ == "__main__" and how != "atexit":
 NIGHTLY_ENDS: Final = ("atexit", "child exits", "billiard", "spawn", "forkserver")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how", ["fork", *[pytest.param(how, marks=pytest.mark.nightly) for how in NIGHTLY_ENDS]]
 )
@@ -207,6 +208,7 @@ multiprocessing.get_context("fork").Process(target=publish).start()
 """
 
 
+@pytest.mark.slow
 def test_worker_that_cannot_join_its_threads_warns_and_closes_its_node() -> None:
     with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("room") as reader:
         command = [sys.executable, "-c", WITHOUT_SHUTDOWN, node.endpoint]

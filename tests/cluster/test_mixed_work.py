@@ -242,6 +242,7 @@ def seeds_among(*names: str) -> list[tuple[str, str | None]]:
     return [*[("seeds", name) for name in names], *[(kind, None) for kind in KINDS]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "seed", "sender", "receiver"),
     [

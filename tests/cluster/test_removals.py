@@ -164,6 +164,7 @@ async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(c
     assert "in scope 'two'" in caplog.text
 
 
+@pytest.mark.slow
 @networks("local", "seeds", "nats")
 @pytest.mark.parametrize("sharded", [False, True])
 @async_test

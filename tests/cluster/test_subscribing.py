@@ -57,6 +57,7 @@ def pause(pid):
     os.waitpid(pid, os.WUNTRACED)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("kind", ["channel", "pattern", "queue"])
 @pytest.mark.parametrize("sharded", [(False, False), (True, True), (True, False), (False, True)])

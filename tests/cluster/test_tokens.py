@@ -10,6 +10,7 @@ from tests.support.coroutines import async_test
 pytestmark = pytest.mark.net
 
 
+@pytest.mark.slow
 @async_test
 async def test_watch_tokens_and_scopes_over_three_processes() -> None:
     async with Cluster() as cluster:

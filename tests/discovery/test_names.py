@@ -330,6 +330,7 @@ async def test_invalid_advertised_host_name_does_not_affect_peers(host: str) -> 
         assert linked(b) == {"n0"}
 
 
+@pytest.mark.slow
 def test_hanging_resolver_of_an_advertised_name_stalls_no_link() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", HANGS],

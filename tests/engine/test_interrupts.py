@@ -63,6 +63,7 @@ EVENTS: dict[str, Input] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", EVENTS)
 def test_an_interrupt_anywhere_in_an_event(what: str) -> None:
     whole = node_with_members()

@@ -187,6 +187,7 @@ handler.call_soon(partial(keep_busy, handler._soon.append))
         assert node.publish("load", None, confirm=WAIT_S).complete  # the master's node runs
 
 
+@pytest.mark.slow
 def test_fork_waits_for_a_thread_that_is_about_to_end(tmp_path: Path) -> None:
     setup = """
 import threading, time

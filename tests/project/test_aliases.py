@@ -157,6 +157,7 @@ def test_every_public_dataclass_of_a_release_loads_whole(release: Path) -> None:
     assert not wrong, " ".join(wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_pickles_of_a_release_are_read(commit: str, release: Path) -> None:
     pickles = pickle.loads(run_in(release, PICKLES))

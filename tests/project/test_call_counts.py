@@ -9,6 +9,7 @@ from benchmarks import calls
 CALLS_MAX = {"join": 200, "message": 80}
 
 
+@pytest.mark.slow
 @pytest.mark.net
 def test_join_and_message_stay_within_their_call_limits() -> None:
     costs = calls.measure()

@@ -8,6 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 import crdtpubsub
 from crdtpubsub.runtime.reports import counters
 
@@ -67,6 +69,7 @@ def _names() -> tuple[set[str], set[str]]:
     return literal - {"noted_rejected"}, computed  # `Core.report` does not log that kind
 
 
+@pytest.mark.slow
 def test_every_counter_of_the_source_exists_from_the_start() -> None:
     literal, computed = _names()
     assert sorted(literal - set(counters.COUNTED)) == [], "add them to runtime/reports/counters.py"

@@ -6,6 +6,8 @@ import ast
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 PACKAGE = Path(__file__).resolve().parents[2] / "crdtpubsub"
 
 
@@ -19,6 +21,7 @@ def test_api_uses_neither_the_lock_nor_the_engine() -> None:
     assert uses == []
 
 
+@pytest.mark.slow
 def test_only_annotations_of_public_classes_form_import_cycles() -> None:
     imports = {}
     for path in PACKAGE.rglob("*.py"):

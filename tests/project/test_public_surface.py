@@ -113,6 +113,7 @@ EXTRAS |= {"pydantic"}
 SLOW_TO_IMPORT = {"crdtpubsub.sim", "crdtpubsub.cli.demo.story", "importlib.abc", "sysconfig"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["crdtpubsub", "crdtpubsub.cli.__main__"])
 def test_import_is_silent_and_loads_no_extra_or_slow_module(module: str) -> None:
     """The core needs pyzmq and msgpack only."""

@@ -273,6 +273,7 @@ async def test_interrupt_anywhere_in_a_removal_that_waits_keeps_its_place() -> N
         await everywhere(at)
 
 
+@pytest.mark.slow
 @async_test
 async def test_interrupt_anywhere_in_del_channel_reports_each_once() -> None:
     async with nodes(2) as (node, other):

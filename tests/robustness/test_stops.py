@@ -150,6 +150,7 @@ async def test_stopping_a_node_at_many_moments_leaves_nothing() -> None:
 # ---------------------------------------------------------------- many short loops
 
 
+@pytest.mark.slow
 @async_test
 async def test_each_call_may_run_in_an_event_loop_of_its_own() -> None:
     """Use a new event loop for each call, from several threads, as `async_to_sync` does."""

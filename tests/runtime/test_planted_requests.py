@@ -258,6 +258,7 @@ PLANTS: Final[tuple[tuple[Plant, Scenario, str], ...]] = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "holds", "complaint"), PLANTS, ids=[plant.__name__ for plant, *_ in PLANTS]
 )

@@ -90,6 +90,7 @@ async def test_messages_survive_a_broken_connection(kind: str) -> None:
         await until(lambda: pair.counter("outboxes_bytes") == 0)  # gossip is queued there too
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("linked", [False, True])
 @async_test

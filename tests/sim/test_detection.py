@@ -34,6 +34,7 @@ def _silent_owner(seed: int, nodes: int) -> float:
     return took
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "within_s"), [(2, 8.0), (5, 5.0), pytest.param(16, 7.0, marks=pytest.mark.slow)]
 )
@@ -74,6 +75,7 @@ def test_random_pauses_of_two_seconds_cause_no_failure(seed: int) -> None:
     assert deaths(world) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, *slow(6)])
 def test_firewall_between_two_nodes_causes_no_failure(nodes: int) -> None:
     world = World(nodes, nodes=nodes, settle=True)

@@ -199,6 +199,7 @@ def test_join_and_leave_within_one_batch_are_not_sent(monkeypatch: pytest.Monkey
     assert not any("blink" in clients for d in deltas for clients in d.entries.values())
 
 
+@pytest.mark.slow
 def test_lost_removal_is_found_by_segment_hashes() -> None:
     world = World(30, nodes=1)
     for n in range(4200):

@@ -236,6 +236,7 @@ def test_interrupted_transfer_in_batches_of_any_size(seqs: int) -> None:
     assert all(world.members(late, f"room{n}") == {"ann@0"} for n in range(60))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_a_down_peer", [False, True])
 def test_equal_nodes_transfer_no_members(with_a_down_peer: bool) -> None:
     world = World(21, nodes=4, settle=True)

@@ -105,6 +105,7 @@ def test_helpers_let_starved_nodes_of_a_large_cluster_catch_up(seed: int) -> Non
     overloaded_world(seed, nodes=80, idle_within_s=120.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frames_first", [True, False])
 @pytest.mark.parametrize("pause_s", [3.0, 12.0, 60.0], ids=["hidden", "redialled", "purged"])
 def test_node_that_resumes_hides_no_peer_and_reaches_all(

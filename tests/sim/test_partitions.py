@@ -323,6 +323,7 @@ def test_channel_deleted_on_both_sides_ends_each_member_once() -> None:
     assert world.exits("room") == ["c0@0", "c1@1", "c2@2", "c3@3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_channel_added_deleted_and_added_in_every_order(order: tuple[int, ...]) -> None:
     """Three nodes write. Their changes reach the fourth in each order."""

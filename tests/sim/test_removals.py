@@ -168,6 +168,7 @@ def test_removal_at_a_hidden_owner_warns_only_of_messages_for_the_member(channel
     assert warnings(world) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_sent", [True, False])
 @pytest.mark.parametrize("loss", ["none", "overflow", "resume_s"])
 def test_removal_outlives_the_messages_around_it(loss, was_sent):

@@ -180,6 +180,7 @@ def test_members_of_a_dead_node_disappear_in_time(how: str) -> None:
     assert how == "vanish" or took <= 1.0  # a refused connection is seen at once
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", first_seeds(4))
 def test_forgotten_members_are_not_learned_again_from_others(seed: int) -> None:
     world = World(seed, nodes=4, config=QUICK, settle=True)

@@ -107,6 +107,7 @@ def test_restarted_seed_misses_nothing_after_subscribe_or_publish(outage_s, monk
     assert [slot.gaps_at for slot in world.slots] == [[], [], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alone", [True, False])
 @pytest.mark.parametrize("cut_s", [4, 30])
 def test_first_message_of_a_seed_that_restarts_behind_a_partition(cut_s, alone):

@@ -239,6 +239,7 @@ def test_worker_that_joins_after_the_welcome_gets_the_jobs_published_after_its_j
     assert received(world, 0)[-1:] == [b"job"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handover_s", [0.08, 0.11, 0.14])
 def test_first_job_reaches_a_worker_that_takes_over_during_the_handshake(handover_s):
     world = OneSeed(1, nodes=2, weather=Weather(delay_s=0.05))

@@ -219,6 +219,7 @@ async def test_job_without_keepers_warns(caplog: pytest.LogCaptureFixture) -> No
     assert "may end with this process" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drain", [False, True])
 @pytest.mark.parametrize(
     ("keepers", "waves", "warns"),

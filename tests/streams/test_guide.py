@@ -54,6 +54,7 @@ async def get(port: int, path: str, after: str | None = None) -> str:
         return await reply.text()
 
 
+@pytest.mark.slow
 @async_test
 async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path: Path) -> None:
     save_programs("docs/guide/streams/fastapi.md", tmp_path)

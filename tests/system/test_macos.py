@@ -87,6 +87,7 @@ def test_forked_child_keeps_sockets_that_reuse_the_descriptors_of_a_closed_node(
     """) == ["True"]
 
 
+@pytest.mark.slow
 def test_forked_child_closes_the_connections_of_its_nodes_and_no_other() -> None:
     parent, child = on_macos("""
         def tcp_sockets():

@@ -24,6 +24,7 @@ with SyncNode("tcp://127.0.0.1:*") as node:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.skipif(sys.platform != "linux", reason="imitates the clocks of Linux")
 def test_suspend_expires_messages_and_calls_on_gap():

@@ -252,6 +252,7 @@ ADMITTED_PAIRS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("listens", "dials"), ADMITTED_PAIRS)
 def test_one_shared_secret_of_several_is_enough(
     listens: list[str], dials: list[str], make: Make

@@ -263,6 +263,7 @@ def test_ipc(make: Make, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_ipc_path_of_a_killed_peer_can_be_bound_again(make: Make, tmp_path: Path) -> None:
     a, b = make(), make()
     process, there = peer_process(LISTENER.format(endpoint=f"ipc://{tmp_path}/node"))

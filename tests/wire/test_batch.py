@@ -42,6 +42,7 @@ def test_malformed_column_is_refused(column, value):
     assert refused(raw(record))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, {"": ""}])
 @pytest.mark.parametrize("count", [1, 4096])
 @pytest.mark.parametrize("to", [REPLY_ENVELOPE, envelope_of(msg.MESSAGE, "s", "c")])

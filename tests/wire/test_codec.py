@@ -668,6 +668,7 @@ BOMBS: dict[str, Callable[[], bytes]] = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bomb", BOMBS)
 def test_a_bomb_is_refused_and_costs_little(bomb: str) -> None:
     """Unbounded, a megabyte of 0x80 takes 73 MB, and nested claims take gigabytes."""
@@ -681,6 +682,7 @@ def test_a_bomb_is_refused_and_costs_little(bomb: str) -> None:
     assert peak < 48 * 2**20
 
 
+@pytest.mark.slow
 def test_refused_frames_leave_no_memory_behind() -> None:
     """msgpack before 1.2.1 may keep what it had unpacked until then: 8 MB for each of these."""
     rows = b"\xdc\x03\xe8" + b"\x92\xa5hello\xce\x7f\xff\xff\xff" * 1000

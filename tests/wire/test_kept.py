@@ -29,6 +29,7 @@ def _encode(said: Frame) -> bytes:
     return frame(header_bytes(said.header), [encoder.message(m) for m in said.messages])
 
 
+@pytest.mark.slow
 @given(frames)
 def test_cached_body_decodes_equally_for_another_node(said: Frame) -> None:
     bodies = Bodies()

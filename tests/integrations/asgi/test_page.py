@@ -60,6 +60,7 @@ async def test_handlers_and_user_count(here: Path) -> None:
         counting.cancel()
 
 
+@pytest.mark.slow
 @async_test
 async def test_a_job_that_ends_without_cleanup_loses_nothing(here: Path) -> None:
     async with TestClient(import_module("chat").sockets, token="ann") as ann:

@@ -288,6 +288,7 @@ async def test_remove_keeps_its_place_among_the_messages(is_new: bool) -> None:
         await until(lambda: not third.count("web:room"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["remove", "leave", "del_channel"])
 @pytest.mark.parametrize("sharded", [False, True])
 @async_test

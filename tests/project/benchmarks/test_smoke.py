@@ -144,6 +144,7 @@ def test_board_detects_lost_and_repeated_messages(delivered, tmp_path):
         Board(tmp_path, 2).check(range(3), 1)
 
 
+@pytest.mark.slow
 def test_every_runnable_module_is_listed() -> None:
     modules = Path(benchmarks.__file__).parent.glob("*.py")
     runnable = {path.stem for path in modules if "\ndef main(" in path.read_text("utf-8")}

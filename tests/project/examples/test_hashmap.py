@@ -27,6 +27,7 @@ def directory() -> Iterator[Path]:
         yield Path(made)
 
 
+@pytest.mark.slow
 @pytest.mark.net
 @pytest.mark.parametrize("name", STEPS)
 def test_step_prints_the_output_on_the_page(name: str, directory: Path) -> None:

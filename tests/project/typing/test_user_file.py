@@ -50,6 +50,7 @@ def public(cls: type) -> set[str]:
     return {name for name in names if not name.startswith("_")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(n for n in crdtpubsub.__all__ if not n.startswith("_")))
 def test_every_public_name_is_used(name: str) -> None:
     value = getattr(crdtpubsub, name)
