@@ -10,9 +10,8 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from crdtpubsub.concurrency.waits import yield_gil
-from crdtpubsub.crdt.intervals import Ranges, from_seqs
 from crdtpubsub.errors import ConfigError, short_repr
-from crdtpubsub.names import NodeId, check_channel
+from crdtpubsub.names import check_channel
 
 T = TypeVar("T")
 
@@ -20,25 +19,6 @@ _BATCHES_PER_YIELD: Final = 4
 """Batches validated between two yields: validating is four times as fast as applying."""
 
 _PAIRS: Final = "memberships must be pairs such as [(channel, client), ...]"
-
-
-def batch_seqs(
-    seqs: Iterable[tuple[NodeId, list[int]]], batch_size: int
-) -> Iterator[list[tuple[NodeId, Ranges]]]:
-    """Yield the sequence numbers as ranges, sorted by owner, at most `batch_size` at a time."""
-    part: list[tuple[NodeId, Ranges]] = []
-    free = batch_size
-    for owner, owner_seqs in sorted(seqs):
-        owner_seqs.sort()
-        for at in range(0, len(owner_seqs), batch_size):
-            batch = owner_seqs[at : at + batch_size]
-            if len(batch) > free:
-                yield part
-                part, free = [], batch_size
-            part.append((owner, from_seqs(batch)))
-            free -= len(batch)
-    if part:
-        yield part
 
 
 def pairs_of(memberships: Iterable[T]) -> Iterator[T]:

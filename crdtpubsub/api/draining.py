@@ -5,15 +5,18 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from crdtpubsub.api.waits import POLL_S, wait_until_seen
+from crdtpubsub.api.waits import run_steps
 from crdtpubsub.concurrency.native import thread
 from crdtpubsub.concurrency.threads import run
 from crdtpubsub.concurrency.waits import pause, wait_until, yield_gil
-from crdtpubsub.crdt.token import Token
 from crdtpubsub.errors import ClosedError, DrainError, NotSeenError
 from crdtpubsub.runtime.reports.logs import log
 from crdtpubsub.runtime.runtime import Runtime
 from crdtpubsub.system import monotonic
+from crdtpubsub.waits.changes import seen_by_linked
+
+POLL_S: Final = 0.02
+"""The interval at which `drain` checks the application's loops. Waking it would slow each item."""
 
 LEAVE_CONFIRM_S: Final = 1.0
 """The wait for peers to confirm that this node's clients have left. A broker outage extends it."""
@@ -62,17 +65,18 @@ async def _leave_channels(runtime: Runtime, until: float) -> None:
         await yield_gil()
     await pause()  # a task that was just created enters its loop
     runtime.request_acks()
-    for token in runtime.consistency.tokens():
+    for scope in runtime.consistency.scopes():
         # A peer's answer arrives after all messages that the peer sent to these clients.
-        while not await _is_confirmed(runtime, token, min(LEAVE_CONFIRM_S, until - monotonic())):
+        while not await _is_confirmed(runtime, scope, min(LEAVE_CONFIRM_S, until - monotonic())):
             if monotonic() >= until or not runtime.drain.expects_queued_jobs():
                 break
 
 
-async def _is_confirmed(runtime: Runtime, token: Token, timeout_s: float) -> bool:
+async def _is_confirmed(runtime: Runtime, scope: str, timeout_s: float) -> bool:
     try:
         with suppress(ClosedError):
-            await wait_until_seen(runtime, token, timeout_s=max(timeout_s, 0.0), linked_only=True)
+            token = runtime.consistency.all_changes(scope)
+            await run_steps(runtime, seen_by_linked(runtime.dispatcher, token, max(timeout_s, 0.0)))
     except NotSeenError:
         return False
     return True

@@ -5,22 +5,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Final
 
 from crdtpubsub.api.client import Client
-from crdtpubsub.api.removal import RemovalCall
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address, Member
-from crdtpubsub.api.waits import wait_for_members, wait_for_round, wait_until_seen
+from crdtpubsub.api.waits import remove, run_steps, wait_for_members, wait_for_round
 from crdtpubsub.crdt.delta import HIDDEN
-from crdtpubsub.crdt.token import Token
-from crdtpubsub.errors import NotSeenError
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.consistency import HUNG_S
-from crdtpubsub.system import monotonic
-
-_INVITE_HIDDEN_S: Final = 0.05
-"""The wait for a hidden node: enough for an invitation to leave."""
+from crdtpubsub.waits.changes import seen_unless_hung
 
 
 async def join_and_wait(
@@ -43,26 +36,16 @@ async def invite_and_wait(scope: ScopeBase, channel: str, address: Address) -> N
 
     Only the client's own node can make it a member, so the call waits for that until it is hidden.
     """
-    runtime, patient_until = scope._runtime, monotonic() + _INVITE_HIDDEN_S
-
-    def gives_up() -> bool:
-        return monotonic() >= patient_until and not runtime.queries.is_visible(address.node)
-
+    runtime = scope._runtime
     if address.node == scope.node.id:
         await scope.join(channel, address)
     else:
         invited = Member(check_channel(channel), address.client, address.node)
         limit_s = max(runtime.config.resume_s, HUNG_S)
-        try:
-            await scope._requester.invite(
-                channel, invited, None, "", limit_s, gives_up=gives_up, renews=True, sync_s=HUNG_S
-            )
-        except NotSeenError:  # equal digests show that the client has left again, or has arrived
-            await scope.converged(timeout=HUNG_S)
-            if is_out_of_reach(scope, address.node):  # so its digest was not compared
-                raise
+        await scope._requester.invite(channel, invited, None, "", limit_s, is_brief=True)
     member = scope._scope_name, channel, address.node, address.client
-    await _wait_unless_hung(scope, runtime.consistency.membership_token(*member))
+    token = runtime.consistency.membership_token(*member)
+    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
 
 
 async def wait_for_owner(scope: ScopeBase, node_id: NodeId, timeout_s: float) -> None:
@@ -82,7 +65,7 @@ def may_be_running(scope: ScopeBase, node_id: NodeId) -> bool:
     """Return False if a node has ended, or is unknown although all others have answered."""
     runtime = scope._runtime
     if (may_be_alive := runtime.queries.may_be_alive(node_id)) is None:
-        return bool(runtime.missing(scope._scope_name) or runtime.queries.unresponsive())
+        return bool(scope._waiting.missing() or runtime.queries.unresponsive())
     return may_be_alive
 
 
@@ -95,7 +78,7 @@ def is_out_of_reach(scope: ScopeBase, node_id: NodeId) -> bool:
 
 def warn_of_unknown_members(scope: ScopeBase, channel: str) -> None:
     """Warn, as `del_channel` does, if a node was hidden before this one could learn its members."""
-    scope._runtime.scopes.removals(scope._scope_name).warn_of_unknown_owners(channel)
+    scope._runtime.memberships.warn_of_unmet_owners(scope._scope_name, channel)
 
 
 async def remove_members(
@@ -105,9 +88,8 @@ async def remove_members(
 
     `learn_s` limits the wait for a node whose members are not known yet.
     """
-    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=learn_s)
-    await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
-    return await _wait_for_owners(scope, removal)
+    rows = [(who.node, channel, who.client) for channel, who in members]
+    return await remove(scope._runtime, scope._scope_name, rows, learn_s=learn_s, confirm_s=HUNG_S)
 
 
 async def remove_within(
@@ -117,28 +99,17 @@ async def remove_within(
 
     No node counts as hung after that, so joins still wait for it.
     """
-    if scope._member_wait.shard is not None:
+    if scope._waiting.shard is not None:
         await scope.leave_many(members)
-        return
-    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=0)
-    await removal.begin_members([(who.node, channel, who.client) for channel, who in members])
-    await removal.wait(timeout_s)
+    else:
+        rows = [(who.node, channel, who.client) for channel, who in members]
+        runtime, name = scope._runtime, scope._scope_name
+        await remove(runtime, name, rows, learn_s=0, confirm_s=timeout_s, skips_hung=False)
 
 
 async def remove_channel(scope: ScopeBase, channel: str) -> None:
     """Like `remove_members`, for `del_channel`."""
-    removal = RemovalCall(scope._runtime, scope._scope_name, learn_s=0)
-    await removal.begin_channel(channel)
-    await _wait_for_owners(scope, removal)
-
-
-async def _wait_for_owners(scope: ScopeBase, removal: RemovalCall) -> int:
-    if removal.pending:
-        hung = hung_peers(scope)
-        removal.pending = {x: last for x, last in removal.pending.items() if x not in hung}
-        await removal.wait(HUNG_S)
-        skip_peers(scope, removal.pending, HUNG_S)
-    return removal.count
+    await remove(scope._runtime, scope._scope_name, channel, learn_s=0, confirm_s=HUNG_S)
 
 
 async def wait_for_joins(scope: ScopeBase) -> None:
@@ -149,32 +120,9 @@ async def wait_for_joins(scope: ScopeBase) -> None:
 
 async def wait_for_changes(scope: ScopeBase) -> None:
     """Wait until the peers that do not hang know all changes of this node."""
-    runtime, name = scope._runtime, scope._scope_name
-    token = runtime.consistency.token(name)
-    await _wait_unless_hung(scope, Token(name, ()) if token is None else token)
-    if token is None:
-        # The changes did not fit into a token, so the peers have acknowledged an empty one that
-        # followed them. That proves nothing if a frame was lost, so compare digests too.
-        try:
-            await scope.synced(timeout=HUNG_S)
-        except (NotSeenError, TimeoutError) as error:
-            runtime.consistency.warn_unconfirmed(str(error))
-
-
-async def _wait_unless_hung(scope: ScopeBase, token: Token) -> None:
-    runtime, began_at = scope._runtime, monotonic()
-    while True:
-        patience_s = runtime.consistency.patience_s()
-        try:
-            await wait_until_seen(
-                runtime, token, timeout_s=patience_s, again_s=patience_s / 5, skip_hung=True
-            )
-        except NotSeenError as error:
-            missing = {*map(NodeId, error.missing)} - {scope.node.id}
-            skip_peers(scope, missing, waited_s := monotonic() - began_at)
-            if waited_s < runtime.config.resume_s and missing - hung_peers(scope):
-                continue
-        return
+    runtime = scope._runtime
+    token = runtime.consistency.all_changes(scope._scope_name)
+    await run_steps(runtime, seen_unless_hung(runtime.dispatcher, token))
 
 
 def hung_peers(scope: ScopeBase) -> set[NodeId]:

@@ -15,13 +15,15 @@ from functools import partial
 from crdtpubsub.api.addressing import addressed
 from crdtpubsub.api.scope_base import ScopeBase
 from crdtpubsub.api.types import Address
-from crdtpubsub.api.waits import wait_for_members
+from crdtpubsub.api.waits import run_steps, wait_for_members
 from crdtpubsub.errors import ConfigError, DrainError, QueueFullError, short_repr
 from crdtpubsub.links.receipt import Receipt
 from crdtpubsub.names import NodeId, check_channel
 from crdtpubsub.runtime.operations.publisher import wait_until_ready
 from crdtpubsub.runtime.operations.requests import Outcome
 from crdtpubsub.system import monotonic
+from crdtpubsub.waits.digests import CatchUp
+from crdtpubsub.waits.members import GROUPS
 from crdtpubsub.wire.payload import check_headers
 
 
@@ -36,13 +38,13 @@ def check_node(node: object, types: tuple[type, ...], options: Collection[str] =
 
 async def wait_for_links(scope: ScopeBase, timeout_s: float) -> list[str]:
     """Wait until the dialled nodes have answered; return the endpoints that have not."""
-    dials = scope._runtime.unanswered_dials
+    dials = scope._runtime.queries.unanswered_dials
     awaited = await wait_until_known(scope, timeout_s, lambda: not dials())
     return sorted(dials()) if awaited else []
 
 
 async def wait_until_known(
-    scope: ScopeBase, timeout_s: float, enough: Callable[[], object]
+    scope: ScopeBase, timeout_s: float, enough: Callable[[], object] | None = None
 ) -> list[str]:
     """Wait for the members of all nodes, or for `enough`; return the nodes that are missing."""
     return await wait_for_members(scope._runtime, scope._scope_name, timeout_s, enough)
@@ -50,13 +52,22 @@ async def wait_until_known(
 
 def is_loading_members(scope: ScopeBase) -> bool:
     """Return whether a node has answered, but its members have not arrived yet."""
-    awaited = scope._runtime.awaited(scope._scope_name)
-    return bool(awaited) and not scope._runtime.unanswered_dials().issuperset(awaited)
+    if not scope._runtime.is_learning(scope._scope_name):
+        return False
+    queries = scope._runtime.queries
+    return not queries.unanswered_dials().issuperset(queries.unknown(scope._scope_name).awaited)
+
+
+async def catch_up(scope: ScopeBase, timeout_s: float) -> bool:
+    """Like `met`, without its wait for the dials; return whether it ended in time."""
+    wait = CatchUp(scope._runtime.dispatcher)
+    await run_steps(scope._runtime, wait.steps(monotonic() + timeout_s))
+    return not wait.differing
 
 
 def knows_groups(scope: ScopeBase, channel: str) -> bool:
     """Return whether the nodes of the start have answered, and named the channel's queue groups."""
-    return not scope._runtime.awaited(scope._scope_name, channel)
+    return not scope._runtime.queries.unknown(scope._scope_name, channel, GROUPS.need).awaited
 
 
 def is_discovering(scope: ScopeBase) -> bool:
@@ -84,7 +95,7 @@ async def confirm_or_hold(
     if not ticket.ready:
         await wait_until_ready(ticket)
     elif ticket.owners.get(to.node) is Outcome.REFUSED_NO_LINK and (
-        runtime.queries.is_held(to.node) or runtime.awaited(scope._scope_name)
+        runtime.queries.is_held(to.node) or runtime.queries.unknown(scope._scope_name).awaited
     ):
         await scope.send(to, data, max_age_s=limit_s)
         return Outcome.UNKNOWN
@@ -138,7 +149,8 @@ async def publish_and_flush(
     That costs a third less.
     """
     runtime = scope._runtime
-    if not (runtime.missing(scope._scope_name, channel) or runtime.status.cannot_wait()):
+    unknown = runtime.queries.unknown(scope._scope_name, channel, GROUPS.need)
+    if not (unknown.missing or runtime.status.cannot_wait()):
         payload = scope._packers.packer.pack(data, scope._payload_max)
         message = scope._outgoing(channel, payload, {})
         kept_s = max(timeout_s, runtime.config.resume_s)

@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Any, Final
 
 from crdtpubsub import Node
+from crdtpubsub.api.starting import catch_up
 from crdtpubsub.api.survey import survey_nodes
 from crdtpubsub.api.types import process_fields
 from crdtpubsub.cli.options import Subparsers, number, whole
@@ -80,9 +81,7 @@ async def _run(args: argparse.Namespace) -> int:
 
 async def _lag_ms(node: Node, within_s: float) -> float | None:
     began_at = monotonic()
-    try:
-        await node.converged(timeout=within_s)
-    except TimeoutError:
+    if not await catch_up(node, within_s):
         return None
     return round((monotonic() - began_at) * 1000, 1)
 

@@ -44,3 +44,20 @@ class Bell:
                 failed = error
         if failed is not None:
             raise failed
+
+
+class CountingBell(Bell):
+    """A bell whose waiters can tell that it has rung since they checked their condition."""
+
+    __slots__ = ("rings",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rings = 0
+
+    def has_rung_since(self, rings: int) -> bool:
+        return self.rings != rings
+
+    def ring(self) -> None:
+        self.rings += 1
+        super().ring()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -91,23 +92,41 @@ def numbers(writes: tuple[Writes, ...]) -> int:
     return sum([len(w.written) + len(w.removed) + 2 * len(w.updates) for w in writes])
 
 
+def combined(writes: Iterable[Writes]) -> tuple[Writes, ...]:
+    """Return the same changes as one part for each owner."""
+    by_owner: dict[NodeId, Writes] = {}
+    for part in writes:
+        if (other := by_owner.setdefault(part.owner, part)) is not part:
+            by_owner[part.owner] = Writes(
+                part.owner,
+                max(part.top, other.top),
+                union(part.written, other.written),
+                union(part.removed, other.removed),
+                tuple(dict(sorted(part.updates + other.updates)).items()),
+            )
+    return tuple([part for _, part in sorted(by_owner.items())])
+
+
 def merged(earlier: Token, later: Token) -> Token:
     """Return a token with the changes of both; if these do not fit, the later for each owner."""
-    latest = {part.owner: part for part in (*earlier.writes, *later.writes)}
-    both = dict(latest)
-    for part in earlier.writes:
-        other = latest[part.owner]
-        both[part.owner] = Writes(
-            part.owner,
-            max(part.top, other.top),
-            union(part.written, other.written),
-            union(part.removed, other.removed),
-            tuple(dict(sorted(part.updates + other.updates)).items()),
-        )
-    options = (*both.values(),), (*latest.values(),)
+    parts = (*earlier.writes, *later.writes)
+    options = combined(parts), (*{part.owner: part for part in parts}.values(),)
     return Token(
         later.scope, next((x for x in options if numbers(x) <= TOKEN_NUMBERS_MAX), later.writes)
     )
+
+
+def split(writes: tuple[Writes, ...]) -> list[tuple[Writes, ...]]:
+    """Cut any number of removals and updates into pieces that each fit into a token."""
+    if numbers(writes) <= TOKEN_NUMBERS_MAX:
+        return [writes]
+    pieces: list[tuple[Writes, ...]] = []
+    step = TOKEN_NUMBERS_MAX // 4 - 2  # so many ranges and updates, and the joins
+    for part in writes:
+        for at in range(0, max(len(part.removed) // 2, len(part.updates), 1), step):
+            removed, updates = part.removed[2 * at : 2 * (at + step)], part.updates[at : at + step]
+            pieces.append((Writes(part.owner, part.top, part.written, removed, updates),))
+    return pieces
 
 
 def seen(writes: tuple[Writes, ...], members: MemberSet) -> bool:

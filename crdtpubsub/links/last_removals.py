@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from crdtpubsub.crdt.intervals import EMPTY
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.links.entry import RemovalEntry
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.names import NodeId
-
-_ASK_AGAIN_S: Final = 0.1
 
 
 class LastRemovals:
@@ -23,8 +20,7 @@ class LastRemovals:
     def __init__(self, engine: Engine, queues: Queues) -> None:
         self._engine = engine
         self._queues = queues
-        self._queries: dict[tuple[NodeId, str], int] = {}
-        self._ask_at = 0.0
+        self._queries: dict[tuple[NodeId, str], Query] = {}
         self._at_risk = {
             (owner, entry.scope): entry
             for owner in sorted(engine.cluster.peers)
@@ -35,7 +31,7 @@ class LastRemovals:
     def _update(self) -> None:
         engine = self._engine
         for (owner, scope), entry in [*self._at_risk.items()]:
-            is_seen = engine.seen_tokens.seen_by(self._queries.get((owner, scope), 0))
+            is_seen = (query := self._queries.get((owner, scope))) and query.confirmed
             is_queued = entry in self._queues.entries_for(owner, newest_first=True)
             if is_seen or not (is_queued and engine.cluster.may_run(owner)):
                 del self._at_risk[owner, scope]
@@ -43,15 +39,14 @@ class LastRemovals:
     def ask(self) -> bool:
         """Ask the peers about the removals at risk; return whether one of them may yet confirm."""
         self._update()
-        engine, now, has_hope = self._engine, self._queues.clock(), False
-        is_due, scopes = now >= self._ask_at, engine.writer(now).scopes
+        engine, has_hope = self._engine, False
+        scopes = engine.writer(self._queues.clock()).scopes
         for (owner, scope), entry in self._at_risk.items():
             has_hope |= any(scope in peer.info.scopes for peer in engine.cluster.reachable())
             token = Token(scope, (Writes(owner, 1, EMPTY, entry.ranges[:2], ()),))
-            if is_due and (scope not in scopes or scopes[scope].seen(token.writes)):  # not pending
-                query = self._queries.get((owner, scope), 0)
-                self._queries[owner, scope] = engine.seen_tokens.ask(token, query)
-                self._ask_at = now + _ASK_AGAIN_S
+            is_committed = scope not in scopes or scopes[scope].seen(token.writes)
+            if is_committed and (owner, scope) not in self._queries:
+                self._queries[owner, scope] = engine.queries.open(token, None)
         return has_hope
 
     def warn(self) -> None:

@@ -16,6 +16,7 @@ from math import inf
 from typing import Final
 
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.links.batch import batch_in, entries_of, entry_of
 from crdtpubsub.links.entry import Barrier, Entry, Unrouted, stand_in
 from crdtpubsub.links.held import Held
@@ -47,13 +48,16 @@ class LateRouting:
 
     # ---------------------------------------------------------------- spreading the first jobs
 
-    def awaits_more_workers(self, scope: str, channel: str | None) -> bool:
+    def awaits_more_workers(self, scope: str, channel: str) -> bool:
         """Return whether to wait for more workers, or the first one would get all the work."""
-        engine, now = self._engine, self._sender.clock()
-        if not engine.awaited(scope, channel):
+        if not self._engine.unknown(scope, channel, Need.GROUPS).awaited:
             return False
-        until = self._spread_until.setdefault(scope, now + SPREAD_S)
-        return now < until and not self._sender.replay.full
+        return self._sender.clock() < self.spreads_until(scope)
+
+    def spreads_until(self, scope: str) -> float:
+        """Return when the first jobs and requests stop waiting for the nodes that are awaited."""
+        until = self._spread_until.setdefault(scope, self._sender.clock() + SPREAD_S)
+        return -inf if self._sender.replay.full else until
 
     def end_spreading(self, *scopes: str) -> None:
         """Let the jobs go that wait now, and those of `scopes` that would later."""
@@ -87,7 +91,8 @@ class LateRouting:
             x: held for x, held in sorted(sender.held.items()) if held.unrouted or held.linked
         }
         if not queues:
-            self._spread_until = {x: t for x, t in self._spread_until.items() if engine.awaited(x)}
+            spreads = self._spread_until.items()
+            self._spread_until = {x: until for x, until in spreads if engine.unknown(x).awaited}
             return
         sender.seal()
         self._route({x: self._routable(x, held) for x, held in queues.items()})
@@ -118,7 +123,7 @@ class LateRouting:
     def _request_groups(self, entries: Iterable[Unrouted]) -> None:
         for scope, channel in sorted({(x.audience.scope, x.audience.channel) for x in entries}):
             if channel and scope in self._scopes:  # a barrier has none
-                self._scopes[scope].request_groups(channel, self._sender.clock())
+                self._scopes[scope].request(channel, Need.GROUPS, self._sender.clock())
 
     def _routable(self, node_id: NodeId, held: Held) -> list[Unrouted]:
         """Return the leading entries for which the groups of a node are known."""

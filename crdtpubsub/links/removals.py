@@ -16,12 +16,13 @@ from typing import Final
 
 from crdtpubsub.crdt.delta import Delta, MemberRow
 from crdtpubsub.crdt.intervals import Ranges, from_seqs
+from crdtpubsub.engine.effects import Answered
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.scopes import ScopeState
 from crdtpubsub.links.admission import Admission
 from crdtpubsub.links.backlog import is_unacknowledged
 from crdtpubsub.links.batch import batch_in
-from crdtpubsub.links.driver import Driver, Waiter
+from crdtpubsub.links.driver import Driver
 from crdtpubsub.links.entry import GOSSIP, Entry, RemovalEntry
 from crdtpubsub.links.outbox import ACK_REQUEST_ENTRY
 from crdtpubsub.links.queues import Queues
@@ -32,14 +33,14 @@ WAIT_MAX_S: Final = 10.0
 """The limit of each wait of a removal: for a member list, and for an owner."""
 
 
-class PendingRemoval(Waiter):
-    """A removal that waits for its owner's acknowledgement. It is `ready` once it is in the set."""
+class PendingRemoval:
+    """A removal that waits for its owner's acknowledgement of the earlier messages."""
 
     def __init__(self, state: ScopeState, delta: Delta, since: float) -> None:
         """`delta` has the members that it ends."""
-        super().__init__()
         self.state, self.delta, self.since = state, delta, since
         self.deadline = since + WAIT_MAX_S
+        self.is_committed = False  # it is in the member set
 
 
 class _Addressees:
@@ -82,15 +83,12 @@ class Removals:
         self._admission = admission
         self._driver = driver
 
-    def awaited(self, scope: str, since: float) -> set[NodeId]:
-        """Return the peers whose members are unknown, or may still get jobs from before `since`."""
-        self._queues.seal()
-        unrouted = [
-            node_id
-            for node_id, held in self._queues.held.items()
-            if held.linked and held.unrouted and held.unrouted[0].since <= since
+    def awaiting_jobs(self, since: float) -> list[NodeId]:
+        """Return the linked peers that may still get jobs from before `since`."""
+        held = self._queues.held.items()
+        return [
+            x for x, its in held if its.linked and its.unrouted and its.unrouted[0].since <= since
         ]
-        return {*self._scopes[scope].awaited(None), *unrouted}
 
     def begin(self, scope: str, owner: NodeId, ranges: Ranges, *, can_wait: bool = True) -> int:
         """Remove these sequence numbers of an owner; return how many memberships that ends."""
@@ -194,7 +192,8 @@ class Removals:
                     seqs_left -= sum(map(len, removal.delta.entries.values()))
                     committed.add(removal.state.scope)
                     removals.remove(removal)
-                    self._driver.wake(removal)
+                    removal.is_committed = True
+                    self._driver.on_progress(Answered(removal.state.scope, owner))
             if not removals:
                 del self.pending[owner]
         for scope in sorted(committed):
@@ -236,9 +235,3 @@ class Removals:
         for removals in self.pending.values():
             for removal in removals:
                 removal.state.router.begin_leaving(removal.delta)
-
-    def close(self) -> None:
-        for removals in self.pending.values():
-            for removal in removals:
-                self._driver.wake(removal)
-        self.pending.clear()

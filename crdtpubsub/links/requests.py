@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, Protocol
 
-from crdtpubsub.engine.effects import Report
+from crdtpubsub.engine.effects import Answered, Report
 from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.messaging.outcome import Outcome, outcome_of
 from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
@@ -239,6 +239,8 @@ class Requests:
             if pending.invitation is not None and outcome in _ANSWERS:
                 self.revocations.forget(pending.invitation)
         self._driver.wake(pending)
+        if pending.kind == INVITE:  # its caller also waits for news of the cluster
+            self._driver.on_progress(Answered(pending.message.scope, pending.owner))
 
     def on_no_queue(self, owner: NodeId, number: int, listed: bytes) -> None:
         if isinstance(pending := self._questions.open.get((owner, number)), PendingRequest):

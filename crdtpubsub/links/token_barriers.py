@@ -14,15 +14,12 @@ from typing import Final
 
 from crdtpubsub.crdt.token import Token, merged
 from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.replication.queries import Query
 from crdtpubsub.links.entry import Barrier
 from crdtpubsub.links.queues import Queues
 from crdtpubsub.names import NodeId
 from crdtpubsub.support.dataclass import mutable_dataclass
 from crdtpubsub.wire.limits import SCOPES_MAX
-
-ASK_AGAIN_S: Final = 0.05
-ASK_AGAIN_MAX_S: Final = 1.0
-"""The pause between two questions doubles from the first to the second."""
 
 WAIT_MAX_S: Final = 10.0
 """From its first no. A node that has not discovered the token's author never confirms it."""
@@ -31,9 +28,7 @@ WAIT_MAX_S: Final = 10.0
 @mutable_dataclass
 class _Owed:
     token: Token  # of all barriers of one node and scope
-    query: int = 0  # 0 until the node is asked on its current link
-    ask_at: float = 0.0
-    pause_s: float = ASK_AGAIN_S
+    query: Query | None = None  # None until the node is asked on its current link
     until: float = inf
 
 
@@ -74,7 +69,7 @@ class TokenBarriers:
     def _owe(self, node_id: NodeId, token: Token) -> None:
         if (earlier := self.owed.get((node_id, token.scope))) is not None:
             token = merged(earlier.token, token)
-            self._engine.seen_tokens.forget(earlier.query)
+            self._stop_asking(earlier)
         self.owed[node_id, token.scope] = _Owed(token)
         self._engine.set_alarm(self._queues.clock())
 
@@ -82,8 +77,13 @@ class TokenBarriers:
         """Lift the barriers that are confirmed. `LateRouting` removes them, and sets the timer."""
         for (node_id, scope), owed in [*self.owed.items()]:
             if not self._blocks(node_id, owed, now):
-                self._engine.seen_tokens.forget(owed.query)
+                self._stop_asking(owed)
                 del self.owed[node_id, scope]
+
+    def _stop_asking(self, owed: _Owed) -> None:
+        if owed.query is not None:
+            owed.query.close()
+        owed.query, owed.until = None, inf
 
     def _blocks(self, node_id: NodeId, owed: _Owed, now: float) -> bool:
         engine, scope, held = self._engine, owed.token.scope, self._queues.held.get(node_id)
@@ -91,22 +91,18 @@ class TokenBarriers:
         if not (held and held.unrouted and peer and state and scope in peer.info.scopes):
             return False
         if not peer.linked:
-            engine.seen_tokens.forget(owed.query)
-            owed.query = 0
+            self._stop_asking(owed)
             return True
-        if not owed.query:
-            owed.ask_at, owed.pause_s, owed.until = now, ASK_AGAIN_S, inf
+        # Of an author that is hidden or gone, the node can only get what this one has sent.
+        token = Token(scope, tuple([x for x in owed.token.writes if engine.is_visible(x.owner)]))
+        if owed.query is None or owed.query.token != token:
+            self._stop_asking(owed)
             if state.shares(peer):
                 state.send_changes(node_id, {x.owner: x.seqs for x in owed.token.writes})
-        if now >= owed.ask_at:
-            # Of an author that is hidden or gone, the node can only get what this one has sent.
-            writes = tuple([x for x in owed.token.writes if engine.is_visible(x.owner)])
-            engine.writer(now)
-            owed.query = engine.seen_tokens.ask(Token(scope, writes), owed.query, node_id)
-            owed.ask_at, owed.pause_s = now + owed.pause_s, min(2 * owed.pause_s, ASK_AGAIN_MAX_S)
-        if node_id in engine.seen_tokens.seen_by(owed.query):
+            owed.query = engine.writer(now).queries.open(token, [node_id])
+        if owed.query.confirmed:
             return False
-        if engine.seen_tokens.is_denied(owed.query):
+        if owed.query.denied:
             owed.until = min(owed.until, engine.cluster.clock.now + WAIT_MAX_S)
         if is_over := engine.cluster.clock.now >= owed.until:
             engine.cluster.report(

@@ -10,13 +10,15 @@ from random import Random
 from typing import Final, NamedTuple
 
 from crdtpubsub.crdt.token import Token
-from crdtpubsub.engine.replication.tokens import NO_LINK
+from crdtpubsub.errors import NotSeenError
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.removals import WAIT_MAX_S
 from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.sim.process import GUEST, Process
 from crdtpubsub.sim.programs import MAIN, Program, Programs
 from crdtpubsub.sim.world import World
+from crdtpubsub.waits.changes import ahead_of_messages, seen_here
+from crdtpubsub.waits.removal import Removal
 
 _ROOMS: Final = 8
 _USERS: Final = "users"
@@ -94,25 +96,20 @@ class Moderation(Programs):
     # ---------------------------------------------------------------- removals
 
     def _moderate(self, process: Process) -> Program:
-        """Publish, remove the member as `del_channel` does, and publish again."""
+        """Publish, delete the channel, and publish again."""
         rooms = [x for x in self._rooms if not x.remover and x.owner is not process]
         if not rooms:
             return
-        room, engine = self._rng.choice(rooms), process.engine
+        room = self._rng.choice(rooms)
         room.remover, room.since = process, self._world.now
         room.earlier = self._publish_in(room, self._rng.choice((1, 6)))
-        sharded, since = engine.sharded_state(MAIN), process.clock()
-        process.feed(methodcaller("follow", MAIN, room.channel))
-
-        def is_known() -> bool:
-            owners = set() if sharded is None else sharded.unanswered(room.channel)
-            awaited = process.dispatcher.removals.awaited(MAIN, since)
-            return not (awaited or engine.missing(MAIN) or any(map(engine.cluster.may_run, owners)))
-
-        yield from self._wait(is_known, WAIT_MAX_S)
-        room.is_incomplete = not is_known()
-        room.is_removed = process.running and bool(engine.member_set(MAIN).observed(room.channel))
-        process.del_channel(MAIN, room.channel)
+        removal, notes = Removal(process.dispatcher, MAIN, room.channel), len(process.notes)
+        yield from self._await(process, removal.steps())
+        has_warned = any(x.kind == "removal_incomplete" for x in process.notes[notes:])
+        room.is_incomplete, room.is_removed = (
+            has_warned or bool(removal.unanswered),
+            removal.count > 0,
+        )
         for _ in range(2):
             room.later += self._publish_in(room, 1)
             yield self._rng.choice((0.0, 0.1, 3.0))
@@ -178,24 +175,15 @@ class Moderation(Programs):
         yield 0.0
 
     def _publish_after(self, process: Process, token: Token, payload: bytes) -> Program:
-        tokens, query = process.engine.seen_tokens, 0
-        yield from self._wait(lambda: tokens.seen(token), WAIT_MAX_S)
-        if not (process.running and tokens.seen(token)):
+        try:
+            yield from self._await(process, seen_here(process.dispatcher, token, WAIT_MAX_S))
+        except NotSeenError:
             return
-        if tokens.fits_into_message(token, MAIN):
-            process.publish(Outgoing(MAIN, "news", payload, after=token))
-            return
-
-        def ask(query: int, _: object) -> int:
-            return tokens.ask(token, query)
-
-        for _ in range(int(WAIT_MAX_S / 0.1)):
-            query = process.feed(partial(ask, query))  # 0 after the end of the process
-            if query and {*tokens.answers(token, query)[1].values()} <= {NO_LINK}:
-                process.dispatcher.barriers.add(token, tokens.seen_by(query))
-                process.publish(Outgoing(MAIN, "news", payload))
-                return
-            yield 0.1
+        fits = process.engine.seen_tokens.fits_into_message(token, MAIN)
+        if not fits:
+            yield from self._await(process, ahead_of_messages(process.dispatcher, token, None))
+        if process.running:
+            process.publish(Outgoing(MAIN, "news", payload, after=token if fits else None))
 
     def _check_turn(self, reader: Process, payload: bytes) -> None:
         turn, engine = self._turns.get(payload), reader.engine

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, Protocol
 
 from crdtpubsub.config import Config
-from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.engine.effects import (
     Changed,
     Connect,
     Disconnect,
     Effect,
     Exited,
+    FramesAcked,
     Greet,
     Missed,
     PeerChanged,
@@ -33,7 +34,7 @@ from crdtpubsub.engine.events import Event, LinkUp, Tick
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.queue_groups import GroupMember
 from crdtpubsub.engine.replication.replication import Replication
-from crdtpubsub.errors import WireError
+from crdtpubsub.errors import CrdtPubSubError, WireError
 from crdtpubsub.links.admission import Waits
 from crdtpubsub.links.batch import discard
 from crdtpubsub.links.dispatcher import Dispatcher
@@ -49,6 +50,8 @@ from crdtpubsub.links.ticket import Ticket
 from crdtpubsub.names import NodeId
 from crdtpubsub.sim.cpu import Cpu, cost_s
 from crdtpubsub.support.version import VERSION
+from crdtpubsub.waits.removal import MemberName, Removal
+from crdtpubsub.waits.steps import Steps
 from crdtpubsub.wire.assembly import Assemblies
 from crdtpubsub.wire.decode import Bodies, Decoder, frame_of
 from crdtpubsub.wire.encode import Encoder
@@ -110,6 +113,17 @@ class Link:
     checked: bool = False  # the first refusal was reported to the owner, or will not be
     last_arrival: float = 0.0
     flights: dict[int, Flight] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class Operation:
+    """A waiting operation of a process."""
+
+    steps: Steps
+    is_done: bool = False
+    error: CrdtPubSubError | None = None
+    is_queued: bool = False  # until the paused process runs again
+    resume_at: float = _NEVER
 
 
 class Observer(Protocol):
@@ -208,6 +222,8 @@ class Process(NoClients):
         self.frames_sent = 0
         self.sent: Counter[str] = Counter()  # records sent, by kind
         self._inbox: deque[bytes | Event | Command] = deque()  # waits for the process to run
+        self._calls: list[Operation] = []
+        self._is_ringing = False
         self._batch = 0  # inputs to handle before the next tick
         self._tick_due = False
         self._links_made = 0
@@ -265,6 +281,7 @@ class Process(NoClients):
             return 0
         if not callable(item):
             self.engine.handle(item, self.clock())
+            self._ring()
             self.perform(writes=() if isinstance(item, LinkUp) else None)
             return 0
         result = item(self.engine.writer(self.clock()))
@@ -381,6 +398,7 @@ class Process(NoClients):
             self._guard_against_spinning()
             listening = self.world.check_hosts(self)
             self.engine.handle(Tick(self.sender.overdue(), (), listening), self.clock())
+            self._ring()
             self.assemblies.sweep(self.engine.cluster.is_expected)
             self.perform()
         else:
@@ -528,28 +546,48 @@ class Process(NoClients):
         self._end_call()
         return queued and is_awaited
 
-    def remove(
-        self, scope: str, seqs: Mapping[NodeId, Iterable[int]], *, can_wait: bool = True
-    ) -> int:
-        """Begin to remove members of any nodes, or ask their sharded owners to; count them."""
-        removals = self.dispatcher.removals
-        chosen = [(owner, from_seqs(seqs[owner])) for owner in sorted(seqs)]
+    def remove(self, scope: str, what: str | Sequence[MemberName], *, can_wait: bool = True) -> int:
+        """Begin to remove these known members, or a channel; return how many the call has begun."""
+        removal = Removal(self.dispatcher, scope, what, learn_s=0)
+        if not can_wait:
+            return self.feed(lambda _: removal.run_without_waiting())
+        self.call(removal.steps())
+        return removal.count
 
-        def command(writer: Replication) -> int:
-            count = 0
-            for owner, ranges in chosen:
-                if writer.scopes[scope].members.holds(owner):
-                    count += removals.begin(scope, owner, ranges, can_wait=can_wait)
-                else:
-                    removals.ask_owner(scope, owner, ranges)
-            return count
+    def call(self, steps: Steps) -> Operation:
+        """Start a waiting operation. It is resumed exactly when a real caller would be woken."""
+        self._calls.append(call := Operation(steps))
+        self._resume(call)
+        return call
 
-        return self.feed(command)
+    def _resume(self, call: Operation) -> None:
+        if not (call.is_done or call.is_queued):
+            call.is_queued = True
+            self.feed(partial(self._step, call))
 
-    def del_channel(self, scope: str, channel: str, *, can_wait: bool = True) -> int:
-        observed = self.engine.member_set(scope).observed(channel)
-        seqs = {owner: clients.values() for owner, clients in observed.items()}
-        return self.remove(scope, seqs, can_wait=can_wait)
+    def _step(self, call: Operation, _writer: Replication) -> None:
+        call.is_queued = False
+        try:
+            resume_at = next(call.steps, None)
+        except CrdtPubSubError as error:
+            resume_at, call.error = None, error
+        if resume_at is None:
+            call.is_done = True
+            self._calls.remove(call)
+        elif resume_at != call.resume_at or resume_at <= self.clock():
+            call.resume_at = resume_at
+            if resume_at < _NEVER:
+                self.world.later(max(resume_at - self.clock(), 0.0) + _TURN_S, self._resume, call)
+
+    def _ring(self) -> None:
+        if self._calls and not self._is_ringing:
+            self._is_ringing = True
+            self.world.later(_TURN_S, self._resume_all)
+
+    def _resume_all(self) -> None:
+        self._is_ringing = False
+        for call in [*self._calls]:
+            self._resume(call)
 
     def drain(self, scope: str) -> None:
         """End the local memberships of a scope as `Node.drain` does."""
@@ -643,6 +681,7 @@ class Process(NoClients):
 
     def on_changed(self, effect: Changed) -> None:
         self.changes.append(effect)
+        self._ring()
 
     def on_exited(self, effect: Exited) -> None:
         self.exits.append(effect)
@@ -654,7 +693,8 @@ class Process(NoClients):
         self.gap_times.append(self.world.now)
 
     def on_progress(self, effect: Progress) -> None:
-        """Do nothing: the script asks `peers_out_of_sync` itself."""
+        if not isinstance(effect, FramesAcked):
+            self._ring()
 
     def on_surveyed(self, effect: Surveyed) -> None:
         """Do nothing: no simulated node asks for statistics."""
@@ -669,6 +709,7 @@ class Process(NoClients):
             case Report() if effect.text:
                 self.notes.append(effect)
             case PeerChanged(node, _, state, _):
+                self._ring()
                 self.world.say(self.index, f"holds {node[:6]} {state}")
 
     # ---------------------------------------------------------------- time

@@ -1,4 +1,4 @@
-"""Short programs on simulated nodes. Each waits as the public call does that it stands for."""
+"""Short programs on simulated nodes. They run the waits of the public calls."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from operator import methodcaller
 from random import Random
 from typing import Final
 
+from crdtpubsub.crdt.token import numbers
 from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.engine.replication.replication import Replication
+from crdtpubsub.engine.replication.unknown import Need
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim.history import Call, History, Subscription
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.world import World
+from crdtpubsub.waits.members import LIST, MemberWait
+from crdtpubsub.waits.steps import Steps
 
 Program = Iterator[float]
 """Yields the seconds to sleep."""
@@ -27,7 +31,7 @@ _NEWS: Final = ("news", "both")
 
 _POLL_S: Final = 0.004
 _FOREVER_S: Final = 600.0
-_USERS: Final = 600  # their updates do not fit into one token
+_USERS: Final = 600
 
 
 class Programs:
@@ -72,6 +76,13 @@ class Programs:
         since = self._world.now
         while not is_done() and (waited_s := self._world.now - since) < timeout_s:
             yield max(_POLL_S, waited_s / 20)
+
+    def _await(self, process: Process, steps: Steps) -> Program:
+        """Run a waiting operation, and sleep until it has ended, or its process."""
+        operation = process.call(steps)
+        yield from self._wait(lambda: operation.is_done or not process.running)
+        if operation.error is not None:
+            raise operation.error
 
     def _open(self, process: Process, scope: str) -> None:
         sharded = self._rng.random() < self._sharded_share
@@ -149,22 +160,25 @@ class Programs:
             return
         history, members = self.history, self._subscribed(MAIN, "news")
         members = [x for x in members if not (history.has_fault and x.process in history.new)]
-        process.feed(methodcaller("follow", MAIN, "news"))
-        is_complete = methodcaller("followed", MAIN, "news")
-        yield from self._wait(lambda: is_complete(process.engine.replication), 10.0)
-        if is_complete(process.engine.replication) and not history.is_misled(process):
+        wait = MemberWait(process.dispatcher, LIST, MAIN, "news")
+        yield from self._await(process, wait.steps(10.0))
+        if process.running and not (wait.blocking or history.is_misled(process)):
             history.check_list(process, members)
 
     def update_users(self, process: Process) -> Program:
-        """Write more than fits into a token, which must be available again soon."""
+        """Update many members. Tokens must be small again soon, although a peer is dead."""
         if process.engine.sharded_state(MAIN) is not None:
             return
         for meta in (None, b"%f" % self._world.now):
             process.feed(partial(_join_users, meta))
-        has_token = process.engine.replication.scopes[MAIN].token
-        yield from self._wait(has_token, 20.0)
-        if not has_token():
-            self._world.checks.fail(f"node {process.index} has had no token for 20 s")
+
+        def is_small() -> bool:
+            token = process.engine.seen_tokens.token(MAIN)
+            return token is not None and numbers(token.writes) < _USERS
+
+        yield from self._wait(is_small, 20.0)
+        if not is_small():
+            self._world.checks.fail(f"node {process.index} has had no small token for 20 s")
 
     def answer(self, probability: float) -> None:
         """Let each node reply to its requests with this probability."""
@@ -190,7 +204,8 @@ class Programs:
         call = self._record(process, scope, "" if to else channel, to)
         if rng.random() < self._expiring_share:
             call.message = replace(call.message, max_age_ms=500)
-        if rng.random() < self._confirmed_share and not process.engine.missing(scope, channel):
+        is_known = not process.engine.unknown(scope, channel, Need.GROUPS).missing
+        if rng.random() < self._confirmed_share and is_known:
             confirm_s = call.message.max_age_ms / 1000 or rng.choice((0.3, 0.3, _FOREVER_S))
             call.result = process.confirm(call.message, confirm_s)
         else:

@@ -103,7 +103,7 @@ class Shards:
         elif roll < 0.66:
             process.feed(lambda writer: writer.follow(SHARDED, channel))
         elif roll < 0.7:
-            process.del_channel(SHARDED, channel)
+            process.remove(SHARDED, channel)
         elif roll < 0.72:
             process.feed(lambda writer: writer.close_scope(SHARDED))
             if rng.random() < 0.5:  # peers may not notice that it was closed

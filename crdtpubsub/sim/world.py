@@ -257,8 +257,7 @@ class World(Medium):
         """Remove a member of any node through node `i`, without waiting for earlier messages."""
         process = self.slots[i]
         self.checks.removing(process, scope, channel, owner, client)
-        seq = process.engine.member_set(scope).observed(channel).get(owner, {}).get(client)
-        return 0 if seq is None else process.remove(scope, {owner: [seq]}, can_wait=False)
+        return process.remove(scope, [(owner, channel, client)], can_wait=False)
 
     def add_channel(self, i: int, channel: str, *, scope: str = DEFAULT_SCOPE) -> int:
         """Add a channel on node `i`."""
@@ -270,7 +269,7 @@ class World(Medium):
         """Delete a channel on node `i`, with all members that this node knows, as by `remove`."""
         process = self.slots[i]
         self.checks.deleting(process, scope, channel)
-        return process.del_channel(scope, channel, can_wait=False)
+        return process.remove(scope, channel, can_wait=False)
 
     def open_scope(self, i: int, scope: str, *, sharded: bool = False) -> None:
         """Open a scope on node `i`."""

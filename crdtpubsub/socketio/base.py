@@ -29,7 +29,7 @@ from crdtpubsub import (
 )
 from crdtpubsub.api.joining import join_and_wait
 from crdtpubsub.api.node import LOOPBACK
-from crdtpubsub.api.starting import check_node, has_receivers, publish_and_flush
+from crdtpubsub.api.starting import catch_up, check_node, has_receivers, publish_and_flush
 from crdtpubsub.api.undelivered import Reach, causes_of_isolation, gap_warning
 from crdtpubsub.concurrency.native import refuse_eventlet
 from crdtpubsub.errors import short_repr
@@ -166,7 +166,7 @@ class Base(BaseManager):
             with suppress(TimeoutError):
                 await state.node.met(0, timeout=WAIT_S)
             if state.inbox is not None:
-                self._open_sessions(state)  # after `met`, which would wait during session churn
+                self._open_sessions(state)  # after `met`, so that no client waits for all sessions
             state.has_met = True
         return state
 
@@ -185,8 +185,7 @@ class Base(BaseManager):
         state = await self._open()
         scope = self._open_sessions(state)
         if not state.knows_sessions:
-            with suppress(TimeoutError):  # sessions may never stop changing
-                await state.node.converged(timeout=WAIT_S)
+            await catch_up(state.node, WAIT_S)
             state.knows_sessions = True
         return find_sessions(scope, namespace, room)
 

@@ -96,7 +96,7 @@ class Service:
             if block.keeps_copies:
                 await self._join_keepers()
             if block.keeps_copies or not self._knows_members:
-                # This waits for the scope's members. `met` would also wait for all churn to stop.
+                # This waits for the members of this scope only, and `met` for those of all.
                 await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
                 with suppress(TimeoutError):
                     await self.scope.synced(timeout=0.5)

@@ -1,100 +1,99 @@
-"""Five processes converge after random joins and leaves, a kill and a restart."""
-
-from __future__ import annotations
+"""Waits end, and keep their order with removals, on real nodes whose members keep changing."""
 
 import asyncio
-import os
-import time
-from typing import Final
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import count
 
 import pytest
 
-from tests.cluster.churn import memberships_after
-from tests.cluster.cluster import Cluster, Process, until
-from tests.conftest import NIGHTLY, scaled
+from crdtpubsub import Node
+from tests.cluster.remote import network, networks
 from tests.support.coroutines import async_test
+from tests.support.internals import core_of
+from tests.support.nodes import WAIT_S, until
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.net
 
-CLIENTS: Final = 1000
-CHANNELS: Final = 100
-CHURN_S: Final = float(
-    os.environ.get("CRDTPUBSUB_TEST_CHURN_S") or (scaled(15) if NIGHTLY else 5.0)
-)
+USERS = 600
 
 
-def expected_view(scripts: dict[str, tuple[int, int]]) -> dict[str, dict[str, list[str]]]:
-    """Channel -> owner -> client ids, from what each owner's script did, and nothing else."""
-    view: dict[str, dict[str, list[str]]] = {}
-    for owner, (seed, taken) in scripts.items():
-        for channel, clients in memberships_after(seed, CLIENTS, CHANNELS, taken).items():
-            view.setdefault(channel, {})[owner] = sorted(clients)
-    return view
+async def keep_changing(scope):
+    users = [scope.client(max_pending=0) for _ in range(USERS)]
+    await scope.join_many(("online", user) for user in users)
+    for number in count():
+        await users[at := 7 * number % USERS].close()
+        users[at] = scope.client(max_pending=0)
+        await users[at].join("online")
+        await users[-at].update("online", meta=number)
+        await asyncio.sleep(0.002)
 
 
-async def start_churning(process: Process, seed: int) -> None:
-    await process.ask("churn", seed=seed, clients=CLIENTS, channels=CHANNELS)
-
-
-@pytest.mark.nightly
-@async_test
-async def test_churn_with_a_kill_and_a_restart_ends_in_equal_views() -> None:
-    async with Cluster(flags=("-W", "error")) as cluster:  # `-X dev` would halve the steps
-        processes = await cluster.start_all("a", "b", "c", "d", "e")
-        seeds = {process.id: n for n, process in enumerate(processes, start=1)}
-        for process in processes:
-            await start_churning(process, seeds[process.id])
-        began_s = time.monotonic()
-        victim = processes[-1]
-
-        # Kill one process in mid-script, and restart it with a new node id.
-        await asyncio.sleep(CHURN_S / 3)
-        dead = victim.id
-        await victim.kill()
-        await asyncio.sleep(CHURN_S / 6)
-        await cluster.start(victim.name, seeds=[processes[0].endpoint])
-        seeds[victim.id] = 6
-        await start_churning(victim, 6)
-        await asyncio.sleep(max(CHURN_S / 3, began_s + CHURN_S - time.monotonic()))
-        took_s = time.monotonic() - began_s
-
-        taken = await asyncio.gather(*(p.ask("stop_churning") for p in processes))
-        scripts = {p.id: (seeds[p.id], n) for p, n in zip(processes, taken, strict=True)}
-        expected = expected_view(scripts)
-        members = sum(len(ids) for owners in expected.values() for ids in owners.values())
-        print(f"{sum(taken)} steps in {took_s:.1f} s, {members} memberships in the end")
-        assert all(n > 100 for n in taken)
-        assert members > CLIENTS
-
-        for process in processes:
-
-            async def complete(process: Process = process) -> bool:
-                seen: object = await process.ask("everything")
-                return seen == expected
-
+@asynccontextmanager
+async def busy_site(kind, sharded):
+    """Yield the scopes of three nodes, and the options for another."""
+    with network(kind) as (first, others):
+        async with AsyncExitStack() as stack:
+            nodes = [await stack.enter_async_context(Node(**x)) for x in (first, others, others)]
+            scopes = [node.scope("site", sharded=sharded) for node in nodes]
+            for scope in scopes:
+                await scope.client("stays").join("staff", wait="all", timeout=WAIT_S)
+            for scope in scopes:
+                await scope.wait_for("staff", 3, timeout=WAIT_S)
+            tasks = [asyncio.create_task(keep_changing(scope)) for scope in scopes]
             try:
-                await until(complete, timeout=15, poll_s=0.05)
-            except AssertionError:
-                await explain(process, expected, scripts, dead)
-                raise
-        for process in processes:
-            await process.ask("converged", timeout=10)
+                yield scopes, others
+            finally:
+                for task in tasks:
+                    task.cancel()
+                    with suppress(asyncio.CancelledError):
+                        await task
 
 
-async def explain(
-    process: Process,
-    expected: dict[str, dict[str, list[str]]],
-    scripts: dict[str, tuple[int, int]],
-    dead: str,
-) -> None:
-    """Report missing and extra members for each owner."""
-    seen: dict[str, dict[str, list[str]]] = await process.ask("everything")
-    for owner in sorted({*scripts, dead, *(o for owners in seen.values() for o in owners)}):
-        there = {(c, m) for c, owners in seen.items() for m in owners.get(owner, [])}
-        wanted = {(c, m) for c, owners in expected.items() for m in owners.get(owner, [])}
-        print(
-            f"{process.name} sees of {owner[:8]}{' (killed)' if owner == dead else ''}: "
-            f"{len(wanted - there)} missing {sorted(wanted - there)[:5]}, "
-            f"{len(there - wanted)} too many {sorted(there - wanted)[:5]}"
-        )
-    print(await process.ask("peers"))
+async def check_waits(scopes, options, sharded):
+    async with Node(**options) as node:
+        new = node.scope("site", sharded=sharded)
+        await node.met(3, timeout=WAIT_S)
+        assert len(await new.wait_for("staff", 0, timeout=WAIT_S)) == 3
+    for scope in scopes:
+        await scopes[0].synced(scope.token(), timeout=WAIT_S)
+        await scope.synced(timeout=WAIT_S)
+
+
+async def check_rejoin(remover, owner, room):
+    ann = owner.client()
+    await ann.join(room, wait="all", timeout=WAIT_S)
+    assert await remover.del_channel(room) == 1
+    await ann.join(room, wait="all", timeout=WAIT_S)
+    await remover.synced(timeout=WAIT_S)
+    assert ann.channels == (room,)
+
+
+async def check_second_subscriber(remover, owner, room):
+    gaps = []
+    async with owner.subscribe(room) as first:
+        await remover.wait_for(room, timeout=WAIT_S)
+        async with owner.subscribe(room, on_gap=lambda: gaps.append(room)) as second:
+            await remover.leave(room, first.client.address)
+            await remover.publish(room, "your turn")
+            await remover.send(second.client.address, "end")
+            assert (await second.get(timeout=WAIT_S)).data == "your turn" or gaps
+
+
+async def check_remote_join(caller, owner, room):
+    guest = owner.client()
+    joining = asyncio.create_task(caller.join(room, guest.address, timeout=WAIT_S))
+    await until(lambda: guest.channels)
+    with core_of(caller.node).lock:
+        await guest.close()
+    await joining
+
+
+@networks("seeds", "redis")
+@pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.slow)])
+@async_test
+async def test_calls_work_on_a_busy_site(kind, sharded):
+    async with busy_site(kind, sharded) as (scopes, options):
+        await check_waits(scopes, options, sharded)
+        for number in range(3):
+            for check in (check_rejoin, check_second_subscriber, check_remote_join):
+                await check(*scopes[:2], f"{check.__name__}-{number}")

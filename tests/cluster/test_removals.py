@@ -160,7 +160,7 @@ async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(c
                 await asyncio.wait_for(chat.del_channel("room"), 0.05)
             await chat.node.close()
             assert third.ask("chat.members('room', include_down=True)") == []
-    assert warnings_in(caplog) == ["removal_overtakes", "removal_unsent"]
+    assert warnings_in(caplog) == ["removal_unconfirmed", "removal_overtakes", "removal_unsent"]
     assert "in scope 'two'" in caplog.text
 
 
@@ -249,7 +249,7 @@ async def test_sharded_removal_names_a_hidden_owner_but_not_one_that_ended(
         with owner.paused():
             await until(lambda: is_hidden(chat, "owner"))
             with monkeypatch.context() as patch:
-                patch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.2)
+                patch.setattr("crdtpubsub.waits.removal.WAIT_MAX_S", 0.2)
                 with pytest.raises(UnreachableError, match="no answer from node 'owner'"):
                     await chat.del_channel("room")
             owner.kill()

@@ -40,7 +40,7 @@ async def test_seed_and_its_sibling_wait_for_the_cluster(scheme: str, monkeypatc
     async with Node(bind, seeds=seeds) as seed, Node(bind, seeds=seeds) as sibling:
         for node in (seed, sibling):
             await until(lambda node=node: any(peer.linked for peer in node.peers()))
-            assert discovery.RETURNING in core_of(node).engine.awaited("default")
+            assert discovery.RETURNING in core_of(node).engine.unknown("default").awaited
 
 
 @pytest.mark.parametrize(("has_run", "gaps"), [(True, 1), (False, 0)])

@@ -11,8 +11,7 @@ import pytest
 from crdtpubsub import Config, Node, Scope
 from crdtpubsub.cli.demo.proxy import Network
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
-from tests.support.nodes import WAIT_S, until
+from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -93,8 +92,6 @@ async def test_caller_waits_until_a_follower_knows_its_removal(full: str, wait: 
         network.broken = True
         await network.cut()
         assert await caller.del_channel("room") == 1
-        if full == "caller":  # equal digests empty its ledger, but do not cover the removal
-            await until(lambda: not core_of(caller.node).engine.replication.scopes["games"].ledger)
         await assert_waits_for_third(getattr(caller, wait))
         assert third.count("room") == 1
         network.broken = False

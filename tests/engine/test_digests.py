@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from types import SimpleNamespace
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt.memberset import MemberSet
@@ -15,6 +16,7 @@ from crdtpubsub.engine.replication.antientropy import (
     segments,
 )
 from crdtpubsub.names import DEFAULT_SCOPE
+from crdtpubsub.waits.digests import Convergence
 from crdtpubsub.wire import messages as msg
 from tests.engine.helpers import (
     ME,
@@ -56,14 +58,18 @@ def test_peer_with_an_equal_digest_is_not_asked_again() -> None:
     """Fifty nodes that wait for each other would be busy with answers only."""
     node = engine()
     linked(node)
-    stamp = node.seen_tokens.request_digests(DEFAULT_SCOPE)
-    (asked,) = [e.message for e in node.take() if isinstance(e, ef.Send)]
+    now = [0.4]
+    steps = Convergence(SimpleNamespace(engine=node, clock=lambda: now[0])).converged(None)
+
+    def resume():
+        now[0] += 1
+        next(steps, None)
+        return [e.message for e in node.take() if isinstance(e, ef.Send)]
+
+    resume()
+    (asked,) = resume()
     assert isinstance(asked, msg.Digest)
-    node.seen_tokens.request_digests(DEFAULT_SCOPE, stamp)
-    assert [e for e in node.take() if isinstance(e, ef.Send)]
-    equal = msg.Digest(DEFAULT_SCOPE, asked.root, asked.rows, reply=True, stamp=stamp)
+    equal = msg.Digest(DEFAULT_SCOPE, asked.root, asked.rows, reply=True, stamp=asked.stamp)
     node.receive(frame_from(PEER, equal, seq=2), 100, 0.4)
-    assert node.seen_tokens.peers_out_of_sync(DEFAULT_SCOPE, stamp) == ()
     node.take()
-    node.seen_tokens.request_digests(DEFAULT_SCOPE, stamp)
-    assert not [e for e in node.take() if isinstance(e, ef.Send)]
+    assert resume() == []

@@ -618,7 +618,7 @@ def test_endless_answers_of_not_seen_get_digests_up_to_a_budget() -> None:
     add_members(node, 1)
     token = node.seen_tokens.token(DEFAULT_SCOPE)
     assert token is not None
-    number = node.seen_tokens.ask(token)
+    number = node.queries.open(token, None).ids[0]
     node.take()
     frame = Frame(Header(b"", PEER, ME, 1, 2), (msg.Seen(DEFAULT_SCOPE, number, False),) * 60_000)
     node.receive(frame, 0, 0.3)

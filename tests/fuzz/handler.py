@@ -296,7 +296,7 @@ class Victim:
                 state.unsynced.peers,
             ):
                 assert everybody.issuperset(table), "a table remembers somebody forgotten"
-            assert everybody.issuperset(state.equal_stamp)
+            assert everybody.issuperset(state.answers)
 
 
 class Attacker:

@@ -259,6 +259,21 @@ def shorten_sharded_list(history: History) -> None:
     _last_success(history, "list").returned.members.clear()
 
 
+@noticed_by("endless_wait")
+def refuse_token(history: History) -> None:
+    _last_success(history, "token").returned.error = "QueueFullError"
+
+
+@noticed_by("endless_wait", without_faults=True)
+def let_met_time_out(history: History) -> None:
+    _last_success(history, "met").returned.error = "TimeoutError"
+
+
+@noticed_by("early_met", without_faults=True)
+def omit_inbox_after_met(history: History) -> None:
+    _last_success(history, "members").returned.members.clear()
+
+
 @noticed_by("wrong_leader_count")
 def toggle_final_leader(history: History) -> None:
     view = _last_record(history, records.FinalView)

@@ -110,7 +110,8 @@ class Called(Record):
     number: int
     operation: str
     """`broadcast`, `job`, `send`, `request`, `list`, `subscribe`, `flush`, `drain` or `close`;
-    or `invite`, which is the `join` of a remote client; or one of `REMOVALS`."""
+    or `invite`, which is the `join` of a remote client; or one of `REMOVALS`; or `met`,
+    `synced` or `token`; or `members`, which follows a `met`."""
     limit_s: float
     """The documented maximum duration."""
     target: str = ""

@@ -37,6 +37,8 @@ KEYS: Final = "keys"
 ONLINE: Final = "online"
 DUTY: Final = "duty"
 """Each process keeps replacing its member, and publishes the token of that change."""
+CROWD: Final = "crowd"
+"""Its members never stop changing."""
 ROOMS: Final = ("room0", "room1", "room2")
 
 # Channels of the sharded scope.
@@ -44,6 +46,7 @@ NEWS: Final = "sharded.news"
 TASKS: Final = {host: f"sharded.tasks.{host}" for host in HOSTS}
 """A queue group for each host, whose service is the only worker."""
 SHARDED_DUTY: Final = "sharded.duty"
+SHARDED_CROWD: Final = "sharded.crowd"
 SHARDED_ROOMS: Final = ("sharded.room0", "sharded.room1")
 
 

@@ -14,7 +14,7 @@ import crdtpubsub
 from crdtpubsub.runtime.reports import counters
 
 PACKAGE: Final = Path(crdtpubsub.__file__).parent
-LAYERS: Final = ("api", "engine", "links", "runtime", "wire")
+LAYERS: Final = ("api", "engine", "links", "runtime", "waits", "wire")
 
 COMPUTED: Final = {
     # Parameters of the functions whose calls `_sites` reads.

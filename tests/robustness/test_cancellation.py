@@ -340,7 +340,7 @@ async def test_cancelled_waits_for_peers_leave_no_open_question() -> None:
         for attempt in (synced, join):
             assert await cancelled_everywhere(attempt) >= 1
         await cancelled_everywhere(published_after)
-        assert not engine_of(node).seen_tokens._asked
+        await until(lambda: not core_of(node).read(engine_of(node).queries.still_open))
         assert_no_waiters(node, other)
 
 

@@ -8,7 +8,7 @@ import random
 import signal
 import threading
 from collections.abc import Callable, Coroutine
-from functools import partial
+from contextlib import closing
 from types import FrameType
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from crdtpubsub.names import DEFAULT_SCOPE
 from crdtpubsub.runtime.clients.mailbox import Mailbox
 from crdtpubsub.runtime.clients.member_cache import MemberCaches
 from crdtpubsub.runtime.core import Core
+from crdtpubsub.waits.removal import Removal
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, engine_of, mailbox_of, replication_of, views_of
 from tests.support.interrupts import interrupted
@@ -254,8 +255,12 @@ async def test_interrupt_anywhere_in_many_removals_reports_each_once() -> None:
 @async_test
 async def test_interrupt_anywhere_in_a_removal_that_waits_keeps_its_place() -> None:
     async with nodes(2) as (node, other):
-        stage, removals = Stage(node, other), node._runtime.scopes.removals(DEFAULT_SCOPE)
-        begin = partial(removals.begin_rows, [(other.id, "room", "theirs")])
+        stage, runtime = Stage(node, other), node._runtime
+
+        def begin() -> None:
+            removal = Removal(runtime.dispatcher, DEFAULT_SCOPE, [(other.id, "room", "theirs")])
+            with closing(removal.steps()) as steps:
+                runtime.resume(steps)
 
         async def at(place: int) -> bool:
             await stage.theirs.join("room", wait="all", timeout=WAIT_S)

@@ -19,7 +19,6 @@ from typing import Final
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.internals import core_of, runtime_of
 from tests.support.interrupts import interrupted
@@ -140,9 +139,8 @@ def test_interrupt_anywhere_in_a_filtering_read_frees_the_lock() -> None:
         clients = [node.client() for _ in range(20)]
         for client in clients:
             client.join("room")
-        core, message = core_of(node), Outgoing(DEFAULT_SCOPE, "room", b"\x01")
-        everyone = core.read(lambda: core.engine.router(DEFAULT_SCOPE).all_members("room"))
-        read = partial(runtime_of(node).requests.has_recipient, message, everyone)
+        core = core_of(node)
+        read = partial(runtime_of(node).queries.may_miss_members, DEFAULT_SCOPE, "room")
         place, left_locked = 0, []
         while interrupted(place, read):
             if core.lock.held_here():

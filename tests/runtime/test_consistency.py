@@ -11,7 +11,6 @@ from crdtpubsub import (
     ConfigError,
     Message,
     NotSeenError,
-    QueueFullError,
     Token,
 )
 from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
@@ -19,7 +18,7 @@ from crdtpubsub.engine.membership.peers import PeerEvent
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.runtime.test_resume import pair_of
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of, engine_of, replication_of
+from tests.support.internals import cluster_of, core_of, engine_of
 from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.strategies import tokens
 
@@ -39,7 +38,7 @@ async def test_unreachable_peer_is_named_with_the_reason() -> None:
             cluster_of(core.engine).transition(
                 cluster_of(core.engine).peers[there.id], PeerEvent.REFUSED_TWICE, 0.0
             )
-            assert core.engine.seen_tokens.answers(Token(DEFAULT_SCOPE, ()), 0) == ([], {})
+        await here.synced(timeout=0.0)
 
 
 @async_test
@@ -85,20 +84,15 @@ async def test_synced_retries_during_membership_churn() -> None:
 
 
 @async_test
-async def test_too_many_separate_writes_give_no_token_but_synced_works() -> None:
+async def test_token_and_synced_work_after_any_number_of_separate_writes() -> None:
     async with nodes(2) as [here, there]:
-        with core_of(here).lock:  # the peer confirms nothing
-            ledger = replication_of(engine_of(here)).scopes[DEFAULT_SCOPE].ledger
-        clients = [here.client() for _ in range(1400)]
+        clients = [here.client() for _ in range(2400)]
         for client in clients:
             await client.join("room")
         for client in clients[::2]:
             await client.leave("room")
-        if ledger.full:
-            with pytest.raises(QueueFullError, match="call synced"):
-                here.token()
-        await here.synced(timeout=WAIT_S)
-        assert there.count("room") == 700
+        await there.synced(here.token(), timeout=WAIT_S)
+        assert there.count("room") == 1200
 
 
 @async_test

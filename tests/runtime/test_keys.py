@@ -18,7 +18,7 @@ from tests.api.adapters import scope_of, scopes
 from tests.api.test_keys import hire, key_of, owner_id, read
 from tests.robustness.test_interrupts import breaks, check, everywhere
 from tests.support.coroutines import async_test
-from tests.support.internals import runtime_of, silence, stalled
+from tests.support.internals import engine_of, runtime_of, silence, stalled
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, nothing_before, until
 from tests.support.ports import free_port
 
@@ -111,7 +111,7 @@ async def test_calls_wait_for_a_seed_and_send_nothing_if_they_end_before() -> No
             assert [(await message(remote)).data for _ in calls] == [1, 3]
             for client in (local, remote):
                 await nothing_before(client, new)
-            assert not new._member_wait.waiting
+            assert not new._waiting.waiting
         finally:
             await new.close()
 
@@ -167,14 +167,14 @@ async def test_sharded_scope_waits_for_the_first_lists_and_for_no_later_one(
                     with pytest.raises(QueueFullError):
                         new.publish_nowait("jobs", "refused", key=1)
                 await until(lambda: len(node.peers()) == 2)
-                await until(lambda: not runtime_of(node).awaited(new.name))
+                await until(lambda: not runtime_of(node).queries.unknown(new.name).awaited)
                 with pytest.raises(QueueFullError, match="no answer from node 'n0'"):
                     new.publish_nowait("jobs", "refused", key=1)
             await new.publish("jobs", "waits", key=1)
             for method in ("take", "announce"):  # `late` would own the key
                 monkeypatch.setattr(Followers, method, lambda *_: None)
             await other.client("late").join("jobs")
-            await until(lambda: new._shard.unanswered("jobs"))
+            await until(lambda: engine_of(new.node).sharded_state(new.name).unanswered("jobs"))
             assert new.publish_nowait("jobs", "at once", key=1) == 1
             assert [(await message(worker)).data for _ in range(2)] == ["waits", "at once"]
 

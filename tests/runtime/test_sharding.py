@@ -61,7 +61,7 @@ async def test_requests_and_queue_groups_find_their_members() -> None:
 
 @async_test
 async def test_removal_names_the_nodes_that_did_not_answer(monkeypatch) -> None:
-    monkeypatch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.1)
+    monkeypatch.setattr("crdtpubsub.waits.removal.WAIT_MAX_S", 0.1)
     async with sharded(2) as (here, there):
         client = there.client("ann")
         await client.join("room", wait="all", timeout=WAIT_S)
@@ -137,7 +137,7 @@ async def test_unlinked_owner_is_named_and_the_others_are_served(monkeypatch) ->
         asking = asyncio.create_task(here.request("room", 1, timeout=WAIT_S))
         (await message(ann)).reply(2)
         assert (await asking).data == 2
-        monkeypatch.setattr("crdtpubsub.api.sharded._ANSWER_S", 0.2)
+        monkeypatch.setattr("crdtpubsub.waits.removal.WAIT_MAX_S", 0.2)
         with pytest.raises(TimeoutError, match=r"no answer from node 'n2'$"):
             await here.wait_for("room", 0, timeout=0.05)
         with pytest.raises(UnreachableError, match=r"no answer from node 'n2'$"):
@@ -175,6 +175,6 @@ async def test_scope_object_keeps_no_state_per_channel() -> None:
         await here.client("worker").join("work", queue="workers")
         await here.publish("work", 1)
         assert "work" in state(here).follows
-        attributes = vars(here) | vars(here._shard)
+        attributes = vars(here) | vars(here._waiting.shard)
         tables = [name for name, value in attributes.items() if isinstance(value, dict) and value]
         assert tables == ["_routes"]  # the engine's cache, which has a limit

@@ -224,7 +224,7 @@ def test_fresh_node_does_not_wait_for_a_node_that_others_call_down() -> None:
     world.run_for(10.0)
     i = script(world, b"7")
     world.run_for(0.1)
-    assert world.slots[i].engine.awaited("default") == []
+    assert world.slots[i].engine.unknown("default").awaited == []
 
 
 # ---------------------------------------------------------------- publishers that came and went

@@ -11,8 +11,8 @@ from crdtpubsub.broker.roster import SETTLE_S, Roster
 from crdtpubsub.engine.membership.discovery import Discovery
 from crdtpubsub.engine.membership.holds import Holds
 from crdtpubsub.engine.membership.peers import PeerState
+from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import JoinAcks
-from crdtpubsub.engine.replication.ledger import Ledger
 from crdtpubsub.engine.sharding.follows import Follows
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.links import late_routing
@@ -180,7 +180,7 @@ def frame_parked_during_an_outage(patch):
 
 
 def token_waits_for_dead_peers(patch):
-    wrap(patch, Ledger, "advance", lambda plain, self, peers, _hidden: plain(self, peers, set()))
+    patch.setattr(ledger, "MISSED_NUMBERS_MAX", ledger.NUMBERS_MAX)
 
 
 PLANTED = [
@@ -202,7 +202,7 @@ PLANTED = [
     (flush_ignores_confirmations_that_timed_out, "flush succeeded"),
     (flush_ignores_moved_jobs, "flush succeeded"),
     (frame_parked_during_an_outage, "as fresh"),
-    (token_waits_for_dead_peers, "no token"),
+    (token_waits_for_dead_peers, "no small token"),
 ]
 
 

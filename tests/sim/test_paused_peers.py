@@ -71,7 +71,7 @@ def test_new_node_reports_a_hung_node_of_its_host(end, after_s):
     world.pause(1)
     world.run_for(10)
     engine = world.slots[world.add_node()].engine
-    world.run_until(lambda: not engine.awaited("default"), within=1)
+    world.run_until(lambda: not engine.unknown("default").awaited, within=1)
     assert engine.cluster.unresponsive() == [world.slots[1].endpoint]
     getattr(world, end)(1)
     world.run_for(after_s)

@@ -8,16 +8,17 @@ from operator import methodcaller
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.engine.engine import Engine
 from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.engine.sharding.state import ShardedState
 from crdtpubsub.links import removals, token_barriers
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.removals import Removals
 from crdtpubsub.links.token_barriers import TokenBarriers
-from crdtpubsub.sim import World
+from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.edges import run_edges
 from crdtpubsub.sim.moderation import Moderation
+from crdtpubsub.waits import removal
+from crdtpubsub.waits.removal import Removal
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import first_seeds
 from tests.sim.pinned import cases
@@ -42,9 +43,8 @@ def room(**options):
 
 def ban(world, client="banned", owner=OWNER, channel="room"):
     remover, node = world.slots[REMOVER], world.slots[owner].node
-    seq = remover.engine.member_set("default").clients(node, channel)[client]
     world.checks.removing(remover, "default", channel, node, client)
-    return remover.remove("default", {node: [seq]})
+    return remover.remove("default", [(node, channel, client)])
 
 
 def story(world, client="banned"):
@@ -70,6 +70,39 @@ def test_removal_without_outstanding_messages_is_immediate_also_behind_other_rem
     assert world.members(REMOVER, "room") == set()
     world.run_for(0.05)
     assert (world.members(THIRD, "room"), warnings(world)) == (set(), [])
+
+
+def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
+    world = room()
+    remover, owner = world.slots[REMOVER], world.slots[OWNER].node
+    world.pause(OWNER)
+    world.checks.deleting(remover, "default", "room")
+    first = remover.call(
+        Removal(remover.dispatcher, "default", [(owner, "room", "banned")]).steps()
+    )
+    world.run_for(0.45)
+    assert (first.is_done, warnings(world)) == (False, [])
+    world.run_for(0.1)
+    assert (first.is_done, first.error, warnings(world)) == (True, None, ["removal_unconfirmed"])
+    assert remover.call(Removal(remover.dispatcher, "default", "room").steps()).is_done
+    world.resume(OWNER)
+    world.run_for(0.1)
+    assert not remover.engine.replication.join_acks.hung
+
+
+def test_second_subscriber_gets_a_gap_if_an_unlinked_peer_removes_the_first():
+    world = room()
+    owner = world.slots[OWNER]
+    world.join(OWNER, "hall", "first")
+    world.run_for(3.0)
+    world.partition([REMOVER], mode=CutMode.BREAK)
+    world.join(OWNER, "hall", "second")
+    owner.feed(lambda x: x.join_acks.subscribed(x.scopes["default"], "hall", "second"))
+    world.run_for(2.5)
+    ban(world, "first", channel="hall")
+    world.heal()
+    world.run_for(6.0)
+    assert owner.gap_times
 
 
 def test_removal_waits_one_round_trip_for_an_earlier_message():
@@ -104,7 +137,7 @@ def test_slow_owner_delays_no_other():
     world.pause(OWNER)
     world.publish(REMOVER, "room", b"before")
     world.checks.deleting(world.slots[REMOVER], "default", "room")
-    assert world.slots[REMOVER].del_channel("default", "room") == 3
+    assert world.slots[REMOVER].remove("default", "room") == 3
     world.run_for(0.02)
     assert world.members(REMOVER, "room") == {"banned@1", "guest@1"}
     assert world.exits("room") == ["other@2"]
@@ -133,7 +166,8 @@ def test_removal_goes_ahead_after_its_limit_with_a_warning(monkeypatch):
     world.run_for(0.9)
     assert (len(world.members(THIRD, "room")), warnings(world)) == (2, [])
     world.run_for(0.2)
-    assert (world.members(THIRD, "room"), warnings(world)) == ({"guest@1"}, ["removal_overtakes"])
+    assert world.members(THIRD, "room") == {"guest@1"}
+    assert warnings(world) == ["removal_overtakes", "removal_unconfirmed"]
 
 
 def test_owner_that_was_forgotten_with_a_removal_in_flight_gets_the_next_message():
@@ -306,8 +340,8 @@ def removal_overtakes_in_silence(patch):
 
 
 def new_node_does_not_learn_the_members(patch):
-    patch.setattr(Removals, "awaited", lambda *_: set())
-    patch.setattr(Engine, "missing", lambda *_: [])
+    patch.setattr(Removal, "_awaited", lambda *_: set())
+    patch.setattr(removal, "warn_of_unknown_members", lambda *_: None)
 
 
 def no_barrier(patch):

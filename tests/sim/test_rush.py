@@ -8,11 +8,13 @@ from random import Random
 import pytest
 
 from crdtpubsub.config import Config
+from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.join_acks import HUNG_S
 from crdtpubsub.engine.replication.pace import INTERVAL_MAX_S, ROUNDS_PER_S
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.broker import BrokerWorld
+from crdtpubsub.waits.digests import Convergence
 from crdtpubsub.wire.messages import Deltas, Digest
 from tests.sim.helpers import sent_messages
 from tests.sim.test_subscribing import begin, received, subscribe
@@ -154,7 +156,7 @@ def test_pacing_delays_no_removal_and_no_leave_of_a_queue_group():
     remover.feed(methodcaller("leave", SCOPE, "jobs", "worker"))
     world.run_for(0.01)
     assert not observer.count(SCOPE, "jobs")
-    remover.del_channel(SCOPE, "banned")
+    remover.remove(SCOPE, "banned")
     world.run_for(0.01)
     assert not observer.count(SCOPE, "banned")
 
@@ -228,7 +230,8 @@ def test_peer_may_exit_while_a_round_waits_for_its_turn():
     assert waiting.done
 
 
-def test_peer_that_answers_late_is_awaited_while_it_sends_and_is_not_asked_again():
+def test_peer_that_answers_late_is_awaited_while_it_sends_and_is_not_asked_again(monkeypatch):
+    monkeypatch.setattr(ledger, "SEAL_S", 60.0)  # it would ask questions of its own
     world = World(1, 3, settle=True)
     world.join(0, "news")
     world.run_for(3.0)
@@ -307,13 +310,13 @@ def test_digest_rows_grow_with_the_nodes_and_not_with_their_square(call, monkeyp
     world = site(12)
     world.slots[0].feed(methodcaller("close_scope", SCOPE))
     world.run_for(3.0)
-    sent, tokens = sent_messages(monkeypatch), world.slots[0].engine.seen_tokens
+    sent = sent_messages(monkeypatch)
     if call == "converged":
-        stamp = world.slots[0].feed(lambda _: tokens.request_digests("default"))
+        converged = world.slots[0].call(Convergence(world.slots[0].dispatcher).converged(None))
     else:
         world.slots[0].feed(methodcaller("open_scope", SCOPE))
     world.run_for(0.02)
     assert sum(len(x.rows or ()) for x in sent if isinstance(x, Digest)) <= 10 * 12
     if call == "converged":
-        assert not tokens.peers_out_of_sync("default", stamp)
-    assert not world.slots[0].engine.missing(SCOPE)
+        assert converged.is_done
+    assert not world.slots[0].engine.unknown(SCOPE).missing

@@ -49,7 +49,7 @@ def test_first_message_arrives_or_is_reported(outage_s, seed):
     publisher, subscriber = world.slots[world.add_node()], world.slots[1]
     world.publish(2, "news", b"first")
     world.run_for(outage_s)
-    assert not publisher.engine.awaited("default")
+    assert not publisher.engine.unknown("default").awaited
     world.restart(0)
     world.join(0, "news")
     world.run_for(REJOIN_S + 6)

@@ -11,8 +11,9 @@ from crdtpubsub.crdt.token import Token
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.links.requests import PendingRequest
 from crdtpubsub.sim import World
+from crdtpubsub.waits.changes import seen_by_all
+from crdtpubsub.waits.digests import Convergence
 from tests.sim.test_sharding import CHAT, follow, join, leave, sharded_world, state
-from tests.sim.test_tokens import ask_seen
 
 FOLLOWER, OWNER, THIRD = range(3)
 
@@ -20,16 +21,16 @@ FOLLOWER, OWNER, THIRD = range(3)
 def synced(world: World, i: int, token: Token | None = None) -> float:
     """Wait as `synced` does on node `i`; return the seconds that it took."""
     process, began_at = world.slots[i], world.now
-    tokens = process.engine.seen_tokens
-    token = token or tokens.token(CHAT)
-    number = ask_seen(process, token)
-    for step in range(1, 10_000):
-        if not tokens.answers(token, number)[1]:
-            return world.now - began_at
+    token = token or process.engine.seen_tokens.all_changes(CHAT)
+    finish(world, process.call(seen_by_all(process.dispatcher, token, 5.0)))
+    return world.now - began_at
+
+
+def finish(world, operation):
+    """Stop the world as soon as an operation has ended."""
+    while not operation.is_done:
         world.run_for(0.0005)
-        if not step % 200:
-            ask_seen(process, token, number)
-    raise AssertionError(tokens.answers(token, number))
+    assert operation.error is None
 
 
 def listed(world: World) -> dict[str, bytes]:
@@ -122,7 +123,7 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
         with third.burst():
             third.dispatcher.requests.invite(PendingRequest(), to, "", 0, 5.0)
     else:
-        third.remove(CHAT, {owner.node: [1]})
+        third.remove(CHAT, [(owner.node, "room", "ann")])
     world.run_for(0.1)
     world.later(0.15, world.unlag)
     invited = third.engine.seen_tokens.membership(CHAT, "room", owner.node, "bob")
@@ -133,19 +134,15 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
 @pytest.mark.parametrize("asker", [FOLLOWER, OWNER])
 def test_digests_agree_only_when_the_follower_has_the_members_of_a_new_owner(asker: int) -> None:
     world = followed_room()
-    process, tokens = world.slots[asker], world.slots[asker].engine.seen_tokens
+    process = world.slots[asker]
     follows = state(world.slots[FOLLOWER]).follows
     send, follows._send = follows._send, lambda *_: None  # its first request is lost
     join(world, OWNER, "room", "ann")
     world.run_for(0.1)
     follows._send = send
-    stamp = process.feed(lambda _: tokens.request_digests(CHAT))
-    for _ in range(20):
-        world.run_for(0.05)
-        if not tokens.peers_out_of_sync(CHAT, stamp):
-            break
-        process.feed(lambda _: tokens.request_digests(CHAT, stamp))
-    assert (tokens.peers_out_of_sync(CHAT, stamp), listed(world)) == ((), {"ann": b""})
+    convergence = Convergence(process.dispatcher)
+    finish(world, process.call(convergence.converged(1.0)))
+    assert (convergence.differing, listed(world)) == (set(), {"ann": b""})
 
 
 def test_later_joins_do_not_hold_up_a_token() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from crdtpubsub.crdt.delta import PATTERN
 from crdtpubsub.crdt.marks import mark_of
+from crdtpubsub.crdt.token import Token
 from crdtpubsub.engine.messaging.outcome import Outcome
 from crdtpubsub.engine.messaging.routes import Route
 from crdtpubsub.engine.sharding.state import FRAMES_PER_S, ShardedState
@@ -18,6 +19,7 @@ from crdtpubsub.names import DECLARATION
 from crdtpubsub.sim import World
 from crdtpubsub.sim.checks import Checks
 from crdtpubsub.sim.process import Process
+from crdtpubsub.waits.changes import seen_by_linked
 from crdtpubsub.wire.messages import Digest
 from tests.conftest import NIGHTLY, scaled
 from tests.sim.helpers import sent_messages
@@ -355,8 +357,7 @@ def test_declaration_is_followed_and_removed_but_attracts_no_messages() -> None:
     assert world.publish(0, "room", b"x", scope=CHAT) == (0, 0, 0)
     follow(world, 0)
     world.run_for(0.1)
-    seq = state(ender).members.clients(maker.node, "room")[DECLARATION]
-    ender.remove(CHAT, {maker.node: [seq]})
+    ender.remove(CHAT, "room")
     world.run_for(0.1)
     assert [p.engine.member_set(CHAT).by_owner("room") for p in (ender, maker, full)] == [{}] * 3
     world.run_for(1.5)
@@ -567,14 +568,13 @@ def test_removal_by_a_full_node_is_unconfirmed_while_a_follower_lists_the_member
     follow(world, 1)
     world.run_for(1.0)
     world.cut(0, 1)
-    tokens = remover.engine.seen_tokens
     assert world.del_channel(2, "room", scope=CHAT) == 1
-    (token,) = tokens.beyond_digests()
+    token = Token(CHAT, remover.engine.replication.scopes[CHAT].removals.writes())
 
     def unconfirmed() -> list[str]:
-        number = remover.feed(lambda _: tokens.ask(token))
+        call = remover.call(seen_by_linked(remover.dispatcher, token, 0.45))
         world.run_for(0.5)
-        return [*tokens.answers(token, number)[1]]
+        return [*call.error.missing] if call.error else []
 
     listed = partial(follower.engine.member_set(CHAT).clients, owner.node, "room")
     for _ in range(4):

@@ -106,10 +106,10 @@ def test_healthy_chain_of_seeds_misses_no_node_once_all_are_linked():
     world.seed_index = world.add_node()
     last = world.slots[world.add_node()].engine
     world.run_for(0.1)
-    assert last.missing("default")
+    assert last.unknown("default").missing
     world.resume(0)
     world.run_for(0.6)
-    assert not last.missing("default")
+    assert not last.unknown("default").missing
 
 
 def test_node_that_hangs_at_a_start_fails_only_the_flush_during_which_it_is_hidden():
@@ -124,7 +124,7 @@ def test_node_that_hangs_at_a_start_fails_only_the_flush_during_which_it_is_hidd
     assert during.missing() == {world.slots[1].endpoint: 1}
     after = publisher.dispatcher.backlog(later=False)
     assert (after.is_settled(), after.missing()) == (True, {})
-    assert not publisher.engine.missing("default")
+    assert not publisher.engine.unknown("default").missing
     world.resume(1)
     world.run_for(5.0)
     assert received(world, 1) == [b"first"]
@@ -153,7 +153,9 @@ def test_confirmed_message_for_an_earlier_release_does_not_overtake_an_unrouted_
     world._earlier_share = 0.0
     publisher = world.slots[world.add_node()]
     publisher.publish(Outgoing("default", "jobs", b"job"))
-    step_until(world, lambda: world.members(1, "news") and not publisher.engine.missing("default"))
+    step_until(
+        world, lambda: world.members(1, "news") and not publisher.engine.unknown("default").missing
+    )
     assert publisher.dispatcher.late_routing.waits_for(world.slots[0].node)
     publisher.confirm(Outgoing("default", "news", b"done"), 1.0)
     world.run_for(1.0)

@@ -20,7 +20,7 @@ def begin(world, i, channel, client="reader", *, scope="default", group="", meta
 
     def command(writer):
         writer.join(scope, channel, client, group, meta)
-        seq = writer.scopes[scope].first_receiver(channel, client)
+        seq = writer.join_acks.subscribed(writer.scopes[scope], channel, client)
         rounds.append(writer.join_acks.request(scope, seq))
 
     with world.checks.joining(world.slots[i], scope, channel, client):

@@ -15,14 +15,17 @@ import pytest
 
 from crdtpubsub.config import Config
 from crdtpubsub.crdt import token as tokens
+from crdtpubsub.crdt.intervals import from_seqs
 from crdtpubsub.crdt.token import Token, Writes
 from crdtpubsub.engine.replication import ledger
 from crdtpubsub.engine.replication.ledger import Ledger
-from crdtpubsub.engine.replication.tokens import NO_LINK, SeenTokens
+from crdtpubsub.engine.replication.queries import Query
+from crdtpubsub.engine.replication.tokens import SeenTokens
 from crdtpubsub.links.outgoing import Outgoing
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
 from crdtpubsub.sim import CutMode, World
 from crdtpubsub.sim.process import Process
+from crdtpubsub.waits.changes import NO_LINK, seen_by_all
 from crdtpubsub.wire.messages import Ask
 from tests.conftest import NIGHTLY
 from tests.sim.helpers import slow
@@ -39,14 +42,16 @@ class Question:
 
     process: Process
     token: Token
-    number: int
+    query: Query
     joined: dict[int, int]  # sequence numbers that were live then, with their versions
     removed: list[tuple[NodeId, int]]  # memberships that this node removed
 
 
-def ask_seen(process: Process, token: Token, number: int = 0) -> int:
-    """Ask the peers whether they have the token's writes; return the number of the question."""
-    return process.feed(lambda _: process.engine.seen_tokens.ask(token, number))
+def ask_seen(process: Process, token: Token) -> Query:
+    """Ask all peers whether they have the token's writes. The engine repeats the question."""
+    query = process.engine.writer(process.clock()).queries.open(token, None)
+    process.perform()
+    return query
 
 
 class Script:
@@ -89,29 +94,26 @@ class Script:
         seqs = members.live(process.node, members.seen(process.node))[1]
         token = process.engine.seen_tokens.token(DEFAULT_SCOPE)
         assert token is not None
-        number = ask_seen(process, Token.parse(str(token)))
+        query = ask_seen(process, Token.parse(str(token)))
         removed = list(self.removed.get(process.node, ()))
-        return Question(process, token, number, seqs, removed)
+        return Question(process, token, query, seqs, removed)
 
     def answered(self, question: Question) -> bool:
-        _, missing = question.process.engine.seen_tokens.answers(question.token, question.number)
-        return not missing
+        return not any(question.query.lacking())
 
     def wait(self, question: Question, *, busy: bool = False) -> None:
-        """Wait until every live peer has the writes, retrying every 100 ms as `synced` does."""
+        """Wait until every live peer has the writes."""
         until = self.world.now + WAIT_S
         while not self.answered(question):
-            assert self.world.now < until, question.process.engine.seen_tokens.answers(
-                question.token, question.number
-            )
+            assert self.world.now < until, question.query.pending
             for _ in range(10):
                 self.world.run_for(0.01)
                 if self.answered(question):
                     break
             else:
-                ask_seen(question.process, question.token, question.number)
                 if busy:
                     self.step(self.rng.choice([p.index for p in self.world.running()]))
+        question.query.close()
 
     def check(self, question: Question) -> None:
         """Every live peer lists what nobody has removed since, and nothing that was removed."""
@@ -187,7 +189,8 @@ def test_missing_peers_are_named_with_a_reason() -> None:
     world.slots[1].paused = True
     world.join(0, "room", "ann")
     question = script.ask(0)
-    _, missing = world.slots[0].engine.seen_tokens.answers(question.token, question.number)
+    synced = world.slots[0].call(seen_by_all(world.slots[0].dispatcher, question.token, 0.0))
+    missing = {node: why for node, (_, why) in synced.error.missing.items()}
     assert missing[world.slots[2].node] == NO_LINK
     assert "not confirmed" in missing[world.slots[1].node]
     assert world.slots[3].node not in missing
@@ -232,23 +235,31 @@ def test_token_keeps_changes_that_a_dead_peer_has_not_confirmed(owner: int) -> N
     script.check(question)
 
 
-def test_too_many_changes_give_no_token_until_all_have_them(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("stored", [40, ledger.NUMBERS_MAX])
+def test_token_summarises_too_many_changes_but_synced_asks_for_each(
+    stored: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "_PAGE_NUMBERS_MAX", 40)
-    world = World(5, nodes=2, settle=True)
-    world.partition({0})
-    for n in range(300):
-        world.join(0, f"c{n % 150}", f"ann{n}")
-        if n % 2:
-            world.leave(0, f"c{n % 150}", f"ann{n}")
-    assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is None
-    world.heal()
-    world.run_until_quiet()
-    world.run_for(20.0)
-    token = world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE)
-    assert token is not None
-    assert tokens.numbers(token.writes) == 0
+    monkeypatch.setattr(ledger, "NUMBERS_MAX", stored)
+    world = RoomyWorld(5, nodes=2, settle=True)
+    writer, reader = world.slots
+    users = [("room", f"user{n}") for n in range(4000)]
+    writer.feed(lambda x: x.open_scope("crowd"))
+    reader.feed(lambda x: x.open_scope("crowd"))
+    writer.feed(lambda x: x.join_many("crowd", users))
+    world.run_until(lambda: reader.engine.count("crowd", "room") == 4000, within=5.0)
+    world.pause(1)
+    for start in range(0, 4000, 200):
+        rows = [(writer.node, *user) for user in users[start : start + 200 : 2]]
+        writer.feed(lambda x, rows=rows: x.remove("crowd", rows))
+    assert tokens.numbers(writer.engine.seen_tokens.token("crowd").writes) < 10
+    (changes,) = (every := writer.engine.seen_tokens.all_changes("crowd")).writes
+    assert changes.removed == from_seqs(range(1, 4000, 2))
+    synced = writer.call(seen_by_all(writer.dispatcher, every, 5.0))
+    world.resume(1)
+    world.run_until(lambda: synced.is_done, within=5.0)
+    assert (synced.error, reader.engine.count("crowd", "room")) == (None, 2000)
+    world.run_for(3.0)
+    assert tokens.numbers(writer.engine.seen_tokens.token("crowd").writes) == 0
 
 
 # ---------------------------------------------------------------- many changes, and a hidden peer
@@ -278,12 +289,10 @@ def update_users(world: World, meta: bytes) -> None:
         world.update(0, "online", user, meta)
 
 
-def token_after_digests(world: World) -> Token:
-    """Compare digests once, as `synced` does after too many changes, and return a token."""
+def token_once_confirmed(world: World) -> Token:
+    """Wait until the live peers have confirmed the changes, and return a token."""
     process = world.slots[0]
-    world.run_for(0.02)
-    process.feed(lambda _: process.engine.seen_tokens.request_digests(DEFAULT_SCOPE))
-    world.run_for(0.05)
+    world.run_for(0.2)
     token = process.engine.seen_tokens.token(DEFAULT_SCOPE)
     assert token is not None
     return Token.parse(str(token))
@@ -295,7 +304,7 @@ def test_hidden_peer_does_not_prevent_tokens(fault: str, nodes: int) -> None:
     world = hide_last_node(fault, nodes)
     for meta in (b"\x01", b"\x02"):
         update_users(world, meta)
-        token = token_after_digests(world)
+        token = token_once_confirmed(world)
         assert tokens.numbers(token.writes) < 10
         assert world.slots[nodes - 2].engine.seen_tokens.seen(token)
         assert not world.slots[nodes - 1].engine.seen_tokens.seen(token)
@@ -307,7 +316,7 @@ def test_removals_of_the_members_of_a_dead_node_do_not_prevent_tokens() -> None:
     for user in USERS[::2]:
         world.remove(0, "away", world.slots[2].node, user)
     update_users(world, b"\x01")
-    token = token_after_digests(world)
+    token = token_once_confirmed(world)
     newcomer = world.slots[world.add_node()]  # it never meets the dead node
     world.run_until(partial(newcomer.engine.seen_tokens.seen, token), within=10.0)
 
@@ -320,19 +329,18 @@ def test_lone_node_has_a_token_after_many_changes() -> None:
     assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is not None
 
 
-def test_synced_compares_digests_while_a_returned_peer_may_lack_summarised_changes() -> None:
+def test_synced_asks_a_returned_peer_for_each_summarised_change() -> None:
     world = hide_last_node("partition")
     update_users(world, b"\x01")
-    token_after_digests(world)
-    token = partial(world.slots[0].engine.seen_tokens.token, DEFAULT_SCOPE)
-    assert token(exact=True) is not None
+    token_once_confirmed(world)
+    all_changes = partial(world.slots[0].engine.seen_tokens.all_changes, DEFAULT_SCOPE)
+    assert tokens.numbers(all_changes().writes) == 0
     world.heal()
     while world.states(0)[2] == "down":
         world.run_for(0.0002)
-    assert token(exact=True) is None
-    assert token() is not None
-    world.run_until(lambda: token(exact=True) is not None, within=30.0)
-    assert tokens.numbers(token().writes) == 0
+    assert len(all_changes().writes[0].updates) == len(USERS)
+    world.run_until(lambda: not tokens.numbers(all_changes().writes), within=30.0)
+    assert tokens.numbers(world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE).writes) == 0
 
 
 # ---------------------------------------------------------------- publications after a token
@@ -401,7 +409,7 @@ def test_held_message_arrives_after_the_changes_that_its_token_summarises(
     update_users(world, b"\x01")
     for user in USERS[::3]:
         world.leave(0, "online", user)
-    token = token_after_digests(world)
+    token = token_once_confirmed(world)
     process.dispatcher.barriers.add(
         token, [world.slots[1 - publisher].node]
     )  # as `publish` does beyond 256 changes
@@ -427,7 +435,7 @@ def test_returned_peer_has_seen_a_summarising_token_only_with_all_its_changes() 
     world = hide_last_node("partition")
     update_users(world, b"\x01")
     world.join(0, "online", "last")  # anti-entropy would pull this before the updates
-    token, returned = token_after_digests(world), world.slots[2].engine
+    token, returned = token_once_confirmed(world), world.slots[2].engine
     world.heal()
     while not returned.seen_tokens.seen(token):
         world.run_for(0.0002)
@@ -469,12 +477,13 @@ def always_yes(patch: pytest.MonkeyPatch) -> None:
 
 
 def hidden_peers_ignored(patch: pytest.MonkeyPatch) -> None:
-    real = Ledger.advance
+    real = Ledger._retire
 
-    def advance(self: Ledger, peers: Any, hidden: Any) -> None:
-        real(self, peers - hidden, set())
+    def retire(self: Ledger) -> None:
+        self._queries[0].pending.clear()
+        real(self)
 
-    patch.setattr(Ledger, "advance", advance)
+    patch.setattr(Ledger, "_retire", retire)
 
 
 PLANTS: Final = (removals_not_asked, versions_not_asked, always_yes, joins_not_asked)

@@ -55,12 +55,12 @@ def test_new_and_longer_sequences_agree_with_the_model(kind: str) -> None:
     assert explore(kind, examples=scaled(25), steps=80)
 
 
-async def _at_once(*_: Any, **__: Any) -> None:
-    pass
+def _at_once(*_: Any) -> Any:
+    yield from ()
 
 
 PLANTED: Final = {
-    "synced does not wait": ("crdtpubsub.api.presence.wait_until_seen_by_all", _at_once),
+    "synced does not wait": ("crdtpubsub.api.presence.seen_by_all", _at_once),
     "changes of other nodes leave routes stale": (
         "crdtpubsub.engine.messaging.routes.Router.changed",
         lambda *_: None,

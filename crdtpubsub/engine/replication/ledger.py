@@ -1,232 +1,287 @@
-"""The writes of this node in one scope that some peer has not confirmed yet."""
+"""The changes of this node in one scope that some peer has not confirmed yet.
+
+They are what a token names, and what `synced` asks about. They pass through three pages:
+
+    fresh    collects new changes
+    sealed   waits until the linked peers have confirmed it, while `fresh` fills again
+    missed   has what only an unlinked peer lacks, until that peer is back
+
+A token has a limit. Beyond it, a page is *summarised* by its last removal and update: a peer gets
+the earlier ones ahead of these, also on a new link (see `Ledger.summarised`).
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Iterable
+from math import inf
 from typing import Final
 
-from crdtpubsub.crdt.intervals import EMPTY, Ranges, difference, from_seqs, union
-from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Writes, numbers
+from crdtpubsub.crdt.intervals import EMPTY, Ranges, count, difference, from_seqs, union
+from crdtpubsub.crdt.memberset import MemberSet
+from crdtpubsub.crdt.token import TOKEN_NUMBERS_MAX, Token, Writes, combined, numbers
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.replication.queries import Queries, Query
 from crdtpubsub.names import NodeId
 
-_LOOSE_MAX: Final = 256
-_PAGE_NUMBERS_MAX: Final = TOKEN_NUMBERS_MAX // 2 - 2 * _LOOSE_MAX
-"""Chosen so that two pages fit into a token, including the writes not counted yet."""
+SEAL_S: Final = 0.5
+SEAL_BUSY_S: Final = 0.05
+BUSY_CHANGES: Final = 128
+"""A page is sealed after the first time, or after the second if it has so many changes."""
 
-_Write = tuple[int, bool, int]
-"""A sequence number, whether it was removed, and its version."""
+PEERS_PER_SEAL: Final = 4
+"""With more peers, both times grow in proportion, which bounds the answers a second."""
+
+SEALED_MAX_S: Final = 10.0
+"""A linked peer that has not confirmed by then is treated like an unlinked one."""
+
+NUMBERS_MAX: Final = 8192
+MISSED_NUMBERS_MAX: Final = 512
+"""Beyond these, a page keeps only the range that one owner's changes span. An unlinked peer may
+never return, so the second limit keeps tokens small."""
 
 
-class _Seqs:
-    """Sequence numbers, merged into ranges in batches because single merges are quadratic."""
+def _spanning(*ranges: Ranges) -> Ranges:
+    bounds = [bound for each in ranges if each for bound in (each[0], each[-1])]
+    return (min(bounds), max(bounds)) if bounds else EMPTY
 
-    __slots__ = ("_loose", "_ranges")
+
+class _Changes:
+    """The removals and updates of one owner's members on one page."""
 
     def __init__(self) -> None:
-        self._ranges: Ranges = EMPTY
-        self._loose: list[int] = []
+        self.last_removal: Ranges = EMPTY
+        self.last_update: tuple[tuple[int, int], ...] = ()
+        self.span: Ranges = EMPTY  # of the changes that no longer are listed
+        self._removed: Ranges = EMPTY
+        self._unsorted: list[int] = []  # more ranges; merging each by itself would be quadratic
+        self._updates: dict[int, int] = {}
 
-    def add(self, ranges: Ranges) -> None:
-        if len(ranges) == 2 and ranges[1] == ranges[0] + 1 and self._ranges[1:] != ranges[:1]:
-            self._loose.append(ranges[0])
-            if len(self._loose) >= _LOOSE_MAX:
-                self.ranges()
-        else:
-            self._ranges = union(self._ranges, ranges)
+    def remove(self, seqs: Ranges) -> None:
+        self._unsorted += seqs
+        self.last_removal = seqs[-1] - 1, seqs[-1]
 
-    def ranges(self) -> Ranges:
-        if self._loose:
-            self._ranges = union(self._ranges, from_seqs(self._loose))
-            self._loose.clear()
-        return self._ranges
+    def update(self, seq: int, version: int) -> None:
+        self._updates[seq] = version
+        self.last_update = ((seq, version),)
+
+    def extend(self, later: _Changes) -> None:
+        self._unsorted += later.removed()
+        self._updates |= later._updates
+        self.span = _spanning(self.span, later.span)
+        self.last_removal = later.last_removal or self.last_removal
+        self.last_update = later.last_update or self.last_update
+
+    def removed(self) -> Ranges:
+        if unsorted := tuple(self._unsorted):
+            self._removed = union(self._removed or unsorted[:2], unsorted)
+            self._unsorted = []
+        return self._removed
+
+    def bounds(self) -> Ranges:
+        updated = (min(self._updates), max(self._updates) + 1) if self._updates else EMPTY
+        return _spanning(self.span, self.removed(), updated)
+
+    def limit(self, numbers_max: int) -> None:
+        if self.span or len(self.removed()) + 2 * len(self._updates) > numbers_max:
+            self.span = self.bounds()
+            self._removed, self._updates = EMPTY, {}
+
+    def named(self, owner: NodeId, *, summarise: bool) -> Writes:
+        if self.span or summarise:
+            return Writes(owner, 1, EMPTY, self.last_removal, self.last_update)
+        return Writes(owner, 1, EMPTY, self.removed(), (*sorted(self._updates.items()),))
+
+    def exact(self, owner: NodeId, members: MemberSet) -> Writes:
+        """Name each change. For a span that takes the present state of its members."""
+        if not self.span:
+            return self.named(owner, summarise=False)
+        seen, live = members.live(owner, self.bounds())
+        updates = [(seq, version) for seq, version in sorted(live.items()) if version]
+        return Writes(owner, 1, EMPTY, difference(seen, from_seqs(live)), (*updates,))
 
 
 class _Page:
-    """The writes to the members of one owner between two moments.
-
-    A page that outgrows a token is *summarised*: it keeps only the range that its writes span, and
-    the last write. A node that has seen the last write was reachable after the others.
-    """
-
-    __slots__ = ("last", "removed", "span", "updates", "written")
+    """The changes between two moments."""
 
     def __init__(self) -> None:
-        self.written = _Seqs()
-        self.removed = _Seqs()
-        self.updates: dict[int, int] = {}
-        self.last: _Write | None = None  # None while the page is empty
-        self.span: Ranges = EMPTY  # empty unless the page is summarised
-
-    def add(self, seqs: Ranges, removed: bool, version: int) -> None:
-        self.last = seqs[-1] - 1, removed, version
-        if span := self.span:
-            self.span = min(span[0], seqs[0]), max(span[1], seqs[-1])
-        elif removed:
-            self.removed.add(seqs)
-        elif version:
-            self.updates[seqs[0]] = version
-        else:
-            self.written.add(seqs)
+        self.count = 0
+        self.joined: Ranges = EMPTY  # one range, of this node's members
+        self.by_owner = defaultdict[NodeId, _Changes](_Changes)
+        self.is_summarised = False  # a token has left out some of these changes
+        self.sent_to: set[NodeId] = set()  # the peers that were sent those again
+        self.reliances: dict[tuple[str, str], int] = {}  # see `JoinAcks.subscribed`
 
     def extend(self, later: _Page) -> None:
-        """Add the writes of a later page. This is idempotent."""
-        self.last = later.last
-        self.written.add(later.written.ranges())
-        self.removed.add(later.removed.ranges())
-        self.updates.update(later.updates)
-        if self.span or later.span:
-            self.summarise(later.span)
-        self.check_size()
+        self.count += later.count
+        self.joined = _spanning(self.joined, later.joined)
+        self.is_summarised |= later.is_summarised
+        for owner, changes in later.by_owner.items():
+            self.by_owner[owner].extend(changes)
 
-    def check_size(self) -> None:
-        size = len(self.written.ranges()) + len(self.removed.ranges()) + 2 * len(self.updates)
-        if size > _PAGE_NUMBERS_MAX:
-            self.summarise()
-
-    def summarise(self, also: Ranges = EMPTY) -> None:
-        bounds = [*self.span, *also, *self.written.ranges(), *self.removed.ranges()]
-        if self.updates:
-            bounds += min(self.updates), max(self.updates) + 1
-        if bounds:
-            self.span = min(bounds), max(bounds)
-            self.written, self.removed, self.updates = _Seqs(), _Seqs(), {}
-
-    def named(self) -> _Page:
-        """Return the writes that a token can name one by one."""
-        if not self.span or self.last is None:
-            return self
-        page, (seq, removed, version) = _Page(), self.last
-        page.add((seq, seq + 1), removed, version)
-        return page
-
-
-class _Account:
-    """The unconfirmed writes to the members of one owner, and the peers that lack them."""
-
-    __slots__ = ("behind", "current", "fresh", "missed", "sealed", "waiting")
-
-    def __init__(self) -> None:
-        self.fresh = _Page()
-        self.current: set[NodeId] = set()  # have confirmed since the last write
-        self.sealed = _Page()
-        self.waiting: set[NodeId] = set()  # have not confirmed `sealed`
-        self.missed = _Page()
-        self.behind: set[NodeId] = set()  # have not confirmed `missed`
-
-    def advance(self, peers: set[NodeId], live: set[NodeId]) -> None:
-        """Retire the pages that no peer in `live` has yet to confirm."""
-        self.waiting &= peers
-        self.behind &= peers
-        if not self.behind:
-            self.missed = _Page()
-        self._retire(live)
-        if self.fresh.last and not self.sealed.last:
-            self.waiting = peers - self.current
-            self.sealed, self.fresh = self.fresh, _Page()
-            self._retire(live)
-
-    def _retire(self, live: set[NodeId]) -> None:
-        if self.sealed.last and self.waiting.isdisjoint(live):
-            if self.waiting:
-                self.behind |= self.waiting
-                self.missed.extend(self.sealed)
-            self.sealed = _Page()
+    def limit(self, numbers_max: int) -> None:
+        for changes in self.by_owner.values():
+            changes.limit(numbers_max)
+            self.is_summarised |= bool(changes.span)
 
 
 class Ledger:
-    """Three pages of writes for each owner.
-
-        fresh    collects new writes
-        sealed   waits for the live peers to confirm it
-        missed   the live peers have confirmed it, but a hidden peer has not
-
-    An equal root hash confirms all earlier writes without an extra request. A hidden peer may never
-    return, so `missed` must not prevent tokens: if it is summarised, they name its range.
-    """
-
-    __slots__ = ("_accounts", "_writes")
-
-    def __init__(self) -> None:
-        self._accounts = defaultdict[NodeId, _Account](_Account)
-        self._writes = 0
+    def __init__(
+        self,
+        scope: str,
+        members: MemberSet,
+        cluster: Cluster,
+        shares: Callable[[Peer], bool],
+        record_deferred: Callable[[], None],
+    ) -> None:
+        """`shares` tells whether a peer replicates all members of this node."""
+        self.due_at = inf  # finite if the next tick would be too late
+        self.confirmed_top = 1  # the peers know the joins below this number
+        self.fresh, self.sealed, self._missed = _Page(), _Page(), _Page()
+        self._scope = scope
+        self._members = members
+        self._cluster = cluster
+        self._shares = shares
+        self._record_deferred = record_deferred
+        self._queries: list[Query] = []  # about `sealed`, and about `missed`
+        self._behind: set[NodeId] = set()  # the peers that lack `missed`
+        self._fresh_since = self._sealed_at = -inf
+        self._limit_at_count = NUMBERS_MAX // 8
 
     def __bool__(self) -> bool:
-        """Return whether any write is unconfirmed."""
-        return bool(self._accounts)
+        """Return whether any change is unconfirmed."""
+        return bool(self.fresh.count or self._queries or self._behind)
 
-    def owners(self) -> set[NodeId]:
-        return set(self._accounts)
+    # ---------------------------------------------------------------- recording
 
-    @property
-    def full(self) -> bool:
-        """Whether the writes that live peers have not confirmed exceed the size of a token."""
-        return any(account.fresh.span or account.sealed.span for account in self._accounts.values())
+    def joined(self, seqs: Ranges) -> None:
+        earlier = self.fresh.joined or seqs
+        self.fresh.joined = min(earlier[0], seqs[0]), max(earlier[-1], seqs[-1])
+        self._count(count(seqs))
 
-    def wrote(self, owner: NodeId, seqs: Ranges, *, removed: bool, version: int) -> None:
-        account = self._accounts[owner]
-        if account.current:
-            account.current = set()
-        account.fresh.add(seqs, removed, version)
-        self._writes += 1
-        if len(seqs) > 2 and not account.fresh.span:
-            account.fresh.check_size()
-        elif self._writes >= _LOOSE_MAX:
-            self._writes = 0
-            for other in self._accounts.values():
-                other.fresh.check_size()
+    def removed(self, owner: NodeId, seqs: Ranges) -> None:
+        self.fresh.by_owner[owner].remove(seqs)
+        self._count(count(seqs))
 
-    def confirm(self, peer: NodeId, owners: Container[NodeId]) -> None:
-        """Record that `peer` has all writes so far to the members of these owners."""
-        for owner, account in self._accounts.items():
-            if owner in owners:
-                account.current.add(peer)
-                account.waiting.discard(peer)
-                account.behind.discard(peer)
+    def updated(self, seq: int, version: int) -> None:
+        self.fresh.by_owner[self._members.me].update(seq, version)
+        self._count(1)
 
-    def advance(self, peers: set[NodeId], hidden: set[NodeId]) -> None:
-        """Drop the writes that all `peers` have, and set aside those that only `hidden` ones lack.
+    def _count(self, changes: int) -> None:
+        fresh = self.fresh
+        if not fresh.count:
+            self._fresh_since = self._cluster.clock.monotonic
+        fresh.count += changes
+        if fresh.count >= BUSY_CHANGES and not self._queries:
+            self.due_at = self._sealed_at + SEAL_BUSY_S * self._slowdown()
+        if fresh.count >= self._limit_at_count:
+            self._limit_at_count = fresh.count + NUMBERS_MAX // 8
+            fresh.limit(NUMBERS_MAX)
 
-        The root hash omits a hidden owner, so no peer can confirm writes to its members.
+    def _slowdown(self) -> float:
+        return max(1.0, len(self._cluster.peers) / PEERS_PER_SEAL)
+
+    # ---------------------------------------------------------------- confirming
+
+    def advance(self, queries: Queries, now: float) -> None:
+        """Retire the sealed page if it is confirmed, and seal the next one if that is due."""
+        if self._queries:
+            awaited = [peer for query in self._queries for peer in query.lacking() if peer.linked]
+            if awaited and now < self._sealed_at + SEALED_MAX_S:
+                return
+            self._retire()
+        self._behind = {peer.node for peer in self._peers(self._behind)}
+        if not self._behind:
+            self._missed = _Page()
+        returned = [peer.node for peer in self._peers(self._behind) if peer.linked and peer.up]
+        is_old = self.fresh.count and now >= self._fresh_since + SEAL_S * self._slowdown()
+        if returned or is_old or now >= self.due_at:
+            self._seal(queries, returned, now)
+
+    def _peers(self, node_ids: Iterable[NodeId]) -> list[Peer]:
+        peers = map(self._cluster.peers.get, sorted(node_ids))
+        return [peer for peer in peers if peer is not None and self._shares(peer)]
+
+    def _seal(self, queries: Queries, returned: list[NodeId], now: float) -> None:
+        self._record_deferred()  # or the question would add them to a page that it does not cover
+        everybody = [peer.node for peer in self._peers(self._cluster.peers)]
+        fresh = Token(self._scope, self._exact(self._members.next_seq, [self.fresh]))
+        opened = [queries.open(fresh, everybody)]
+        if returned:
+            opened.append(
+                queries.open(Token(self._scope, self._exact(1, [self._missed])), returned)
+            )
+        self.sealed, self.fresh, self._queries = self.fresh, _Page(), opened
+        self._sealed_at, self.due_at, self._limit_at_count = now, inf, NUMBERS_MAX // 8
+
+    def _retire(self) -> None:
+        about_sealed, *about_missed = self._queries
+        self._behind.difference_update(*[query.confirmed for query in about_missed])
+        if about_sealed.pending and self.sealed.count:
+            self._behind.update(about_sealed.pending)
+            self._missed.extend(self.sealed)
+            self._missed.limit(MISSED_NUMBERS_MAX)
+        if any(map(self._cluster.is_expected, about_sealed.pending)):  # it may publish meanwhile
+            clients, me = self._members.clients, self._members.me
+            for (channel, client), seq in self.sealed.reliances.items():
+                if client in clients(me, channel):
+                    self.fresh.reliances.setdefault((channel, client), seq)
+        else:
+            self.confirmed_top = max([part.top for part in about_sealed.token.writes])
+        self.close()
+        self._count(0)  # `fresh` may be due by now
+
+    def close(self) -> None:
+        for query in self._queries:
+            query.close()
+        self._queries, self.sealed = [], _Page()
+
+    # ---------------------------------------------------------------- reading
+
+    def exact(self, top: int) -> tuple[Writes, ...]:
+        """Return each change that a live peer may lack, however many; `top` covers the joins."""
+        is_missed = any(map(self._cluster.is_visible, self._behind))
+        return self._exact(top, [self.fresh, self.sealed, *([self._missed] if is_missed else [])])
+
+    def _exact(self, top: int, pages: list[_Page]) -> tuple[Writes, ...]:
+        members = self._members
+        writes = [Writes(members.me, top, EMPTY, EMPTY, ())]
+        for page in pages:
+            writes += [x.exact(o, members) for o, x in page.by_owner.items() if members.holds(o)]
+        return combined(writes)
+
+    def token(self, top: int, also: Iterable[Writes]) -> tuple[Writes, ...] | None:
+        """Return what a token names; None if even the summary is too long, for 500 owners."""
+        pages, also = (self._missed, self.sealed, self.fresh), [*also]
+        for summarise in (False, True):
+            writes = combined([*also, *[x for p in pages for x in self._named(p, top, summarise)]])
+            if numbers(writes) <= TOKEN_NUMBERS_MAX:
+                return writes
+        return None
+
+    def _named(self, page: _Page, top: int, summarise: bool) -> list[Writes]:
+        me, by_owner = self._members.me, page.by_owner
+        page.is_summarised |= summarise
+        # The range makes a barrier send the changes. It names only this node's members, since a
+        # reader would wait forever for an owner that it never meets.
+        span = by_owner[me].bounds() if page.is_summarised and me in by_owner else EMPTY
+        named = [changes.named(owner, summarise=summarise) for owner, changes in by_owner.items()]
+        return [Writes(me, top, _spanning(page.joined, span), EMPTY, ()), *named]
+
+    def summarised(self, peer: NodeId, *, once: bool) -> dict[NodeId, Ranges]:
+        """Return the changes to send a peer again, because tokens do not name them, by owner.
+
+        Pass `once` if the send buffer has overflowed: they may overflow it again, without end.
         """
-        live = peers - hidden
-        for owner, account in [*self._accounts.items()]:
-            account.advance(peers, set() if owner in hidden else live)
-            if not (account.fresh.last or account.sealed.last or account.missed.last):
-                del self._accounts[owner]
-
-    def summarised(self, peer: NodeId) -> dict[NodeId, Ranges]:
-        """Return, by owner, the writes that `peer` has missed and that tokens do not name."""
-        found = {}
-        for owner, account in self._accounts.items():
-            if peer in account.behind and account.missed.span and account.missed.last:
-                seq = account.missed.last[0]
-                found[owner] = difference(account.missed.span, (seq, seq + 1))
+        pages = [self.fresh, self.sealed, *([self._missed] if peer in self._behind else [])]
+        found: dict[NodeId, Ranges] = {}
+        for page in pages:
+            if page.is_summarised and not (once and peer in page.sent_to):
+                page.sent_to.add(peer)
+                for owner, changes in page.by_owner.items():
+                    left_out = difference(
+                        changes.bounds(), changes.named(owner, summarise=True).seqs
+                    )
+                    found[owner] = union(found.get(owner, EMPTY), left_out)
         return found
-
-    def token(self, me: NodeId, next_seq: int, removals: Sequence[Writes]) -> tuple[Writes, ...]:
-        """Return the unconfirmed writes and `removals`; `next_seq` is the `top` of this node."""
-        writes = self._list(me, next_seq, removals)
-        if numbers(writes) <= TOKEN_NUMBERS_MAX:
-            return writes
-        for account in self._accounts.values():
-            account.missed.summarise()
-        return self._list(me, next_seq, removals)
-
-    def _list(self, me: NodeId, next_seq: int, removals: Sequence[Writes]) -> tuple[Writes, ...]:
-        also_removed = {part.owner: part.removed for part in removals}
-        writes: list[Writes] = []
-        for owner in sorted({me, *self._accounts, *also_removed}):
-            written, removed = EMPTY, also_removed.get(owner, EMPTY)
-            updates: dict[int, int] = {}
-            if (account := self._accounts.get(owner)) is not None:
-                if owner == me:  # a reader would wait for ever for an owner that it never meets
-                    written = account.missed.span
-                for page in (account.missed.named(), account.sealed, account.fresh):
-                    written = union(written, page.written.ranges())
-                    removed = union(removed, page.removed.ranges())
-                    updates.update(page.updates)
-            top = next_seq if owner == me else 1
-            rising = [(b, v) for b, v in sorted(updates.items()) if difference((b, b + 1), removed)]
-            writes.append(Writes(owner, top, written, removed, tuple(rising)))
-        return tuple(writes)

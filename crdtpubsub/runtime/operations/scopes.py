@@ -8,7 +8,6 @@ from crdtpubsub.engine.membership.discovery import patience_s
 from crdtpubsub.runtime.clients.mailbox import Inbox
 from crdtpubsub.runtime.clients.message import Exit
 from crdtpubsub.runtime.core import CLOSE_MAX_S, Core
-from crdtpubsub.runtime.operations.removals import ScopeRemovals
 from crdtpubsub.runtime.operations.sharding import Shard
 from crdtpubsub.runtime.operations.views import M, ShardedViews, Views
 from crdtpubsub.system import monotonic
@@ -34,9 +33,6 @@ class Scopes:
 
     def shard(self, scope: str) -> Shard:
         return Shard(self._core, scope)
-
-    def removals(self, scope: str) -> ScopeRemovals:
-        return ScopeRemovals(self._core, scope)
 
     def is_needed(self, scope: str) -> bool:
         """Return whether messages or removals still need the scope; end the wait for workers."""
@@ -65,7 +61,8 @@ class Scopes:
         return None
 
     def close_at_once(self, scope: str) -> None:
-        self.removals(scope).stop_waiting()
+        removals = self._core.dispatcher.removals
+        self._core.write(lambda _: removals.stop_waiting(scope), lambda: None)
         self._core.write(lambda writer: writer.close_scope(scope), int)
 
 

@@ -25,11 +25,13 @@ _EVENTS: Final = (
     "marks_of_others", "misdirected", "picked_again", "publications", "publications_late",
     "publications_lost", "publications_nobody", "publications_received", "publications_refused",
     "purged", "records_unknown", "recovered", "redialled", "refutation_heard", "refuted",
-    "relay_admitted", "relayed_on", "removal_incomplete", "removal_overtakes", "removal_unsent",
+    "relay_admitted", "relayed_on", "removal_incomplete", "removal_overtakes",
+    "removal_unconfirmed", "removal_unsent",
     "replies", "replies_for_nobody", "replies_late", "replies_sent", "requests",
     "requests_discarded", "requests_read_late",
     "requests_received", "restored", "returned", "same_name",
-    "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled", "subscribe_skipped",
+    "scope_not_open", "seeds_gone", "self_dial", "slept", "stalled",
+    "subscribe_overtaken", "subscribe_skipped",
     "terms_of_no_table", "token_unconfirmed", "unanswered", "waited_in_line", "watch_resyncs",
     "welcomes_refused",
 )  # fmt: skip
@@ -45,8 +47,9 @@ _STEPS: Final = (
 _LOGGED: Final = (
     "address_lost", "claimed", "foreign_claim", "handshake_failed", "invites_full", "key_refused",
     "link_stalls", "owner_full", "peers_full", "postponed_call_failed", "receive_interrupted",
-    "removal_incomplete", "removal_overtakes", "removal_unsent", "same_name", "scope_large",
-    "stranger_refused", "subscribe_skipped", "token_unconfirmed", "unanswered", "unresolved",
+    "removal_incomplete", "removal_overtakes", "removal_unconfirmed", "removal_unsent", "same_name",
+    "scope_large", "stranger_refused", "subscribe_overtaken", "subscribe_skipped",
+    "token_unconfirmed", "unanswered", "unresolved",
 )  # fmt: skip
 """The kinds of reports that have a text for the log."""
 

@@ -11,7 +11,7 @@ from tests.histories import records
 from tests.histories.history import Call, History, Process, Subscription
 from tests.histories.outages import HARMLESS_PAUSE_S, Outages, near
 from tests.histories.rules import Violations
-from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S
+from tests.histories.settings import HOSTS, NEWS, PROPAGATION_S, RECONNECT_S, RPC
 
 POLLING_S: Final = 0.5
 """A process records a change of its leadership at most this late."""
@@ -85,6 +85,35 @@ def _must_list(call: Call, inbox: Subscription, outages: Outages) -> bool:
     return True
 
 
+def endless_wait(history: History, outages: Outages) -> Violations:
+    """Enforces "A wait covers what existed at the call": changing members make no call fail."""
+    for call in history.calls("token", "synced", "met"):
+        if call.error not in ("", "ClosedError") and (
+            call.operation == "token" or _is_calm(call, history, outages)
+        ):
+            yield call.at, str(call)
+
+
+def early_met(history: History, outages: Outages) -> Violations:
+    """Enforces "`met` returns once this node has what each connected peer knew when asked"."""
+    inboxes = [each for each in history.subscriptions() if RPC in each.opened.channels]
+    for call in history.calls("members"):
+        met = max(
+            (x for x in call.process.calls.values() if x.operation == "met" and x.at < call.at),
+            key=lambda x: x.at,
+        )
+        if call.succeeded and _is_calm(met, history, outages):
+            due = [x.process for x in inboxes if x.opened.at < met.at < call.at < x.left_at]
+            if missing := [x.name for x in due if f"{x}.inbox" not in call.returned.members]:
+                yield call.at, f"after {met}, the members lack {missing}"
+
+
+def _is_calm(call: Call, history: History, outages: Outages) -> bool:
+    start = records.Fault("start", history.run.at, at=history.run.at)
+    faults = near(outages.all + outages.endings, call.at, call.ended_at)
+    return not (faults or near([start, *outages.stalls], call.at, call.ended_at, RECONNECT_S))
+
+
 def wrong_leader_count(history: History, outages: Outages) -> Violations:
     """Enforces guide/leader-election.md: "One leads, and never two at a time", and after a
     partition "One of the leaders steps down."
@@ -113,4 +142,4 @@ def _final_views(history: History) -> dict[Process, records.FinalView]:
     return {node: view for node in history.survivors for view in node.all(records.FinalView)}
 
 
-RULES: Final = (divergence, wrong_watch, partial_list, wrong_leader_count)
+RULES: Final = (divergence, wrong_watch, partial_list, endless_wait, early_met, wrong_leader_count)

@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from crdtpubsub import ClosedError, Config, CrdtPubSubError, Message, Receipt
+from crdtpubsub import ClosedError, Config, CrdtPubSubError, Member, Message, Receipt
 from tests.histories import records, settings
 
 
@@ -120,7 +120,7 @@ def _describe(result):
             return {"owners": dict(result.owners), "held": list(result.held)}
         case Message():
             return {"reply": result.data[:2]}
-        case tuple():
+        case tuple() if all(isinstance(member, Member) for member in result):
             return {"members": sorted(member.id for member in result)}
         case int():
             return {"count": int(result)}

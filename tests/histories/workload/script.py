@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.histories import settings
 from tests.histories.settings import ALL, DUTY, JOBS, NEWS, SHARDED_DUTY
+from tests.histories.workload.crowd import meet
 from tests.histories.workload.meetings import hold_script_meeting
 from tests.histories.workload.membership import list_sharded_members
 from tests.histories.workload.sending import Sender
@@ -34,6 +35,8 @@ async def run_script(actor, node_ids):
             if rng.random() < 0.5:
                 await actor.style.result(actor.scope_of(NEWS).close())
         case "list":
+            if rng.random() < 0.5:
+                await meet(actor)
             await list_sharded_members(actor)
             await sender.send("broadcast", NEWS)
         case "mixed":

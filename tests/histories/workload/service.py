@@ -6,7 +6,7 @@ import time
 from contextlib import AsyncExitStack
 
 from tests.histories import settings
-from tests.histories.workload import meetings, membership, streaming, tokens
+from tests.histories.workload import crowd, meetings, membership, streaming, tokens
 from tests.histories.workload.receiving import Receiver
 from tests.histories.workload.sending import Sender
 
@@ -36,6 +36,8 @@ class Service:
         for activity in (
             receiver.visit_rooms(settings.ROOMS),
             receiver.visit_rooms(settings.ROOMS + settings.SHARDED_ROOMS),
+            crowd.keep_changing(actor),
+            crowd.keep_waiting(actor),
             membership.change_users(actor),
             membership.watch_users(actor),
             membership.follow_election(actor, self._election),

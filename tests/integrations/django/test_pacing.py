@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.api.joining import wait_for_changes
+from crdtpubsub.api.joining import hung_peers, wait_for_changes
 from crdtpubsub.engine.replication.join_acks import HUNG_S, JoinAcks
 from crdtpubsub.engine.replication.pace import Pace
 from crdtpubsub.runtime.io.thread import IOThread
@@ -77,16 +77,16 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner(monkeypat
 
 
 @async_test
-async def test_wait_for_more_changes_than_fit_into_a_token_warns_if_it_gives_up(
-    monkeypatch, caplog
-):
+async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(monkeypatch):
     async with nodes(2, config=Config(suspicion_mult=100, forget_after_s=2000)) as (remover, peer):
         monkeypatch.setattr(JoinAcks, "patience_s", lambda _: 0.05)
-        monkeypatch.setattr(remover._runtime.consistency, "token", lambda *_, **__: None)
+        users = [("room", remover.client()) for _ in range(2400)]
+        await remover.join_many(users)
         receive, deaf = IOThread._receive, peer._runtime.core
         monkeypatch.setattr(
             IOThread, "_receive", lambda self, x: None if self.core is deaf else receive(self, x)
         )
+        await remover.leave_many(users[::2])
         await wait_for_changes(remover)
+        assert hung_peers(remover) == {peer.id}
         monkeypatch.undo()
-        await until(lambda: "some peers may list removed members" in caplog.text)

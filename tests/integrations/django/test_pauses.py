@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import Config, Node
-from crdtpubsub.api import joining
 from crdtpubsub.django import ChannelLayer, local
 from crdtpubsub.django.addressing import GROUP, READERS
 from crdtpubsub.engine.replication.join_acks import HUNG_S
+from crdtpubsub.waits import remote_join
 from tests.cluster.cluster import suspend
 from tests.integrations.asgi.direct import await_in_thread
 from tests.integrations.django.helpers import HELLO, got, joined, server, wait_until_empty
@@ -236,7 +236,7 @@ async def test_group_add_warns_if_the_accepted_join_does_not_arrive(caplog) -> N
 async def test_group_add_warns_if_the_worker_is_hidden_before_its_accepted_join_arrives(
     caplog, monkeypatch
 ) -> None:
-    monkeypatch.setattr(joining, "HUNG_S", WAIT_S)
+    monkeypatch.setattr(remote_join, "HUNG_S", WAIT_S)
     owner = server()
     consumer = await joined(owner, "room")
     async with Node(config=Config(owner_members_max=1, suspicion_max_mult=1)) as node:

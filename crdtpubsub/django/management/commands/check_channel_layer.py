@@ -55,5 +55,5 @@ class Command(BaseCommand):  # type: ignore[misc,unused-ignore]
 
 async def _join(layer: ChannelLayer) -> Scope:
     scope = (await layer._ready()).scope  # noqa: SLF001
-    await wait_until_known(scope, WAIT_S, bool)
+    await wait_until_known(scope, WAIT_S)
     return scope

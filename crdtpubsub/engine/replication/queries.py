@@ -1,0 +1,161 @@
+"""Whether peers have seen some changes: the one question behind `synced`, removals and tokens.
+
+A query follows its changes on the same link, so the first answer is usually yes. It names a fixed
+set of changes, so later ones cannot delay that answer. Until then it is repeated with a backoff,
+and at once on a link that may have lost it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from math import inf
+from typing import Final, Protocol
+
+from crdtpubsub.crdt.token import Token, Writes, split
+from crdtpubsub.engine.effects import Answered
+from crdtpubsub.engine.membership.cluster import Cluster
+from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.names import NodeId
+from crdtpubsub.wire.messages import ROUND_IDS, Ask, Seen
+
+REPEATS_IN_PATIENCE: Final = 5
+"""The first pause is this share of the patience with a silent peer: 0.1 s in a calm cluster."""
+
+PAUSE_MAX_S: Final = 1.0
+
+TICK_MIN_S: Final = 0.02
+"""A tick visits all open queries, so thousands of them must not each cause one."""
+
+
+class Patience(Protocol):
+    """The part of `JoinAcks` that decides when a silent peer counts as hung."""
+
+    def patience_s(self) -> float: ...
+
+    def skip(self, node_ids: Iterable[NodeId], since: float) -> float: ...
+
+
+class Query:
+    """The question whether some peers have seen a token. Whoever opens it must close it."""
+
+    def __init__(
+        self, cluster: Cluster, token: Token, peers: Iterable[NodeId] | None, first_id: int
+    ) -> None:
+        self.token = token
+        self.parts = split(token.writes)  # each fits into one ASK; a peer gets one after the other
+        self.ids = range(first_id, first_id + len(self.parts))
+        self.pending = dict.fromkeys(peers or (), 0)  # peer -> how many parts it has confirmed
+        self.confirmed: set[NodeId] = set()
+        self.denied: set[NodeId] = set()  # the peers that have answered no
+        self._is_closed = self.skips_hung = False
+        self.since = self.ask_at = cluster.clock.monotonic
+        self.pause_s = 0.0
+        self._cluster = cluster
+        self._includes_new_peers = peers is None
+
+    def close(self) -> None:
+        """Stop repeating the question. This needs no lock."""
+        self._is_closed = True
+
+    @property
+    def is_open(self) -> bool:
+        """Whether an answer is still of use. One that all have confirmed needs no `close`."""
+        return not self._is_closed and (self._includes_new_peers or bool(self.pending))
+
+    def lacking(self) -> list[Peer]:
+        """Return the live peers of the scope that have not confirmed, linked or not."""
+        cluster = self._cluster
+        for node_id in cluster.up() if self._includes_new_peers else ():
+            if node_id not in self.confirmed:
+                self.pending.setdefault(node_id, 0)
+        peers = map(cluster.peers.get, self.pending)
+        return [x for x in peers if x is not None and x.up and self.token.scope in x.info.scopes]
+
+
+class Queries:
+    """Repeats the open queries of this node, and records their answers."""
+
+    def __init__(self, cluster: Cluster, push: Callable[[str], None], patience: Patience) -> None:
+        """`push` sends the pending changes of a scope."""
+        self.due_at = inf
+        self._cluster = cluster
+        self._push = push
+        self._patience = patience
+        self._by_id: dict[int, Query] = {}  # by the id of each part; `tick` drops the closed ones
+        self._next_id = 1
+
+    def open(
+        self, token: Token, peers: Iterable[NodeId] | None, *, skips_hung: bool = False
+    ) -> Query:
+        """Ask these peers; with None, all, also those that come later.
+
+        With `skips_hung`, a peer that stays silent becomes hung, as it does for subscribers.
+        """
+        query = Query(self._cluster, token, peers, self._next_id)
+        self._next_id = query.ids.stop if query.ids.stop < ROUND_IDS // 2 else 1
+        query.skips_hung = skips_hung
+        query.pause_s = self._patience.patience_s() / REPEATS_IN_PATIENCE
+        if query.is_open:
+            self._ask_all(query)
+            self._by_id.update(dict.fromkeys(query.ids, query))
+        return query
+
+    def still_open(self) -> list[Query]:
+        return [query for query in dict.fromkeys(self._by_id.values()) if query.is_open]
+
+    # ---------------------------------------------------------------- asking
+
+    def _ask_all(self, query: Query) -> None:
+        self.ask(query, [peer.node for peer in query.lacking()])
+        query.ask_at = self._cluster.clock.monotonic + query.pause_s
+        query.pause_s = max(query.pause_s, min(2 * query.pause_s, PAUSE_MAX_S))
+        self.due_at = min(self.due_at, query.ask_at)
+
+    def ask(self, query: Query, node_ids: Collection[NodeId]) -> None:
+        """Send these pending peers the first part that each has not confirmed."""
+        scope = query.token.scope
+        if node_ids:
+            self._push(scope)
+        for index in sorted({query.pending[x] for x in node_ids}):
+            asked = [x for x in node_ids if query.pending[x] == index]
+            self._cluster.send(asked, Ask(scope, query.ids[index], query.parts[index]))
+
+    def ask_again(self, peer: Peer) -> None:
+        """Repeat the open questions to a peer whose link is new, or has dropped records."""
+        for query in self.still_open() if peer.linked else ():
+            if peer.node in query.pending:
+                self.ask(query, [peer.node])
+
+    def tick(self, now: float) -> None:
+        if now < self.due_at:
+            return
+        self.due_at = inf
+        self._by_id = {x: query for x, query in self._by_id.items() if query.is_open}
+        for query in self.still_open():
+            if now >= query.ask_at:
+                self._ask_all(query)
+            self.due_at = min(self.due_at, query.ask_at)
+            if query.skips_hung:
+                silent = [peer.node for peer in query.lacking()]
+                self.due_at = min(self.due_at, self._patience.skip(silent, query.since))
+        self.due_at = max(self.due_at, now + TICK_MIN_S)
+
+    # ---------------------------------------------------------------- answers
+
+    def asked_of(self, answer: Seen, sender: NodeId) -> tuple[Query, tuple[Writes, ...]] | None:
+        """Return the query and the part that a peer answers, unless it has confirmed that."""
+        query = self._by_id.get(answer.id)
+        if query is None or not query.is_open or query.token.scope != answer.scope:
+            return None
+        index = answer.id - query.ids.start
+        return (query, query.parts[index]) if query.pending.get(sender) == index else None
+
+    def confirm(self, query: Query, sender: NodeId) -> None:
+        """Record that a peer has seen its current part."""
+        query.pending[sender] += 1
+        if query.pending[sender] < len(query.parts):
+            self.ask(query, [sender])
+            return
+        del query.pending[sender]
+        query.confirmed.add(sender)
+        self._cluster.out.append(Answered(query.token.scope, sender))

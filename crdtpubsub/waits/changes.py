@@ -1,0 +1,125 @@
+"""Waits until membership changes are known: here, or to the peers that are alive at the call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from math import inf
+from typing import Final
+
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.engine.engine import Engine
+from crdtpubsub.engine.membership.peers import Peer
+from crdtpubsub.engine.replication.queries import Query
+from crdtpubsub.errors import NotSeenError
+from crdtpubsub.links.dispatcher import Dispatcher
+from crdtpubsub.waits.members import NODES, MemberWait
+from crdtpubsub.waits.steps import Steps, deadline, wait_until
+
+NO_LINK: Final = "alive, but not connected, so it cannot be asked"
+NOT_HERE: Final = "the changes have not arrived here yet"
+
+Missing = dict[str, tuple[str, str]]
+"""Node id -> its name, and why it has not confirmed."""
+
+
+def _missing_here(engine: Engine, token: Token) -> Missing:
+    return {} if engine.seen_tokens.seen(token) else {engine.me: (engine.info.name, NOT_HERE)}
+
+
+def _missing_peers(peers: list[Peer]) -> Missing:
+    return {x.node: (x.name, "not confirmed yet" if x.linked else NO_LINK) for x in peers}
+
+
+def _missing_linked(query: Query) -> Missing:
+    return _missing_peers([peer for peer in query.lacking() if peer.linked])
+
+
+def _confirmed(
+    dispatcher: Dispatcher, scope: str, missing: Callable[[], Missing], timeout_s: float | None
+) -> Steps:
+    """Wait until nobody is missing; raise `NotSeenError`, or `ClosedError` for the scope."""
+    until = deadline(dispatcher.clock, timeout_s)
+    while True:
+        dispatcher.engine.member_set(scope)
+        if not (nodes := missing()):
+            return
+        if dispatcher.clock() >= until:
+            raise NotSeenError(missing=nodes, waited_s=timeout_s)
+        yield until
+
+
+def seen_here(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
+    """Wait until this node has seen a token, or raise `NotSeenError`."""
+    missing = partial(_missing_here, dispatcher.engine, token)
+    return _confirmed(dispatcher, token.scope, missing, timeout_s)
+
+
+def seen_by_all(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
+    """Wait until this node and each live peer have seen a token, or raise `NotSeenError`.
+
+    A new node first discovers its peers.
+    """
+    engine, began_at = dispatcher.engine, dispatcher.clock()
+    discovery = MemberWait(dispatcher, NODES, token.scope)
+    yield from discovery.steps(timeout_s)
+    if discovery.blocking:
+        dials = {x: (x, "has not answered this new node yet") for x in discovery.blocking}
+        raise NotSeenError(missing=dials, waited_s=timeout_s)
+    left_s = timeout_s and max(timeout_s - round(dispatcher.clock() - began_at, 2), 0.0)
+
+    def missing() -> Missing:
+        return _missing_peers(query.lacking()) | _missing_here(engine, token)
+
+    with closing(engine.queries.open(token, engine.cluster.up())) as query:
+        yield from _confirmed(dispatcher, token.scope, missing, left_s)
+
+
+def seen_by_some(
+    dispatcher: Dispatcher, token: Token, count: int, timeout_s: float | None
+) -> Steps:
+    """Wait until so many peers have seen a token, or raise `NotSeenError`."""
+
+    def missing() -> Missing:
+        if (more := count - sum(map(dispatcher.engine.is_visible, query.confirmed))) <= 0:
+            return {}
+        too_few = {"": (f"{more} more", "fewer peers are alive than wait=")}
+        return _missing_peers(query.lacking()) or too_few
+
+    with closing(dispatcher.engine.queries.open(token, None)) as query:
+        yield from _confirmed(dispatcher, token.scope, missing, timeout_s)
+
+
+def seen_by_linked(dispatcher: Dispatcher, token: Token, timeout_s: float | None) -> Steps:
+    """Wait until each connected peer has seen a token, or raise `NotSeenError`."""
+    engine = dispatcher.engine
+    with closing(engine.queries.open(token, engine.cluster.up())) as query:
+        yield from _confirmed(dispatcher, token.scope, partial(_missing_linked, query), timeout_s)
+
+
+def seen_unless_hung(dispatcher: Dispatcher, token: Token) -> Steps:
+    """Wait until each live peer has seen a token, or is skipped as `subscribe` would skip it."""
+    engine = dispatcher.engine
+    hung = engine.replication.join_acks.hung
+    with closing(engine.queries.open(token, engine.cluster.up(), skips_hung=True)) as query:
+        yield from wait_until(
+            dispatcher.clock, inf, lambda: hung >= {x.node for x in query.lacking()}
+        )
+
+
+def ahead_of_messages(dispatcher: Dispatcher, token: Token, confirm_s: float | None) -> Steps:
+    """Wait for the connected peers, and hold later messages for all others until they have a token.
+
+    Without `confirm_s`, the caller waits only as long as for a slow reader.
+
+    Raises:
+        NotSeenError: a connected peer has not confirmed within `confirm_s`.
+    """
+    engine = dispatcher.engine
+    until = dispatcher.clock() + (confirm_s or engine.config.publish_wait_max_s)
+    with closing(engine.queries.open(token, engine.cluster.up())) as query:
+        yield from wait_until(dispatcher.clock, until, lambda: not _missing_linked(query))
+        if confirm_s is not None and (missing := _missing_linked(query)):
+            raise NotSeenError(missing=missing, waited_s=confirm_s)
+        dispatcher.barriers.add(token, query.confirmed)

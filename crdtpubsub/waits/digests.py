@@ -1,0 +1,128 @@
+"""Waits that compare this node's members with the peers': `met` and `converged`.
+
+Both request digests. `converged` needs equal ones, and so a moment without changes. `met` keeps
+each peer's first answer, and waits only until this node covers that: see `ScopeState.covers`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from crdtpubsub.crdt.token import Token
+from crdtpubsub.errors import ClosedError
+from crdtpubsub.links.dispatcher import Dispatcher
+from crdtpubsub.names import NodeId
+from crdtpubsub.waits.changes import seen_by_linked
+from crdtpubsub.waits.steps import Steps, deadline
+from crdtpubsub.wire.messages import DigestEntry
+
+DIAL_S: Final = 1.0
+"""`met` waits this long for a node that is dialled and does not answer."""
+
+LAST_CHANCE_S: Final = 0.02
+"""The peers get this long to answer, even if the dials have used the whole timeout."""
+
+PAUSE_FIRST_S: Final = 0.005
+"""A node that has just linked is behind for as long as one frame takes."""
+
+PAUSE_PER_DIGEST_S: Final = 0.0005
+PAUSE_MAX_S: Final = 0.5
+PAUSE_MAX_PER_PEER_S: Final = 0.1
+"""If 50 nodes request digests at once, answering takes them a second, and faster repeats would keep
+them busy forever."""
+
+
+class CatchUp:
+    """Waits until this node has what its connected peers knew when it asked them."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self.differing: set[NodeId] = set()  # the peers that are still awaited
+        self.links = 0  # as `met` has last counted them
+        self._dispatcher = dispatcher
+        self._engine = dispatcher.engine
+        self._stamps: dict[str, int] = {}  # of the first request in each scope
+        self._asked: set[NodeId] = set()
+        self._ahead: dict[tuple[str, NodeId], list[DigestEntry]] = {}  # by scope and peer
+
+    def _peers(self, scope: str) -> list[NodeId]:
+        return [x.node for x in self._engine.cluster.reachable() if scope in x.info.scopes]
+
+    def has_answered(self, scope: str, peer: NodeId) -> bool:
+        """Return whether a peer has answered, and this node has covered that answer."""
+        state, ahead = self._engine.replication.scopes[scope], self._ahead.get((scope, peer))
+        if ahead is None:
+            answer = state.answers.get(peer)
+            if answer is None or answer.stamp < self._stamps[scope]:
+                return False
+            ahead = answer.ahead
+        self._ahead[scope, peer] = ahead = [row for row in ahead if not state.covers(peer, row)]
+        return not ahead
+
+    def _is_awaited(self, scope: str, peer: NodeId) -> bool:
+        return peer in self._asked and not self.has_answered(scope, peer)
+
+    def _awaited(self) -> dict[str, list[NodeId]]:
+        scopes = filter(self._engine.replication.scopes.__contains__, self._stamps)
+        return {x: [peer for peer in self._peers(x) if self._is_awaited(x, peer)] for x in scopes}
+
+    def steps(
+        self, until: float, scopes: Iterable[str] | None = None, peer: NodeId | None = None
+    ) -> Steps:
+        """Wait in these scopes, or all; for one peer, or all."""
+        engine, clock = self._engine, self._dispatcher.clock
+        for scope in scopes or engine.scopes():
+            peers = [x for x in self._peers(scope) if peer in (None, x)]
+            self._stamps[scope] = engine.replication.request_digests(scope, peers)
+            self._asked.update(peers)
+        count = len(engine.cluster.peers)
+        pause_max_s = max(PAUSE_MAX_S, PAUSE_MAX_PER_PEER_S * count)
+        pause_s = min(max(PAUSE_FIRST_S, PAUSE_PER_DIGEST_S * count**2), pause_max_s / 5)
+        ask_at = clock() + pause_s
+        while True:
+            awaited = self._awaited()
+            self.differing = set[NodeId]().union(*awaited.values())
+            if not self.differing or clock() >= until:
+                return
+            if clock() >= ask_at:  # each digest also starts a repair
+                for scope, peers in awaited.items():
+                    engine.replication.request_digests(scope, peers, again=True)
+                pause_s = min(2 * pause_s, pause_max_s)
+                ask_at = clock() + pause_s
+            yield min(ask_at, until)
+
+    def met(self, count: int, timeout_s: float | None) -> Steps:
+        """First wait for so many links, and for the dials; without those links, return at that."""
+        cluster, clock = self._engine.cluster, self._dispatcher.clock
+        until, dialled_at = deadline(clock, timeout_s), dict[str, float]()
+        while True:
+            self.links = sum([peer.linked for peer in cluster.peers.values()])
+            now, has_links = clock(), self.links >= count
+            dialled_at = {x: dialled_at.get(x, now) for x in cluster.unanswered_dials()}
+            dials_end_at = max(dialled_at.values(), default=-inf) + DIAL_S
+            if now >= until or (has_links and now >= dials_end_at):
+                break
+            yield min(until, dials_end_at) if has_links else until
+        if has_links:
+            yield from self.steps(max(until, now + LAST_CHANCE_S))
+
+
+class Convergence(CatchUp):
+    """Waits until all connected peers, also new ones, have the same members as this node."""
+
+    def _is_awaited(self, scope: str, peer: NodeId) -> bool:
+        answer = self._engine.replication.scopes[scope].answers.get(peer)
+        return answer is None or answer.equal_stamp < self._stamps[scope]
+
+    def converged(self, timeout_s: float | None) -> Steps:
+        """First have the peers confirm the recent removals that digests do not show."""
+        clock, scopes = self._dispatcher.clock, self._engine.replication.scopes
+        until = deadline(clock, timeout_s)
+        for scope in self._engine.scopes():
+            if scope in scopes and (writes := scopes[scope].removals.writes()):
+                left_s = timeout_s and max(until - clock(), 0.0)
+                with suppress(ClosedError):  # that scope was closed meanwhile
+                    yield from seen_by_linked(self._dispatcher, Token(scope, writes), left_s)
+        yield from self.steps(until)

@@ -1,0 +1,154 @@
+"""How calls wait for the members of other nodes: on a new node, and in a new or sharded scope.
+
+`Engine.unknown` names the nodes whose members are missing. Every call waits for the *awaited* ones.
+It waits for the *silent* ones only if it could do nothing without them. `Rule` has a row for each
+kind of call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from math import inf
+from typing import Final, NamedTuple
+
+from crdtpubsub.engine.messaging.queue_groups import NO_GROUP, GroupMember
+from crdtpubsub.engine.replication.unknown import Need, Unknown
+from crdtpubsub.links.dispatcher import Dispatcher
+from crdtpubsub.names import NodeId
+from crdtpubsub.waits.steps import Steps, deadline
+
+
+class Rule(NamedTuple):
+    need: Need
+    skips_silent: Callable[[MemberWait], bool]
+    is_enough: Callable[[MemberWait], bool]  # ends the wait, whoever is still unknown
+
+
+class MemberWait:
+    """The wait of one call. `owner` and `excluded` are what some rules need to know of it."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        rule: Rule,
+        scope: str,
+        channel: str = "",
+        *,
+        owner: NodeId | None = None,
+        excluded: Container[GroupMember] = (),
+    ) -> None:
+        self.dispatcher, self.engine = dispatcher, dispatcher.engine
+        self.scope, self.channel, self.owner, self.excluded = scope, channel, owner, excluded
+        self.spreads_until = inf  # a request waits no longer for more workers
+        self.unknown = Unknown([], [], [])
+        self.blocking: list[str] = []  # the nodes that the call waits for; none once it is over
+        self._rule = rule
+        self._covered: set[str] | None = None  # None while more nodes of the start may be found
+
+    def check(self) -> list[str]:
+        """Update and return `blocking`. This changes nothing in the engine."""
+        rule, covered = self._rule, self._covered
+        self.unknown = unknown = self.engine.unknown(self.scope, self.channel, rule.need)
+        awaited, silent = unknown.awaited, unknown.silent
+        if covered is not None:
+            awaited, silent = [[x for x in nodes if x in covered] for nodes in (awaited, silent)]
+        elif not (self.engine.cluster.discovery.missing() or rule is LIST):
+            self._covered = {*unknown.missing, *unknown.hidden}
+        if not (awaited or silent) or rule.is_enough(self):
+            self.blocking = []
+        else:
+            self.blocking = awaited or ([] if rule.skips_silent(self) else silent)
+        return self.blocking
+
+    def steps(self, timeout_s: float | None) -> Steps:
+        """Wait until nothing is `blocking`, or for this long."""
+        clock = self.dispatcher.clock
+        until = deadline(clock, timeout_s)
+        while True:
+            if (state := self.engine.replication.scopes.get(self.scope)) is not None:
+                state.request(self.channel, self._rule.need, clock())
+            if not self.check() or (now := clock()) >= until:
+                return
+            yield min(until, self.spreads_until) if now < self.spreads_until else until
+
+
+def _always(_wait: MemberWait) -> bool:
+    return True
+
+
+def _never(_wait: MemberWait) -> bool:
+    return False
+
+
+def _has_receivers(wait: MemberWait) -> bool:
+    return wait.engine.route(wait.scope, wait.channel).members > 0
+
+
+def _has_key_owners(wait: MemberWait) -> bool:
+    router = wait.engine.router(wait.scope)
+    candidates = router.candidates(wait.channel, NO_GROUP, b"", ())
+    return bool(router.route(wait.channel).group_names or any(candidates))
+
+
+def _is_reachable(wait: MemberWait, node_id: NodeId | None) -> bool:
+    return node_id is not None and (node_id == wait.engine.me or bool(wait.engine.link_of(node_id)))
+
+
+def _reaches_owner(wait: MemberWait) -> bool:
+    return _is_reachable(wait, wait.owner)
+
+
+def _reaches_a_member(wait: MemberWait) -> bool:
+    members = wait.engine.router(wait.scope).all_members(wait.channel)
+    return any(_is_reachable(wait, member[1]) for member in members if member not in wait.excluded)
+
+
+def _has_enough_workers(wait: MemberWait) -> bool:
+    """The first worker would get all requests, so they wait a moment for the others."""
+    if not _reaches_a_member(wait):
+        return False
+    if wait.engine.unknown(wait.scope).awaited:
+        shared_until = wait.dispatcher.late_routing.spreads_until(wait.scope)
+        wait.spreads_until = min(wait.spreads_until, shared_until)
+    elif not any(_is_reachable(wait, NodeId(x)) for x in wait.unknown.awaited):
+        return True
+    return wait.dispatcher.clock() >= wait.spreads_until
+
+
+def _has_list(wait: MemberWait) -> bool:
+    return bool(wait.engine.replication.followed(wait.scope, wait.channel))
+
+
+def _has_list_of_owner(wait: MemberWait) -> bool:
+    return wait.owner not in wait.unknown.awaited
+
+
+def _follows_held_messages(wait: MemberWait) -> bool:
+    """Only the first message waits for a peer's queue groups; later ones queue behind it."""
+    peers = [NodeId(x) for x in wait.unknown.awaited if x in wait.engine.cluster.peers]
+    return all(map(wait.dispatcher.late_routing.waits_for, peers))
+
+
+# fmt: off
+# Calls                     need                         skip silent nodes   have enough
+NODES: Final         = Rule(Need.NODES,                  _always,            _never)
+"""`synced` and `join(wait="all")`, before they ask the peers."""
+MEMBERS: Final       = Rule(Need.MEMBERS,                _always,            _never)
+"""A join with `replace=True`, and the integrations."""
+CLIENT: Final        = Rule(Need.MEMBERS,                _never,             _reaches_owner)
+"""A confirmed message, a request or a `join` for one client of another node."""
+RECEIPT: Final       = Rule(Need.MEMBERS | Need.GROUPS,  _has_receivers,     _never)
+"""A confirmed message to a channel."""
+KEY: Final           = Rule(Need.MEMBERS | Need.LIST,    _has_key_owners,    _never)
+"""Any call with a key. With only some of the members, the key would have the wrong owner."""
+REQUEST: Final       = Rule(Need.MEMBERS | Need.LIST,    _reaches_a_member,  _has_enough_workers)
+"""A request to a channel."""
+EVERY_MEMBER: Final  = Rule(Need.MEMBERS | Need.OWNERS,  _has_receivers,     _never)
+"""`request_all`."""
+LIST: Final          = Rule(Need.MEMBERS | Need.LIST,    _never,             _has_list)
+"""Sharded: `wait_for` and `watch`. They can read the list only once it is complete."""
+OWNERS_LIST: Final   = Rule(Need.OWNERS,                 _always,            _has_list_of_owner)
+"""Sharded: `join` of another node's client."""
+GROUPS: Final        = Rule(Need.GROUPS,                 _always,            _follows_held_messages)
+"""Sharded: `publish`, so that its receipt has the queue groups."""
+# fmt: on

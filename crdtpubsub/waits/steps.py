@@ -1,0 +1,26 @@
+"""A waiting operation is a generator, which its caller resumes under the node's lock.
+
+It yields the time at which to resume it at the latest. The caller also resumes it after each
+timer and link event of the engine, and after each effect that reports progress or a change. To
+cancel the operation, the caller closes the generator, without the lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from math import inf
+from typing import Final
+
+Steps = Generator[float, None, None]
+
+CONTINUE: Final = -inf
+"""Yielded between two batches of work, so that other threads and tasks can run."""
+
+
+def deadline(clock: Callable[[], float], timeout_s: float | None) -> float:
+    return inf if timeout_s is None else clock() + timeout_s
+
+
+def wait_until(clock: Callable[[], float], until: float, is_over: Callable[[], object]) -> Steps:
+    while not is_over() and clock() < until:
+        yield until

@@ -1,0 +1,57 @@
+"""Members that never stop changing, and the calls that must end nevertheless."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.histories.settings import ALL, CROWD, SHARDED_CROWD
+
+USERS: Final = 300
+CHANGES_PER_S: Final = 30
+WAIT_S: Final = 3.0
+
+
+async def keep_changing(actor):
+    """Replace and update users until the node closes: also while the final views are compared."""
+    rng, result = actor.rng("crowd"), actor.style.result
+
+    async def new_user(channel):
+        client = actor.scope_of(channel).client(max_pending=0)
+        await result(client.join(channel))
+        return client, channel
+
+    users = [await new_user(CROWD if x % 10 else SHARDED_CROWD) for x in range(USERS)]
+    while not actor.is_closing:
+        client, channel = users[at := rng.randrange(USERS)]
+        if rng.random() < 0.3:
+            await result(client.update(channel, meta=next(actor.numbers)))
+        else:
+            await result(client.close())
+            users[at] = await new_user(channel)
+        await actor.style.sleep(rng.expovariate(CHANGES_PER_S))
+
+
+async def keep_waiting(actor):
+    rng = actor.rng("waits")
+    while not actor.is_closing:
+        scope = actor.scope_of(rng.choice([CROWD, SHARDED_CROWD]))
+        await actor.call("token", 0, lambda _: _in_style(actor, scope.token))  # noqa: B023
+        await actor.call("synced", WAIT_S, lambda _: scope.synced(timeout=WAIT_S))  # noqa: B023
+        await meet(actor)
+        await actor.style.sleep(rng.uniform(0.2, 1))
+
+
+async def meet(actor):
+    """Call `met`, and then list the inboxes, which stay."""
+    node = actor.node
+    if await actor.call("met", WAIT_S, lambda _: node.met(0, timeout=WAIT_S)) is not None:
+        await actor.call("members", 0, lambda _: _in_style(actor, lambda: node.members(ALL)))
+
+
+def _in_style(actor, function):
+    """Call a method that never waits, and return what `style.result` expects."""
+
+    async def call():
+        return function()
+
+    return call() if actor.style.is_asyncio else function()
