@@ -7,7 +7,7 @@ from collections.abc import Container, Hashable
 from contextlib import suppress
 from typing import Final
 
-from crdtpubsub.api.waits import wait_for_nodes
+from crdtpubsub.api.waits import seconds_left, wait_for_nodes
 from crdtpubsub.concurrency.bell import Bell
 from crdtpubsub.concurrency.waits import loop_here, wait_until
 from crdtpubsub.errors import QueueFullError, WouldBlockError
@@ -75,13 +75,18 @@ class WaitingCalls:
             else:
                 del self.waiting[place]
 
-    def may_have_to_wait(self, message: Outgoing, *, needs_members: bool) -> bool:
-        """Return False, without the lock, if a call certainly need not wait: nearly always."""
+    def may_await_members(self, message: Outgoing) -> bool:
+        """Return False, without the lock, if a request or a call with a key need not wait."""
+        needs_list = self.shard is not None and message.owner is None
+        return self.may_await_receivers(message) or needs_list
+
+    def may_await_receivers(self, message: Outgoing) -> bool:
+        """Return False, without the lock, if a confirmed message need not wait: nearly always."""
         if self.waiting or self._runtime.is_learning(self._scope):
             return True
         if self.shard is None or message.owner is not None:
             return False
-        return self.shard.has_unknown_groups(message.channel) or needs_members
+        return self.shard.has_unknown_groups(message.channel)
 
     def missing(self) -> list[str]:
         """Return the names of the nodes whose members a receipt would leave out."""
@@ -93,7 +98,7 @@ class WaitingCalls:
     def check_key(self, message: Outgoing) -> None:
         """Raise `QueueFullError` if a call with this key would have to wait."""
         channel = message.channel
-        if not self.may_have_to_wait(message, needs_members=True):
+        if not self.may_await_members(message):
             return
         if blocking := self._runtime.check_once(self._wait(KEY, channel)):
             names = self._runtime.queries.names_of(blocking)
@@ -111,14 +116,14 @@ class WaitingCalls:
         Raises:
             TimeoutError: a node that may have members has not answered.
         """
-        if not self.may_have_to_wait(message, needs_members=True):
+        if not self.may_await_members(message):
             return timeout_s
         channel, until = message.channel, monotonic() + timeout_s
         wait = self._wait(KEY, channel)
         if names := await self._in_turn((channel, message.key), wait, timeout_s, timeout_s):
             self._runtime.status.check_can_wait()
             raise TimeoutError(f"after {timeout_s:g} s, {_describe(channel, names)}")
-        return max(round(until - monotonic(), 3), 0.001)  # error messages show it
+        return seconds_left(until)
 
     async def for_groups(self, channel: str) -> None:
         """Wait a moment for the queue groups, so that the receipt has them. Others get it later."""

@@ -10,7 +10,7 @@ from crdtpubsub.api.client import Client
 from crdtpubsub.api.scope import Scope
 from crdtpubsub.api.types import Address, Member
 from crdtpubsub.api.validation import check_flag, check_timeout
-from crdtpubsub.api.waits import wait_for_nodes
+from crdtpubsub.api.waits import seconds_left, wait_for_nodes
 from crdtpubsub.api.watch import Change, Snapshot, Watch
 from crdtpubsub.errors import ConfigError
 from crdtpubsub.names import NodeId, check_channel
@@ -79,8 +79,9 @@ class ShardedScope(Scope):
         check_timeout(timeout)
         began_at = monotonic()
         await self._follow(channel, timeout)
-        left_s = None if timeout is None else round(max(began_at + timeout - monotonic(), 0.001), 3)
-        return await super().wait_for(channel, count, timeout=left_s)
+        if timeout is not None:
+            timeout = seconds_left(began_at + timeout)
+        return await super().wait_for(channel, count, timeout=timeout)
 
     async def join(
         self,

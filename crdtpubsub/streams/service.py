@@ -97,7 +97,8 @@ class Service:
                 await self._join_keepers()
             if block.keeps_copies or not self._knows_members:
                 # This waits for the members of this scope only, and `met` for those of all.
-                await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
+                with suppress(QueueFullError):  # raised after that wait, if a peer has stalled
+                    await self.scope.publish("nobody", None, confirm=DISCOVERY_S)
                 with suppress(TimeoutError):
                     await self.scope.synced(timeout=0.5)
                 self._knows_members = True

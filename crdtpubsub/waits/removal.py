@@ -39,9 +39,9 @@ class Removal:
     ) -> None:
         """Remove these memberships, or all memberships and declarations of this channel.
 
-        Both limits default to `WAIT_MAX_S`. With `confirm_s`, unacknowledged messages do not extend
-        the wait for a hung owner, and the caller reports that owner. Without `skips_hung`, no owner
-        becomes or counts as hung.
+        `learn_s` and `confirm_s` limit those phases, and default to `WAIT_MAX_S`. A removal with
+        `confirm_s` never overtakes unacknowledged messages at that limit: it finishes later.
+        With `skips_hung`, an owner that is silent for half a second is no longer awaited.
         """
         self.count = 0  # the memberships whose removal was sent
         self.is_sharded = dispatcher.engine.sharded_state(scope) is not None
@@ -199,25 +199,29 @@ class Removal:
     # ---------------------------------------------------------------- confirm
 
     def _confirm(self) -> Steps:
-        engine, clock = self._engine, self._dispatcher.clock
+        clock, join_acks = self._dispatcher.clock, self._engine.replication.join_acks
         if self._can_wait:
             until = clock() + (WAIT_MAX_S if self._confirm_s is None else self._confirm_s)
             yield from wait_until(clock, until, self._is_confirmed)
-        if self._confirm_s is not None:
-            for owner, _, query in self._queries:  # the engine's timer may be due a moment later
-                if query.skips_hung and query.lacking():
-                    engine.replication.join_acks.skip([owner], query.since)
-            return
-        if late := [owner for owner, last in self._pending.items() if not last.is_committed]:
-            self._dispatcher.removals.stop_waiting(self._scope, late)
-        self.unanswered |= {x for x, ranges, _ in self._queries if self._still_lists(x, ranges)}
-        silent = {x for x, _, query in self._queries if query.lacking()} - self.unanswered
-        for owner in sorted(silent):
+        silent = {owner: query.since for owner, _, query in self._queries if query.lacking()}
+        if self._confirm_s is None:
+            if late := [owner for owner, last in self._pending.items() if not last.is_committed]:
+                self._dispatcher.removals.stop_waiting(self._scope, late)
+            self.unanswered |= {x for x, seqs, _ in self._queries if self._still_lists(x, seqs)}
+            self._warn_of(silent.keys() - self.unanswered)
+        elif self._skips_hung:
+            for owner, since in silent.items():  # the engine's timer may be due a moment later
+                join_acks.skip([owner], since)
+            self._warn_of(silent.keys() & join_acks.hung)  # the others are only busy
+
+    def _warn_of(self, silent_owners: set[NodeId]) -> None:
+        cluster = self._engine.cluster
+        for owner in sorted(silent_owners):
             text = (
-                f"{engine.cluster.peers[owner].name} has not confirmed the removal of its members "
+                f"{cluster.peers[owner].name} has not confirmed the removal of its members "
                 f"from {self.channel!r}; it may undo a join that follows there"
             )
-            engine.cluster.report("removal_unconfirmed", text, subject=owner)
+            cluster.report("removal_unconfirmed", text, subject=owner)
 
     def _still_lists(self, owner: NodeId, ranges: Ranges) -> bool:
         """Return whether a sharded owner has yet to report that it has removed these members."""

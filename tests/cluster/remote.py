@@ -18,7 +18,7 @@ from tests.support.ports import free_port
 NETWORKS: Final = ("local", "seeds", *KINDS)
 
 PROGRAM: Final = """
-import json, sys
+import json, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 import crdtpubsub
@@ -50,6 +50,20 @@ def work(scope, **options):
     worker = scope.client(**options)
     worker.join("room", wait="all", timeout=30)
     worker.join("jobs", queue="workers", wait="all", timeout=30)
+
+def keep_changing(count):
+    def new_user():
+        (user := node.client()).join("online")
+        return user
+
+    def replace_users():
+        while not ends.wait(0.001):
+            users.pop(0).close()
+            users.append(new_user())
+
+    users, ends = [new_user() for _ in range(count)], threading.Event()
+    running.callback(pool.submit(replace_users).result)
+    running.callback(ends.set)
 
 def read(count):
     for _ in range(count):

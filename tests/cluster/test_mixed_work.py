@@ -10,10 +10,12 @@ from typing import Any, Final
 
 import pytest
 
+from crdtpubsub import SyncNode
 from tests.cluster.remote import Remote, network
 from tests.support.brokers import KINDS
-from tests.support.nodes import wait_until
+from tests.support.nodes import WAIT_S, wait_until
 from tests.support.releases import (
+    EACH_RELEASE,
     RELEASES,
     RELEASES_0_1,
     RELEASES_WITH_BROKERS,
@@ -278,6 +280,19 @@ def test_first_messages_of_a_script_arrive(
             assert received == sent
     finally:
         worker.run("worker.close()")
+
+
+@pytest.mark.parametrize("release", EACH_RELEASE)
+def test_met_returns_while_the_members_of_a_release_keep_changing(release, spare) -> None:
+    old = spare(release)
+    with network("seeds") as (first, others), ExitStack() as stack:
+        old.start(**first)
+        stack.callback(old.run, "stop()")
+        old.run("join('staff') or keep_changing(600)")
+        for _ in range(3):
+            with SyncNode(**others) as node:
+                node.met(1, timeout=WAIT_S)
+                assert (node.count("staff"), node.count("online") >= 599) == (1, True)
 
 
 @pytest.mark.slow

@@ -97,7 +97,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     add, faults = parser.add_argument, sorted(set().union(*FAULTS.values()))
     add("--seeds", type=_seeds, default=[1], help="such as 1-20 or 3,7")
     add("--transport", nargs="+", choices=TRANSPORTS, default=["mesh"])
-    add("--jobs", type=int, default=1, help="runs at a time")
+    add("--jobs", type=int, default=1, help="runs at a time; each needs two cores")
     add("--seconds", type=float, default=SECONDS, help="of faults")
     add("--faults", nargs="+", choices=faults, default=(), help="default: a few for each seed")
     add("--directory", type=Path, help="where histories are kept; default: a temporary one")

@@ -10,6 +10,8 @@ from functools import partial
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError, Outcome
+from crdtpubsub.coordination import request_all
+from crdtpubsub.streams import Streams
 from tests.robustness.test_interrupts import SPARED, check, everywhere
 from tests.robustness.test_interrupts_confirmed import started
 from tests.runtime.test_expiry import hold
@@ -88,14 +90,48 @@ class Stage:
 
 
 @asynccontextmanager
-async def staged():
-    async with nodes(2, config=SMALL) as (here, there):
+async def staged(config=SMALL):
+    async with nodes(2, config=config) as (here, there):
         stage = Stage(here, there)
         await stage.ann.join("room")
         await stage.ann.join("jobs", queue="workers", wait="all", timeout=WAIT_S)
         await here.converged(timeout=WAIT_S)
         yield stage
         assert core_of(here).counters["internal_errors"] == 0
+
+
+@asynccontextmanager
+async def staged_with_stalled_peer():
+    async with staged(replace(SMALL, publish_stall_s=0.05)) as stage, Streams(stage.there):
+        await stage.here.met(1, timeout=WAIT_S)
+        stage.fill()
+        receipt = await stage.here.publish("room", "it")
+        assert receipt.owners == {stage.there.id: Outcome.REFUSED_LAGGING}
+        try:
+            yield stage
+        finally:
+            stage.release()
+
+
+@async_test
+async def test_request_all_asks_a_stalled_peer_once_its_buffer_has_room():
+    async with staged_with_stalled_peer() as stage:
+        asking = asyncio.create_task(request_all(stage.here, "room", "it", timeout=NEVER_S))
+        await until(lambda: core_of(stage.here).counters["requests_full"])
+        stage.release()
+        assert (await message(stage.ann)).data == bytes(BUFFER_BYTES)
+        (await message(stage.ann)).reply("done")
+        assert [reply.data for reply in (await asking).values()] == ["done"]
+
+
+@pytest.mark.slow
+@async_test
+async def test_streams_open_beside_a_stalled_peer():
+    async with staged_with_stalled_peer() as stage, Streams(stage.here) as streams:
+        stage.release()
+        async with streams.writer("chat") as writer:
+            await writer.append("first")
+        assert [entry.data async for entry in streams.read("chat")] == ["first"]
 
 
 @pytest.mark.parametrize("kind", CALLS)

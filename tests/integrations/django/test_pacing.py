@@ -15,6 +15,7 @@ from crdtpubsub.engine.replication.pace import Pace
 from crdtpubsub.runtime.io.thread import IOThread
 from tests.integrations.django.helpers import HELLO, got, joined, server
 from tests.support.coroutines import async_test
+from tests.support.internals import io_thread_busy
 from tests.support.nodes import nodes, until
 
 pytestmark = pytest.mark.net
@@ -90,3 +91,13 @@ async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(m
         await wait_for_changes(remover)
         assert hung_peers(remover) == {peer.id}
         monkeypatch.undo()
+
+
+@async_test
+async def test_group_discard_warns_of_a_hung_owner(caplog):
+    owner, remover = server(0), server(1)
+    consumer = await joined(owner, "room")
+    assert await remover.group_channels("room") == [consumer]
+    with io_thread_busy(owner._local.node):
+        await remover.group_discard("room", consumer)
+        await until(lambda: "has not confirmed the removal of its members" in caplog.text)
